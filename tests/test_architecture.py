@@ -303,4 +303,5 @@ def test_every_private_method_is_called() -> None:
     methods = {getattr(line, "name", "") for each in classes for line in each.body}
     used = {getattr(node, "attr", None) or getattr(node, "id", None) for node in nodes}
     private = {name for name in methods if name.startswith("_") and not name.endswith("__")}
-    assert private - used == {"_check_protocol"}  # hypercorn calls it
+    # hypercorn and transformers call these.
+    assert private - used == {"_check_protocol", "_convert_id_to_token", "_convert_token_to_id"}

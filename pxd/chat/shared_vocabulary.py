@@ -5,6 +5,7 @@ from pathlib import Path
 
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import is_gguf, read_model, typed
 from pxd.models.manifest import TOKENIZERS
 
 MAX_TOKENIZER_BYTES = 256 << 20
@@ -21,6 +22,8 @@ def shares_vocabulary(model: Path, draft: Path) -> bool:
 
 def _tokens(directory: Path) -> dict[int, str]:
     """The text of each token, in the tokenizer's own writing."""
+    if is_gguf(directory):
+        return dict(enumerate(typed(read_model(directory), "tokenizer.ggml.tokens", list[str])))
     path = directory / "tokenizer.json"
     if not path.exists():
         # Other formats are compared as they are.

@@ -24,6 +24,8 @@ _BYTES = _bytes_of_characters()
 def pieces_of(tokenizer: Any) -> list[bytes | None]:
     """For each id of a transformers tokenizer, the bytes that it adds in the middle of a text; None
     for an unused id."""
+    if pieces_from_llama_cpp := getattr(tokenizer, "pieces", None):
+        return list(pieces_from_llama_cpp)
     names = {token: name for name, token in tokenizer.get_vocab().items()}
     added = set(tokenizer.added_tokens_decoder)
     decoders = _decoders(tokenizer)

@@ -35,6 +35,7 @@ from pxd.chat.tokenizer_settings import safe_options
 from pxd.chat.tool_calls import format_of
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import infill_template
 from pxd.models.manifest import TOKENIZERS
 from pxd.models.pooling import read_embedding
@@ -59,7 +60,7 @@ def check_tokenizer(path: Path) -> None:
     """
     for file in (each for pattern in (*TOKENIZERS, *_BESIDE) for each in path.glob(pattern)):
         check_pointer(file)
-    if not any(any(path.glob(pattern)) for pattern in TOKENIZERS):
+    if not is_gguf(path) and not any(any(path.glob(pattern)) for pattern in TOKENIZERS):
         raise ModelError(
             f"{path} has no tokenizer; copy tokenizer.json and tokenizer_config.json there from "
             "the original model"
@@ -359,6 +360,8 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
         raise ModelError(f"the tokenizer in {path} is code of its makers, which may not run here")
     # Without this, the import warns about frameworks that are not needed here.
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    if is_gguf(path):
+        return _load_from_gguf(path)
     from huggingface_hub.errors import StrictDataclassError
     from transformers import AutoTokenizer, PreTrainedConfig
 
@@ -382,6 +385,16 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
             f"the tokenizer in {path} cannot be loaded; fetch it again or copy the original "
             f"model's tokenizer there: {text}"
         ) from error
+
+
+def _load_from_gguf(path: Path) -> Any:
+    from pxd.chat.gguf_tokenizer import load_gguf_tokenizer
+
+    try:
+        return load_gguf_tokenizer(path)
+    except Exception as error:
+        why = error if isinstance(error, ModelError) else f"it is damaged: {error!r:.300}"
+        raise ModelError(f"the tokenizer in its GGUF file cannot be loaded: {why}") from error
 
 
 def _with_modelfile(modelfile: Modelfile, chat: Sequence[Message]) -> list[Message]:

@@ -1,6 +1,7 @@
 """Reads the model and the cluster for `pxd plan`, from files or from a daemon."""
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -180,6 +181,7 @@ def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
 
 def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
     from pxd.models.catalogue import catalogue
+    from pxd.models.gguf.linked_directory import temporary_directory
     from pxd.models.hugging_face import fetch_metadata
     from pxd.models.read_cost import read_cost, read_cost_with_vision
 
@@ -187,9 +189,13 @@ def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
         smallest = known.repositories[0]
         return known.cost(smallest), known.cost_with_vision(smallest) or ""
     try:
-        directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
-        cost = read_cost(directory)
-        return cost, read_cost_with_vision(directory, cost)
+        with ExitStack() as stack:
+            if os.path.isfile(name):
+                directory = stack.enter_context(temporary_directory(Path(name).absolute()))
+            else:
+                directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
+            cost = read_cost(directory)
+            return cost, read_cost_with_vision(directory, cost)
     except ModelError as error:
         raise UsageError(str(error)) from error
 

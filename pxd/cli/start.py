@@ -197,7 +197,9 @@ def resolve_model(value: str) -> str:
     if value == DEMO_MODEL:
         return value
     if value and (path := expand_home(Path(value))).is_dir():
-        files = sorted(path.glob(f"*{GGUF}"))
+        from pxd.models.local_models import is_model
+
+        files = sorted(file for file in path.glob(f"*{GGUF}") if is_model(file.name))
         if files and not (path / "config.json").is_file():
             if len(files) > 1:
                 names = ", ".join(file.name for file in files[:8])

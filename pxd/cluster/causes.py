@@ -78,7 +78,6 @@ CauseCode = Literal[
     "bad-plan",
     # Why it takes no images.
     "text-model",
-    "gguf",
     "vision-off",
     "vision-no-memory",
     "vision-not-fetched",

@@ -58,6 +58,12 @@ def is_gguf_source(source: str) -> bool:
     return source.endswith(GGUF) or bool(_OLLAMA.fullmatch(source))
 
 
+def gguf_commit(source: str) -> str:
+    """The commit of a GGUF file in the cache of Hugging Face; empty for any other source."""
+    is_cached = _GGUF.fullmatch(source)
+    return source.rpartition("/snapshots/")[2].partition("/")[0][:40] if is_cached else ""
+
+
 def full_name(source: str) -> str:
     """What the hub's client and Ollama call a file in their stores; for others, the last part."""
     stored = any(form.fullmatch(source) for form in (_SNAPSHOT, _GGUF, _OLLAMA))

@@ -236,6 +236,7 @@ class ModelDetails(msgspec.Struct, frozen=True, array_like=True, order=True):
     hidden_size: Count = 0
     modified: Annotated[int, msgspec.Meta(ge=0, le=MAX_DATE)] = 0
     """When its files were written, in Unix time on that node's clock."""
+    format: _Word = ""
 
 
 class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):

@@ -5,7 +5,6 @@ them. Libraries are imported only once the process is confined.
 """
 
 import os
-import resource
 import socket
 import sys
 from collections.abc import Collection, Iterator
@@ -29,7 +28,6 @@ from pxd.models.convert.copy_tasks import Admit
 from pxd.models.describe import ModelFiles
 from pxd.models.disk_space import disk_error
 from pxd.models.errors import ModelError
-from pxd.models.local_models import gguf_of, layers_of, parts_of
 from pxd.patches import index_transformers, without_torch
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, limit_time
@@ -38,8 +36,6 @@ START_S, BYTES_PER_S = 300, 4 << 20
 """The processor time that a copy may take."""
 NICENESS = 10
 """Lets running requests go first."""
-GGUF_MEMORY = 6 << 30
-"""The address space that converting may take beside the file."""
 
 
 def main(connection: socket.socket) -> int:
@@ -67,21 +63,14 @@ def main(connection: socket.socket) -> int:
 
 
 def restrict(job: CopyJob) -> None:
-    """Limit this process to the files, the time and the memory of a job."""
+    """Limit this process to the files and the time of a job."""
     source = Path(job.source)
-    if job.kind == "gguf":
-        weights = list(parts_of(gguf_of(source)))
-        paths = [path for path in (source, *weights, *layers_of(source).values()) if path.is_file()]
-    else:
-        weights = list(source.glob("*.safetensors"))
-        paths = [*model_paths(source), *(model_paths(Path(job.adapter)) if job.adapter else ())]
-    size = sum(path.stat().st_size for path in weights)
+    paths = [*model_paths(source), *(model_paths(Path(job.adapter)) if job.adapter else ())]
+    size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
     without_torch()
     index_transformers()
     os.nice(NICENESS)
     limit_time(START_S + size // BYTES_PER_S)
-    if job.kind == "gguf" and sys.platform == "linux":  # macOS refuses any such limit.
-        resource.setrlimit(resource.RLIMIT_AS, (size + GGUF_MEMORY, size + GGUF_MEMORY))
     os.environ["MLX_DISABLE_COMPILE"] = "1"  # The compiler could write no files.
     confine(paths, [Path(job.target)])
 
@@ -89,10 +78,6 @@ def restrict(job: CopyJob) -> None:
 def _work(job: CopyJob, admit: Admit) -> Iterator[float]:
     source, target = Path(job.source), Path(job.target)
     match job.kind:
-        case "gguf":
-            from pxd.models.convert.gguf_file import convert
-
-            return convert(source, target, admit)
         case "merge":
             from pxd.models.convert.merge_adapter import merge
 

@@ -6,10 +6,11 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, DamagedChunk, MissingData, digest_of
-from pxd.models.containment import check_file
+from pxd.models.containment import check_file, is_linked
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
+from pxd.models.gguf.directory import weight_files
 from pxd.models.integrity import discard_blob, is_damaged_blob
 from pxd.models.manifest import (
     MAX_CHANGED,
@@ -52,10 +53,12 @@ class SharedFiles:
         """See `ChunkedFile.digests`."""
         if file not in self._weights:
             raise MissingData(f"{file} is not here")
-        if revision_of(self.directory) and file not in self._intact:
+        path = self.directory / file
+        if file not in self._intact and (revision_of(self.directory) or is_linked(path)):
             # The digests of chunks are computed from the file, damaged or not.
-            if is_damaged_blob(self.directory / file):
-                discard_blob(self.directory / file)
+            if is_damaged_blob(path):
+                if not is_linked(path):
+                    discard_blob(path)
                 raise DamagedChunk(f"{file} in the hub's cache")
             self._intact.add(file)
         return self._weights[file].digests(first, count)
@@ -103,7 +106,7 @@ def _list_weights(file: ChunkedFile) -> WeightsFile:
 def stamp_of(directory: Path) -> Stamp:
     """Changes whenever a model's files do. Raises `ModelError`."""
     try:
-        paths = [*metadata_files(directory), *sorted(directory.glob("model*.safetensors"))]
+        paths = [*metadata_files(directory), *weight_files(directory)]
         paths += sorted((directory / SIDE_DIRECTORY).glob("*.chunks"))
         stats = ((path.name, path.stat()) for path in paths)
         # Use the inode's change time: `cp -p` and others set back the modification time.

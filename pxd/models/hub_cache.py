@@ -18,7 +18,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from pxd.models.disk_usage import files_below
-from pxd.models.local_models import is_model, part_names
+from pxd.models.local_models import is_model, is_projector, part_names
 from pxd.patches import keep_blobs_unshared
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
@@ -139,10 +139,13 @@ def _root_of(source: str) -> Path | None:
 
 
 def _belongs(file: str, source: str) -> bool:
-    """Each GGUF file of a repository is a model of its own, and all other files are one."""
+    """Each GGUF file of a repository is a model of its own, and all other files are one. The last
+    such model has the vision encoder."""
     if not os.path.isabs(source):
         return not file.endswith(GGUF)
     name = Path(*Path(source).relative_to(cache_root()).parts[3:])
+    if is_projector(file) and (root := _root_of(source)):
+        return all(_belongs(each, source) for each, _ in _entries(root) if is_model(each))
     return Path(file.partition("/")[2]) in part_names(name)
 
 

@@ -19,6 +19,8 @@ from pxd.cluster.model_names import quantization_of
 from pxd.models.catalogue import catalogue
 from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
+from pxd.models.families.record import Family
+from pxd.models.families.table import family_of
 from pxd.models.hugging_face import choose_gguf, is_hub_id, without_secrets
 from pxd.models.local_models import is_model, part_names
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_of
@@ -119,18 +121,13 @@ def _gguf_size(file: str, sizes: dict[str, int]) -> int:
 
 
 def _gguf(found: HubModel, file: str, sizes: dict[str, int], gguf: _Gguf) -> HubModel:
-    from pxd.models.convert.gguf_architectures import ARCHITECTURES
-    from pxd.models.convert.gguf_encoders import ENCODERS
-
-    kind, tested = quantization_of(file), gguf.architecture in {*ARCHITECTURES, *ENCODERS}
+    kind, family = quantization_of(file), gguf.architecture.replace("-", "")
     is_unique = sum(is_model(name) and quantization_of(name) == kind for name in sizes) == 1
-    refused = gguf.architecture and not tested
     return msgspec.structs.replace(
         found,
         name=f"{found.name}:{kind if is_unique else Path(file).name}",
         size=_gguf_size(file, sizes),
-        tested=tested,
-        refusal=f"pxd converts no GGUF files of {gguf.architecture[:40]}" if refused else "",
+        tested=family in FAMILIES or family_of(family) != Family(),
     )
 
 

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from pxd.cluster.model_names import quantization_of
+from pxd.cluster.model_names import is_gguf_source, quantization_of
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.containment import check_directory
 from pxd.models.describe import describe_files, indexed_files, missing_numbered
@@ -22,7 +22,7 @@ from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.hub_cache import cache_root, repository_directory, with_receipts
 from pxd.models.hub_download import Progress, download, sizes_of
 from pxd.models.integrity import damaged_metadata, discard_blob, is_damaged_blob
-from pxd.models.local_models import DEFAULT_QUANTIZATION, is_model, part_names
+from pxd.models.local_models import DEFAULT_QUANTIZATION, choose_projectors, is_model, part_names
 from pxd.models.manifest import METADATA
 from pxd.models.running_downloads import tracked
 from pxd.settings import GGUF
@@ -145,7 +145,7 @@ def fetch_layers(
 
 def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
     """Fetch the GGUF file that OWNER/REPO:Q4_K_M means, or OWNER/REPO if it has no other weights;
-    None if it has. Raises `ModelError`."""
+    None if it has. Its vision encoder comes along. Raises `ModelError`."""
     repository, _, wanted = name.partition(":")
     if not is_hub_id(repository):
         return None
@@ -158,6 +158,7 @@ def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
             return None
         file = choose_gguf(repository, [file for file in files if is_model(file)], wanted)
         parts = list(map(str, part_names(Path(file))))
+        parts += choose_projectors(file, [each for each in files if not is_model(each)])[:1]
         return _fetch_files(repository, str(found.sha), parts, progress)[0]
 
 
@@ -217,6 +218,10 @@ def local_directory(name: str) -> Path | None:
         return _checked(path.resolve())
     if is_hub_id(name):
         return None
+    if path.is_absolute() and is_gguf_source(name):
+        raise NoSuchModel(
+            f"there is no file {name} on this machine; if it was moved, `pxd pull` its new path"
+        )
     raise NoSuchModel(
         f"there is no model {name!r}: it is neither a name from `pxd models`, nor a directory on "
         "this machine, nor a hub id such as Qwen/Qwen3-0.6B"

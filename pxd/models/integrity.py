@@ -18,10 +18,12 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_of
+from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_of, is_filled
+from pxd.models.containment import is_linked
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.manifest import metadata_files
+from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
 
 HEADER_DIGESTS = f"{SIDE_DIRECTORY}/heads"
@@ -62,17 +64,21 @@ def _begins_with(path: Path, size: int, digest: bytes) -> bool:
     try:
         with path.open("rb") as file:
             length = os.fstat(file.fileno()).st_size
-            fits = size <= length if path.suffix == ".safetensors" else size == length
+            fits = size <= length if path.suffix in (".safetensors", GGUF) else size == length
             return fits and digest_of(file.read(max(size, 0))) == digest
     except (OSError, ValueError):
         return False
 
 
+def _blob_of(path: Path) -> Path | None:
+    blob = path.readlink() if path.is_symlink() else Path()
+    return blob if blob.parent.name == "blobs" and _BLOB.fullmatch(blob.name) else None
+
+
 def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
     """Whether a file of the hub's cache differs from the digest in its blob's name: SHA-256, or
     git's SHA-1 for a small file. False for any other file."""
-    blob = path.readlink() if path.is_symlink() else Path()
-    if blob.parent.name != "blobs" or not _BLOB.fullmatch(blob.name):
+    if (blob := _blob_of(path)) is None:
         return False
     try:
         with path.open("rb") as file:
@@ -122,6 +128,10 @@ def verify_weights(
     def blob(path: Path) -> str:
         if not is_damaged_blob(path, read):
             return ""
+        if is_linked(path):
+            raise ChecksumError(
+                f"{path.resolve()} does not match its digest: delete it, and pull the model again"
+            )
         discard_blob(path)
         return f"{path.name} in the hub's cache"
 
@@ -133,7 +143,7 @@ def verify_weights(
 
     try:
         with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
-            if revision_of(directory) and all(path.is_symlink() for path in paths):
+            if (revision_of(directory) or is_linked(paths[0])) and all(map(_blob_of, paths)):
                 total += sum(path.stat().st_size for path in paths)
                 return ", ".join(filter(None, pool.map(blob, paths)))
             runs = [run for path in paths for run in _runs(ChunkedFile(path, digests), tensors)]
@@ -141,10 +151,11 @@ def verify_weights(
             found = list(filter(None, pool.map(chunks, runs)))
     except (OSError, MissingData) as error:
         raise ModelError(f"{directory} cannot be checked: {error}") from error
-    if found and not (directory / SIDE_DIRECTORY).is_dir():
+    if found and not is_filled(paths[0]):
+        where = paths[0].resolve() if is_linked(paths[0]) else directory
         raise ChecksumError(
             f"{found[0]} has changed, though not the file's modification time: restore it in "
-            f"{directory}, or `touch` it if that was meant"
+            f"{where}, or `touch` it if that was meant"
         )
     return found[0] if found else ""
 

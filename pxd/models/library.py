@@ -1,21 +1,23 @@
 """Finds models on this machine. Everything here blocks."""
 
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.cluster.model_names import split_adapter
+from pxd.cluster.model_names import gguf_commit, split_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.models import hugging_face
 from pxd.models.describe import ModelFiles, describe_files, revision_of
 from pxd.models.disk_usage import files_below, freeable_bytes
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
+from pxd.models.gguf.linked_directory import linked_directory
 from pxd.models.hub_cache import cached_files, delete_downloads, repository_directory
 from pxd.models.integrity import damaged_metadata
-from pxd.models.local_models import gguf_of, parts_of
+from pxd.models.local_models import gguf_of, parts_of, projectors_of
 from pxd.models.manifest import TOKENIZERS, metadata_files, read_label
 from pxd.models.model_store import ModelStore
 from pxd.models.running_downloads import cancel_downloads
@@ -54,6 +56,12 @@ class ModelLibrary:
         self._sources = sources
         self.store = ModelStore(root / "models")
         self.digests = root / "digests"
+        self._links = root / "gguf"
+
+    def clean_up(self) -> None:
+        """Delete what an earlier run has left and is not needed. Call this before anything else."""
+        self.store.discard_unfinished()
+        shutil.rmtree(self._links, ignore_errors=True)
 
     def find(
         self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
@@ -84,12 +92,14 @@ class ModelLibrary:
         """The directory where the user keeps the model here; None for the demo and for hub
         models."""
         directory = self.elsewhere(name) if name != hugging_face.DEMO else None
-        return None if directory is None or revision_of(directory) else directory
+        from_hub = directory and (revision_of(directory) or self.revision(name, directory))
+        return None if from_hub else directory
 
-    def gguf(self, name: str) -> Path | None:
-        """The GGUF file here that the user gave for a model, or Ollama's manifest of one."""
-        files = (source for source in self._sources(name) if os.path.isabs(source))
-        return next((Path(file) for file in files if os.path.isfile(file)), None)
+    def linked(self, source: str) -> Path | None:
+        """The directory for a GGUF file here, or for Ollama's manifest of one; None for any other
+        source. Raises `ModelError`."""
+        is_file = os.path.isabs(source) and os.path.isfile(source)
+        return linked_directory(Path(source), self._links) if is_file else None
 
     def find_layers(
         self,
@@ -142,14 +152,14 @@ class ModelLibrary:
         sources = self._sources(name)
         for source in sources:
             for wanted in dict.fromkeys((revision, "")):
-                if (path := _cached(source, wanted)) is not None:
+                if (path := self._cached(source, wanted)) is not None:
                     yield path
         if (kept := self.store.find(name, fingerprint, files_digest)) is not None:
             yield kept
 
     def elsewhere(self, name: str) -> Path | None:
         """Where a model's files are, except for copies from other nodes."""
-        found = (_cached(source) for source in self._sources(name))
+        found = (self._cached(source) for source in self._sources(name))
         return next((path for path in found if path is not None), None)
 
     def files_of(self, name: str) -> FilesOnDisk:
@@ -186,22 +196,24 @@ class ModelLibrary:
     def source(self, name: str) -> str:
         """Where to fetch a model that is on no other node."""
         sources = self._sources(name)
-        usable = (each for each in sources if hugging_face.is_hub_id(each) or _cached(each))
+        usable = (each for each in sources if hugging_face.is_hub_id(each) or self._cached(each))
         return next(usable, sources[-1])
 
     def revision(self, name: str, directory: Path) -> str:
         """The hub's commit for what is in `directory`, if known."""
         if label := read_label(directory):
             return label.revision
+        if directory.parent == self._links:
+            files = (each for each in self._sources(name) if self._cached(each) == directory)
+            return gguf_commit(next(files, ""))
         from_hub = any(map(hugging_face.is_hub_id, self._sources(name)))
         return revision_of(directory) if from_hub else ""
 
-
-def _cached(source: str, revision: str = "") -> Path | None:
-    try:
-        return hugging_face.cached_directory(source, revision)
-    except ModelError:
-        return None
+    def _cached(self, source: str, revision: str = "") -> Path | None:
+        try:
+            return self.linked(source) or hugging_face.cached_directory(source, revision)
+        except ModelError:
+            return None
 
 
 def _users_files(source: str) -> list[Path]:
@@ -211,7 +223,7 @@ def _users_files(source: str) -> list[Path]:
         files = [*metadata_files(path), *path.glob("*.safetensors")]
     elif path.is_absolute() and os.path.isfile(path):
         with suppress(ModelError):  # It is no model, so it takes no model's space.
-            files = parts_of(gguf_of(path))
+            files = [*parts_of(gguf_of(path)), *projectors_of(path)[:1]]
     return [file.resolve() for file in files]
 
 

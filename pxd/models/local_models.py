@@ -36,7 +36,7 @@ class LocalModel(msgspec.Struct, frozen=True):
     size: int
     """In bytes."""
     unusable: str = ""
-    """Why pxd cannot run it. `local_models` leaves this to `why_unusable`, which is slow."""
+    """Why pxd cannot run it. `local_models` leaves this to `why_unusable`."""
 
 
 def local_models() -> list[LocalModel]:
@@ -120,7 +120,7 @@ def choose_projectors(model: str, files: Collection[str]) -> list[str]:
 
     models = {stem(file) for file in files if is_model(file)}
     stems = {stem(model), ""} if len(models) <= 1 else {stem(model)}
-    fitting = (f for f in files if "mmproj" in f.lower() and f.endswith(GGUF) and stem(f) in stems)
+    fitting = (f for f in files if is_projector(f) and stem(f) in stems)
     return sorted(fitting, key=lambda file: (quantization_of(file).upper() != "F16", file))
 
 
@@ -137,6 +137,10 @@ def is_model(file: str) -> bool:
     name = file.rpartition("/")[2]
     later = re.search(r"-\d{5}-of-\d{5}\.gguf$", name) and not _PART.fullmatch(name)
     return name.endswith(GGUF) and not later and not re.search("(?i)mmproj|imatrix|^mtp-", name)
+
+
+def is_projector(file: str) -> bool:
+    return file.endswith(GGUF) and "mmproj" in file.rpartition("/")[2].lower()
 
 
 class _Layer(msgspec.Struct):

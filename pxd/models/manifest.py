@@ -38,11 +38,12 @@ Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGES
 _FOLDER = r"([0-9]{1,2}_(Pooling|Dense)|additional_chat_templates)/"
 _NAME = rf"({_FOLDER})?[A-Za-z0-9_][A-Za-z0-9_.-]{{0,200}}"
 _DENSE = r"[0-9]{1,2}_Dense/model\.safetensors"
+_WEIGHTS = r"model[A-Za-z0-9_.-]{0,200}\.(safetensors|gguf)"
 FileName = Annotated[str, msgspec.Meta(pattern=rf"\A{_NAME}\Z")]
 MetadataName = Annotated[
     str, msgspec.Meta(pattern=rf"\A({_NAME}\.(json|jinja|txt|model|tiktoken)|{_DENSE})\Z")
 ]
-WeightsName = Annotated[str, msgspec.Meta(pattern=r"\Amodel[A-Za-z0-9_.-]{0,200}\.safetensors\Z")]
+WeightsName = Annotated[str, msgspec.Meta(pattern=rf"\A({_WEIGHTS}|mmproj\.gguf)\Z")]
 Fingerprint = Annotated[str, msgspec.Meta(max_length=128)]
 Run = tuple[Count, Annotated[int, msgspec.Meta(ge=1, lt=1 << 48)]]
 
@@ -60,7 +61,7 @@ class MetadataFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WeightsFile(msgspec.Struct, frozen=True, array_like=True):
-    """A safetensors file of `size` bytes."""
+    """A safetensors or GGUF file of `size` bytes."""
 
     name: WeightsName
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES)]

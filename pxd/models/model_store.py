@@ -18,6 +18,7 @@ from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, digest_of, journal_pa
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
+from pxd.models.gguf.directory import weight_files
 from pxd.models.integrity import CHUNKS_AT_A_TIME, HEADER_DIGESTS, MAX_THREADS, HeaderDigests
 from pxd.models.manifest import (
     LABEL,
@@ -124,7 +125,7 @@ def make_empty(directory: Path) -> None:
 
 
 def open_weights(directory: Path) -> list[ChunkedFile]:
-    return [ChunkedFile(path) for path in sorted(directory.glob("model*.safetensors"))]
+    return [ChunkedFile(path) for path in weight_files(directory)]
 
 
 def write_label(directory: Path, label: ModelLabel) -> None:

@@ -54,11 +54,6 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
             return f"its plan is wrong, which is a bug in pxd: {cause.detail}"
         case "text-model":
             return NO_ENCODER
-        case "gguf":
-            return (
-                "pxd loads no vision encoder (mmproj) for a GGUF file or a model of Ollama; if its "
-                "original on Hugging Face supports images, use that or an MLX copy of it"
-            )
         case "vision-off":
             undo = f"`pxd models unset {model} vision` undoes that"
             return f"its vision encoder is switched off; {undo}"

@@ -5,18 +5,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import psutil
 import typer
 
-from pxd.models.convert.gguf_file import convert
-from pxd.models.errors import ModelError
 from scripts.benchmarks import report
 from scripts.benchmarks.baselines import is_healthy
 from scripts.benchmarks.bench import Load, alternate, prompts, say
@@ -70,7 +67,7 @@ def llama(
             scratch, loads = Path(root, str(number)), [(1, load), (STREAMS, OF_STREAMS)][:nodes]
             loads = [(streams, QUICK if quick else load) for streams, load in loads]
             try:
-                model = _converted(file, Path(root))
+                model = file
                 with _servers(file, model, scratch, server, rpc_server * (nodes > 1)) as both:
                     turns = rounds or ROUNDS[nodes]
                     rows = [row for each in loads for row in _compare(*both, *each, turns)]
@@ -91,18 +88,6 @@ def _find(directory: Path | None, names: Sequence[str]) -> str:
 def _version(server: str) -> str:
     done = subprocess.run([server, "--version"], capture_output=True, text=True, check=True)
     return (done.stdout + done.stderr).partition("version: ")[2].partition("\n")[0]
-
-
-@cache
-def _converted(file: Path, root: Path) -> Path:
-    """As `pxd models use FILE` does, but in advance: until then a node serves another model."""
-    say(f"converting {file.name}")
-    model = Path(tempfile.mkdtemp(dir=root), file.stem)
-    try:
-        deque(convert(file, model, lambda *_: _cores()), maxlen=0)
-    except ModelError as error:
-        raise BenchError(str(error)) from error
-    return model
 
 
 def _cores() -> int:

@@ -8,11 +8,10 @@ from tokenizers import Tokenizer, decoders, models, normalizers, processors
 from transformers import PreTrainedTokenizerFast
 
 from pxd.chat.tokenizer import ChatTokenizer, PromptTooLong
-from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
 from pxd.models.infill_templates import infill_template
 from pxd.serving.models.capabilities import read_capabilities
-from tests.models.gguf_files import TOKENS, write_gguf
+from tests.models.gguf_files import TOKENS, directory_of, write_gguf
 
 QWEN = "<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|>"
 DEEPSEEK = " ".join(f"<\uff5cfim▁{word}\uff5c>" for word in ("begin", "hole", "end"))
@@ -84,6 +83,6 @@ def test_a_gguf_files_ids_count(tmp_path: Path) -> None:
             writer.add_uint32(f"tokenizer.ggml.fim_{key}_token_id", token)
 
     write_gguf(file := tmp_path / "a.gguf", change=change)
-    list(convert(file, tmp_path / "copy"))
-    assert written(ChatTokenizer.load(tmp_path / "copy")) == ["<1>", "a", "<2>", "z", "<3>"]
-    assert "insert" in read_capabilities(tmp_path / "copy")
+    directory = directory_of(file, tmp_path)
+    assert written(ChatTokenizer.load(directory)) == ["<1>", "a", "<2>", "z", "<3>"]
+    assert "insert" in read_capabilities(directory)

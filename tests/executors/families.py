@@ -27,7 +27,6 @@ LAYERS = 6
 class Family(NamedTuple):
     architecture: str
     changes: Config = {}  # noqa: RUF012
-    gguf: str = ""  # llama.cpp's name of the architecture
 
 
 _GEMMA4 = {
@@ -64,21 +63,19 @@ _DEEPSEEK_V4 = {
 }
 
 FAMILIES = {
-    "Llama 3": Family("llama", {}, "llama"),
-    "Qwen3": Family("qwen3", {}, "qwen3"),
-    "Qwen3-Coder": Family("qwen3_moe", {}, "qwen3moe"),
-    "Qwen3.5, 3.6": Family("qwen3_5", {}, "qwen35"),
-    "Qwen3.5, 3.6 MoE": Family("qwen3_5_moe", {}, "qwen35moe"),
-    "gpt-oss": Family("gpt_oss", _GPT_OSS, "gpt-oss"),
-    "Gemma 4 31B": Family("gemma4", _GEMMA4, "gemma4"),
-    "Gemma 4 26B": Family(
-        "gemma4", _GEMMA4 | _GEMMA4_EXPERTS | {"moe_intermediate_size": 32}, "gemma4"
-    ),
-    "Nemotron 3": Family("nemotron_h", _NEMOTRON, "nemotron_h_moe"),
-    "MiniMax M2": Family("minimax", _MINIMAX, "minimax-m2"),
-    "DeepSeek V3, Kimi K2": Family("deepseek_v3", {"rope_scaling": YARN}, "deepseek2"),
-    "GLM-5": Family("glm_moe_dsa", _GLM5, "glm-dsa"),
-    "GLM-5.2": Family("glm_moe_dsa", _GLM5 | {"indexer_types": ["full", "shared"] * 3}, "glm-dsa"),
+    "Llama 3": Family("llama"),
+    "Qwen3": Family("qwen3"),
+    "Qwen3-Coder": Family("qwen3_moe"),
+    "Qwen3.5, 3.6": Family("qwen3_5"),
+    "Qwen3.5, 3.6 MoE": Family("qwen3_5_moe"),
+    "gpt-oss": Family("gpt_oss", _GPT_OSS),
+    "Gemma 4 31B": Family("gemma4", _GEMMA4),
+    "Gemma 4 26B": Family("gemma4", _GEMMA4 | _GEMMA4_EXPERTS | {"moe_intermediate_size": 32}),
+    "Nemotron 3": Family("nemotron_h", _NEMOTRON),
+    "MiniMax M2": Family("minimax", _MINIMAX),
+    "DeepSeek V3, Kimi K2": Family("deepseek_v3", {"rope_scaling": YARN}),
+    "GLM-5": Family("glm_moe_dsa", _GLM5),
+    "GLM-5.2": Family("glm_moe_dsa", _GLM5 | {"indexer_types": ["full", "shared"] * 3}),
     "GLM-5.3": Family("glm5_next", _GLM5),
     "DeepSeek V4": Family("deepseek_v4", _DEEPSEEK_V4),
     "Qwen3.8-Flash-Next": Family("qwen4_exp_text", {"indexer_budget": 2048, "indexer_n_heads": 16}),

@@ -11,7 +11,6 @@ pytest.importorskip("torch")
 from pxd.executors.backends import Backend
 from pxd.executors.mlx import sliding_windows
 from pxd.executors.mlx.vlm import has_vlm
-from pxd.models.convert.gguf_architectures import ARCHITECTURES
 from tests import vision_models
 from tests.executors.families import FAMILIES, Family, Reference
 from tests.executors.family_matrix import KINDS, TOLERANCE, cases, load
@@ -27,7 +26,6 @@ COLUMNS = (
     "prefix cache",
     "offloading",
     "speculation",
-    "GGUF",
     "images",
     "groups",
 )
@@ -49,7 +47,6 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
         info.capabilities.prefix_cache,
         info.capabilities.offload_slots > 0,
         info.capabilities.can_rollback,
-        family.gguf in ARCHITECTURES,
         family.architecture in vision_models.FAMILIES,  # which `image_matrix` tries on both
         description.sharding.units > 1,
     ]

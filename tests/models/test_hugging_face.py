@@ -213,7 +213,7 @@ def test_a_gguf_file_is_chosen_by_its_quantisation(
     hub: Hub, tmp_path: Path, asked: str, files: list[str]
 ) -> None:
     place, progress = fetch(hub, tmp_path / "hf", asked, gguf=True)
-    assert hub.fetched == files
+    assert hub.fetched == (files and [*files, "tiny-mmproj-F16.gguf"])
     assert place == "None" or (Path(place).name == files[0] and progress[-1] == 1)
 
 

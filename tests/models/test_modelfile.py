@@ -8,33 +8,31 @@ from gguf import GGUFWriter
 from pxd.chat.conversation import Message
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.config import ModelConfig, RequestDefaults
-from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
-from tests.models.gguf_files import write_gguf, write_ollama
+from tests.models.gguf_files import directory_of, write_gguf, write_ollama
 
 JINJA = "{% for each in messages %}{{ each.role[0] }}:{{ each.content }};{% endfor %}"
 
 
-def converted(root: Path, jinja: str = JINJA, **layers: str) -> Path:
+def linked(root: Path, jinja: str = JINJA, **layers: str) -> Path:
     def change(writer: GGUFWriter) -> None:
         del writer.kv_data[0]["tokenizer.chat_template"]
         writer.add_string("tokenizer.chat_template", jinja)
 
     write_gguf(root / "a.gguf", change=change)
-    list(convert(write_ollama(root, root / "a.gguf", **layers), root / "copy"))
-    return root / "copy"
+    return directory_of(write_ollama(root, root / "a.gguf", **layers), root)
 
 
-def prompt(copy: Path, *chat: Message) -> str:
-    tokenizer = ChatTokenizer.load(copy)
+def prompt(directory: Path, *chat: Message) -> str:
+    tokenizer = ChatTokenizer.load(directory)
     return tokenizer.vocabulary.detokenizer().add(tokenizer.encode_chat(chat))
 
 
 def test_system_and_messages_come_first(tmp_path: Path) -> None:
     messages = '[{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]'
-    copy, asked = converted(tmp_path, system="own", messages=messages), Message("user", "c")
-    assert prompt(copy, asked) == "s:own;u:a;a:b;u:c;"
-    assert prompt(copy, Message("system", "other"), asked) == "s:other;u:a;a:b;u:c;"
+    directory, asked = linked(tmp_path, system="own", messages=messages), Message("user", "c")
+    assert prompt(directory, asked) == "s:own;u:a;a:b;u:c;"
+    assert prompt(directory, Message("system", "other"), asked) == "s:other;u:a;a:b;u:c;"
 
 
 def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
@@ -42,7 +40,7 @@ def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
         '{"temperature": 0.25, "stop": ["5"], "repeat_penalty": 1.5, "num_predict": 9, "seed": 0,'
         '"mirostat": 2, "typical_p": 1, "num_gpu": 3}'
     )
-    config = ModelConfig.read(converted(tmp_path, params=params, license="x", tomorrow="x"))
+    config = ModelConfig.read(linked(tmp_path, params=params, license="x", tomorrow="x"))
     assert (config.sampling, config.penalties) == ((0.25, 0.9, 40, 0), (1.5, 64))
     assert config.defaults == RequestDefaults(stop=("5",), max_tokens=9, seed=0)
     assert config.left_out == ("mirostat", "the Modelfile's layer tomorrow")
@@ -50,13 +48,13 @@ def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("go", "is_named"), [("<{{ .Prompt }}>", True), ("{{ .Prompt }}", False)])
 def test_the_files_own_template_is_used(tmp_path: Path, go: str, is_named: bool) -> None:
-    copy = converted(tmp_path, template=go)
-    assert prompt(copy, Message("user", "c")) == "u:c;"
-    assert ("TEMPLATE" in str(ModelConfig.read(copy).left_out)) == is_named
+    directory = linked(tmp_path, template=go)
+    assert prompt(directory, Message("user", "c")) == "u:c;"
+    assert ("TEMPLATE" in str(ModelConfig.read(directory).left_out)) == is_named
 
 
 def test_a_model_with_only_a_go_template_takes_raw_prompts_and_no_chats(tmp_path: Path) -> None:
-    tokenizer = ChatTokenizer.load(converted(tmp_path, "", template="<{{ .Prompt }}>"))
+    tokenizer = ChatTokenizer.load(linked(tmp_path, "", template="<{{ .Prompt }}>"))
     assert tokenizer.probes()
     assert tokenizer.encode_text("c", 10)
     with pytest.raises(ModelError, match="TEMPLATE of its Modelfile"):
@@ -64,14 +62,14 @@ def test_a_model_with_only_a_go_template_takes_raw_prompts_and_no_chats(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("layers", "words"),
+    ("layers", "reason"),
     [
         ({"adapter": "x"}, "ADAPTER"),
         ({"params": "[]"}, "Modelfile cannot be read"),
     ],
 )
 def test_what_cannot_be_left_out_is_refused(
-    tmp_path: Path, layers: dict[str, str], words: str
+    tmp_path: Path, layers: dict[str, str], reason: str
 ) -> None:
-    with pytest.raises(ModelError, match=words):
-        converted(tmp_path, "", **layers)
+    with pytest.raises(ModelError, match=reason):
+        linked(tmp_path, "", **layers)

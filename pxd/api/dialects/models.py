@@ -290,7 +290,7 @@ def _details(details: ModelDetails) -> dict[str, Any]:
     count = details.parameters
     size = f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.3g}M"
     return {
-        "format": "safetensors",
+        "format": details.format or "safetensors",
         "family": details.family,
         "families": [details.family] if details.family else [],
         "parameter_size": size if count else "",

@@ -37,9 +37,6 @@ from pxd.views.stored import (
 )
 from pxd.views.tables import Column, table
 
-DRY_RUNS = 4
-"""How many GGUF files are checked at a time. Each takes some hundred MB of memory."""
-
 LIST_HELP = with_examples(
     "Show all models with their states, what each machine stores of them, and its free disk. "
     "`external` files are yours or another program's, and pxd never deletes them.",
@@ -176,15 +173,10 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
 
 
 def _list_local(*, as_json: bool) -> None:
-    from concurrent.futures import ThreadPoolExecutor
-
-    from pxd.models.convert.dry_run import why_unusable
+    from pxd.models.gguf.linked_directory import why_unusable
     from pxd.models.local_models import local_models
 
-    found = local_models()
-    with ThreadPoolExecutor(DRY_RUNS) as pool:
-        reasons = pool.map(why_unusable, [each.source for each in found])
-    models = [replace(each, unusable=why) for each, why in zip(found, reasons, strict=True)]
+    models = [replace(each, unusable=why_unusable(each.source)) for each in local_models()]
     if as_json:
         print_json({"models": models})
     elif models:

@@ -17,10 +17,10 @@ MAX_FAILURE = 1000
 
 
 class CopyJob(msgspec.Struct, frozen=True, tag=True):
-    """Fill the new directory `target` from `source`, which is a GGUF file or Ollama's manifest of
-    one to convert, or a model to merge an `adapter` into or to quantise to `bits`."""
+    """Fill the new directory `target` from `source`, a model to merge an `adapter` into or to
+    quantise to `bits`."""
 
-    kind: Literal["gguf", "merge", "quantize"]
+    kind: Literal["merge", "quantize"]
     source: str
     target: str
     adapter: str = ""

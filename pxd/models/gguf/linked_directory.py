@@ -10,7 +10,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -65,6 +65,13 @@ def linked_directory(file: Path, root: Path) -> Path:
         if not os.path.isdir(directory):  # Otherwise, another thread was faster.
             raise disk_error(file.name, error) from error
     return directory
+
+
+@contextmanager
+def temporary_directory(file: Path) -> Iterator[Path]:
+    """Provide the directory for a file meanwhile. Raises `ModelError`."""
+    with tempfile.TemporaryDirectory(prefix="pxd-") as root:
+        yield linked_directory(file, Path(root))
 
 
 def why_unusable(source: str) -> str:
@@ -185,5 +192,10 @@ def _pooling(header: GgufHeader, config: Config) -> dict[str, object]:
 def _fitting_projectors(file: Path, hidden_size: int) -> Iterator[Path]:
     for path in projectors_of(file):
         with suppress(ModelError):  # The model runs without it.
-            if typed(read_header(path), "clip.vision.projection_dim", int) == hidden_size:
+            header = read_header(path)
+            # In older files, only the projector's tensors have that size.
+            sizes = {typed(header, "clip.vision.projection_dim", int)}.union(
+                *(each.shape for name, each in header.tensors.items() if not name.startswith("v."))
+            )
+            if hidden_size in sizes:
                 yield path

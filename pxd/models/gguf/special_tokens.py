@@ -49,13 +49,15 @@ def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
             generation["infill_template"] = f"{first}{PREFIX}{second}{SUFFIX}{third}"
     if suppressed := typed(header, "tokenizer.ggml.suppress_tokens", list[int], []):
         generation["suppress_tokens"] = suppressed
-    for token in (*(ids[text] for text in (*ends, *infill)), *named("bos", "eos")):
-        kinds[token] = _CONTROL
+    for text in (*ends, *infill):
+        kinds[ids[text]] = _CONTROL
     added = {
         token: {"content": text, "special": kind != _USER_DEFINED}
         for token, (text, kind) in enumerate(zip(tokens, kinds, strict=False))
         if kind in (_UNKNOWN, _CONTROL, _USER_DEFINED)
     }
     roles = {"bos": "bos", "eos": "eos", "unk": "unknown", "pad": "padding", "sep": "seperator"}
-    texts = {f"{role}_token": tokens[token] for role, key in roles.items() for token in named(key)}
+    texts: Config = {
+        f"{role}_token": tokens[token] for role, key in roles.items() for token in named(key)
+    }
     return texts | {"added_tokens_decoder": added}, generation

@@ -8,9 +8,10 @@ import msgspec
 from pxd.chat.reasoning import markers_of
 from pxd.models.config import ModelConfig
 from pxd.models.files_digest import MAX_FILE_BYTES
+from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import infill_template
 from pxd.models.pooling import read_embedding
-from pxd.models.template_files import DEFAULT, read_templates
+from pxd.models.template_files import DEFAULT, TOKENIZER_CONFIG, read_templates
 from pxd.models.vision import read_vision
 from pxd.wire import DECODE_ERRORS
 
@@ -21,6 +22,7 @@ class _AddedToken(msgspec.Struct):
 
 class _Tokenizer(msgspec.Struct):
     added_tokens: list[_AddedToken] = []
+    added_tokens_decoder: dict[str, _AddedToken] = {}
 
 
 def read_capabilities(directory: Path) -> tuple[str, ...]:
@@ -41,11 +43,14 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
 
 
 def _added_tokens(directory: Path) -> set[str]:
-    path = directory / "tokenizer.json"
+    path = directory / (TOKENIZER_CONFIG if is_gguf(directory) else "tokenizer.json")
     if not path.is_file() or path.stat().st_size > MAX_FILE_BYTES:
         return set()
     try:
         tokenizer = msgspec.json.decode(path.read_bytes(), type=_Tokenizer)
     except DECODE_ERRORS:
         return set()  # Loading the model says what is wrong with it.
-    return {token.content for token in tokenizer.added_tokens}
+    return {
+        token.content
+        for token in (*tokenizer.added_tokens, *tokenizer.added_tokens_decoder.values())
+    }

@@ -8,24 +8,39 @@ from pathlib import Path
 from pxd.cluster.records import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
+from pxd.models.gguf.directory import read_model, typed, weight_files
 from pxd.planning.cost.config import cost_from_config
+from pxd.weights.gguf import TYPES
 from pxd.weights.safetensors import read_header
 from pxd.wire import MAX_COUNT
+
+_MIXES = {
+    10: "Q2_K", 11: "Q3_K_S", 12: "Q3_K_M", 13: "Q3_K_L", 14: "Q4_K_S", 15: "Q4_K_M", 16: "Q5_K_S",
+    17: "Q5_K_M", 18: "Q6_K", 21: "Q2_K_S", 22: "IQ3_XS", 27: "IQ3_M", 28: "IQ2_S", 29: "IQ2_M",
+    30: "IQ4_XS",
+}  # fmt: skip
+"""llama.cpp's file types that mix types of tensors."""
 
 
 def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
     """Raises `ModelError` and `OSError`."""
     config = ModelConfig.read(directory)
-    if config.quantization is None and model_files.exact:
+    if model_files.format == "gguf":
+        parameters, precision = _from_gguf(directory)
+    elif config.quantization is None and model_files.exact:
         parameters, precision = _from_headers(directory, model_files)
     else:
         parameters, precision = _from_config(config)
+    dated = (
+        weight_files(directory)[0] if model_files.format == "gguf" else directory / "config.json"
+    )
     return ModelDetails(
         family=_word(model_files.architecture),
         parameters=min(parameters, MAX_COUNT),
         precision=_word(precision),
         hidden_size=model_files.hidden_size or 0,
-        modified=min(max(0, int((directory / "config.json").stat().st_mtime)), MAX_DATE),
+        format=model_files.format,
+        modified=min(max(0, int(dated.stat().st_mtime)), MAX_DATE),
     )
 
 
@@ -36,6 +51,15 @@ def _from_headers(directory: Path, model_files: ModelFiles) -> tuple[int, str]:
         for tensor in read_header(directory / file).values():
             by_type[tensor.dtype] += math.prod(tensor.shape)
     return by_type.total(), max(by_type, key=by_type.__getitem__, default="")
+
+
+def _from_gguf(directory: Path) -> tuple[int, str]:
+    header = read_model(directory)
+    by_type: Counter[str] = Counter()
+    for tensor in header.tensors.values():
+        by_type[TYPES[tensor.type][0]] += math.prod(tensor.shape)
+    mix = _MIXES.get(typed(header, "general.file_type", int, 0))
+    return by_type.total(), mix or max(by_type, key=by_type.__getitem__, default="")
 
 
 def _from_config(config: ModelConfig) -> tuple[int, str]:

@@ -50,7 +50,7 @@ class ModelManager:
         self._library = library = ModelLibrary(
             cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
         )
-        library.store.discard_unfinished()
+        library.clean_up()
         self._inventory = Inventory(cluster, library)
         self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
         self._server = FileServer(network, cluster, library)

@@ -3,6 +3,7 @@
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import trio
 
@@ -18,6 +19,7 @@ from pxd.cluster.model_names import (
 )
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
+from pxd.models.gguf.linked_directory import temporary_directory
 from pxd.models.hugging_face import local_directory
 from pxd.serving.cluster import Cluster
 from pxd.settings import DEMO_MODEL
@@ -114,16 +116,21 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
 
 
 async def _has_files_of(cluster: Cluster, name: str, source: str) -> bool:
-    """Whether a directory here has exactly the files of the model that is called `name`."""
-    is_here = os.path.isabs(source) and os.path.isdir(source)
-    directory = await trio.to_thread.run_sync(local_directory, source) if is_here else None
-    if directory is None:
+    """Whether a directory or GGUF file here has exactly the files of the model `name`."""
+    if not os.path.isabs(source) or not os.path.exists(source):
         return False
-    files_digest = await trio.to_thread.run_sync(digest_files, directory, abandon_on_cancel=True)
+    files_digest = await trio.to_thread.run_sync(_digest, source, abandon_on_cancel=True)
     with trio.move_on_after(DIGEST_TIMEOUT_S):
         while not (digests := _files_digests(cluster, name)) and name in cluster.choice.names:
             await cluster.changed.event.wait()
     return files_digest in digests
+
+
+def _digest(source: str) -> str:
+    if os.path.isdir(source):
+        return digest_files(local_directory(source) or Path(source))
+    with temporary_directory(Path(source)) as directory:
+        return digest_files(directory)
 
 
 def _files_digests(cluster: Cluster, name: str) -> set[str]:

@@ -12,14 +12,21 @@ from typing import TypeVar
 import trio
 
 from pxd.cluster.model_choice import served
-from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
+from pxd.cluster.model_names import (
+    called,
+    full_name,
+    gguf_commit,
+    is_gguf_source,
+    may_be_gguf,
+    split_adapter,
+    with_adapter,
+)
 from pxd.cluster.model_spec import Revision
-from pxd.executors.protocol import ExecutorError
+from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
 from pxd.models.catalogue import asked_for, repository_of, unknown_model_advice
 from pxd.models.config import ModelConfig
-from pxd.models.convert.dry_run import why_unusable
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import (
     ChecksumError,
@@ -28,6 +35,7 @@ from pxd.models.errors import (
     ModelError,
     NoSuchModel,
 )
+from pxd.models.gguf.linked_directory import why_unusable
 from pxd.models.integrity import verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.local_models import find_local
@@ -36,8 +44,7 @@ from pxd.models.template_files import read_templates
 from pxd.models.vision import read_image_processor, vision_of
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
-from pxd.serving.models.converted_gguf import converted
-from pxd.serving.models.converter import START_BYTES, Converter
+from pxd.serving.models.converter import Converter
 from pxd.serving.models.name_resolution import known_sources
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.peers.fetch_model import PeerFetcher
@@ -106,7 +113,9 @@ class ModelSource:
         cluster's revision, unless there is none or the hub has an `update`. This also checks that a
         copy made here is still like its original.
         """
-        wanted = await self._copied(name)
+        # This says what is wrong with a GGUF file.
+        await in_thread(self._library.linked, self._cluster.local_sources.get(name, ""))
+        wanted = await self._adapted(name)
         async with self._fetching[name]:
             with self.working_on(name) as step:
                 wanted = wanted or await self._meant(name, update=update)
@@ -120,32 +129,39 @@ class ModelSource:
         if digests := {each.fingerprint for each in self._fetcher.user_directories(name).values()}:
             return current if current.files_digest in digests else Revision("", "", min(digests))
         source = await in_thread(self._library.source, name)
-        if not (update and current.commit and hugging_face.is_hub_id(source)):
+        gguf = full_name(source) if gguf_commit(source) else ""
+        repository = gguf.partition(":")[0] or source
+        if not (update and current.commit and hugging_face.is_hub_id(repository)):
             return current
         try:
-            commit = await in_thread(hugging_face.latest_commit, source)
+            commit = await in_thread(hugging_face.latest_commit, repository)
         except ModelError as error:
             log.warning("%s stays as it is, as the hub cannot be asked: %s", name, error)
             return current
         if commit == current.commit:
             return current
-        path = await in_thread(hugging_face.fetch_metadata, source, lambda _: None, commit)
+        if gguf:
+            file = await self._fetch_gguf(f"{repository}:{Path(source).name}")
+            source = self._cluster.local_sources[name] = str(file)
+        path = await in_thread(self._fetch_metadata, source, lambda _: None, commit)
         return await in_thread(self._library.identify, name, path)
 
     async def files(self, name: str, revision: Revision | None) -> tuple[Path, Revision]:
         """Everything but the weights of a `revision`, or of the cluster's."""
         wanted = revision or self.revision(name)
         if await in_thread(self._library.store.find, name) is None:
-            await self._copied(name)
+            await self._adapted(name)
         # Weights without an index come with the metadata. Other models must not wait for those.
         async with self._fetching[name]:
             with self.working_on(name) as step:
                 path = await self._metadata(name, step, wanted)
         found = await in_thread(self._library.identify, name, path)
         if not wanted.matches(found):
+            [source, *_] = self._cluster.sources_of(name)
+            changed = source if is_gguf_source(source) else path
             raise ModelError(
-                f"{path} has other files than were last pulled or chosen, and no online machine "
-                f"has those; `pxd pull {self._cluster.sources_of(name)[0]}` takes these"
+                f"{changed} has other files than were last pulled or chosen, and no online machine "
+                f"has those; `pxd pull {source}` takes these"
             )
         return path, found
 
@@ -160,13 +176,13 @@ class ModelSource:
         if adapter:
             return with_adapter(await self.located(model, notes=notes), adapter)
         known = called(asked, known_sources(self._cluster))
-        # Users delete GGUF files, and pxd's copies of them, and may want the model again.
+        # Users delete GGUF files, and may want the model again.
         is_here = known and (not may_be_gguf(asked) or await self._has_files(known))
         if is_here or os.path.isabs(asked):
             return asked
         if found := await in_thread(partial(find_local, asked, hub_only=hub_only)):
-            async with self._converter.lend(START_BYTES):
-                why = await in_thread(why_unusable, found.source)
+            has_other = "/" in repository_of(asked) and repository_of(asked) != asked
+            why = await self._why_unusable(found.source, asks_executor=has_other)
             if not why:
                 return found.source
             note = f"{found.program} has {found.name}, but pxd cannot run that file: {why}"
@@ -182,39 +198,30 @@ class ModelSource:
             return chosen.get(asked_for(asked, chosen) or "", repository)
         if not may_be_gguf(asked):
             return asked
+        return str(await self._fetch_gguf(asked) or asked)
+
+    async def _why_unusable(self, source: str, *, asks_executor: bool) -> str:
+        """Why pxd cannot run another program's file. Ollama has some for an engine of its own."""
+        why = await in_thread(why_unusable, source)
+        if not why and asks_executor and os.path.isfile(source):
+            try:
+                await self._check(source, Revision())
+            except (ModelError, ExecutorError, ExecutorDied) as error:
+                return str(error)
+        return why
+
+    async def _fetch_gguf(self, asked: str) -> Path | None:
         async with self._converting:
             with self.working_on(asked) as step:
 
                 def downloaded(done: float) -> None:
                     step(f"fetching it from the hub, {done:.0%} here")
 
-                file = await in_thread(hugging_face.fetch_gguf, asked, downloaded)
-                return str(file) if file else asked
+                return await in_thread(hugging_face.fetch_gguf, asked, downloaded)
 
     async def _has_files(self, name: str) -> bool:
         """Whether this node or another one has files of a model."""
-        here = await in_thread(self._library.gguf, name) or await in_thread(
-            self._library.find, name
-        )
-        return here is not None or bool(self.holders(name))
-
-    async def _copied(self, name: str) -> Revision | None:
-        """Make the copy that a name stands for here, if any, and if it is not made yet."""
-        return await self._converted(name) or await self._adapted(name)
-
-    async def _converted(self, name: str) -> Revision | None:
-        """Convert the GGUF file that the user gave for a model here, if any. That may take long, so
-        other models can be described meanwhile."""
-        file = await in_thread(self._library.gguf, name)
-        # What has that path on another node may be another file.
-        if file is None or name not in self._cluster.local_sources:
-            return None
-        async with self._converting:
-            with self.working_on(name) as step:
-                store = self._library.store
-                return Revision(
-                    files_digest=await converted(store, self._converter, name, file, step)
-                )
+        return await in_thread(self._library.find, name) is not None or bool(self.holders(name))
 
     async def _adapted(self, name: str) -> Revision | None:
         """Merge the adapter that the user gave for a model here, if any, into a copy of it."""
@@ -300,9 +307,7 @@ class ModelSource:
         step("fetching configuration and tokenizer")
         try:
             source = await self._source(name, hub=asked or not self._cluster.is_on_demand(name))
-            return await in_thread(
-                hugging_face.fetch_metadata, source, step.downloaded, revision.commit
-            )
+            return await in_thread(self._fetch_metadata, source, step.downloaded, revision.commit)
         except DownloadCancelled:
             raise
         except ModelError as error:
@@ -310,6 +315,9 @@ class ModelSource:
             if isinstance(error, NoSuchModel) and not self.holders(name):
                 reason = self._unknown(name, str(error)) or reason
             raise await self._explained(name, reason) from error
+
+    def _fetch_metadata(self, source: str, progress: Callable[[float], None], commit: str) -> Path:
+        return self._library.linked(source) or hugging_face.fetch_metadata(source, progress, commit)
 
     def _unknown(self, name: str, reason: str) -> str:
         """Suggest other names for one that nobody has chosen before."""
@@ -385,10 +393,13 @@ class ModelSource:
                 return await self._fetcher.layers(name, fingerprint, start, end, progress, vision)
             except ModelError as error:
                 from_peers = await self._instead_of(name, error)
-        if own is not None and await in_thread(_is_whole, own):
+        source = await in_thread(self._library.source, name)
+        is_file = await in_thread(self._library.linked, source) is not None
+        if is_file or (own is not None and await in_thread(_is_whole, own)):
+            changed = source if is_file else own
             raise ModelError(
-                f"{own} has other weights than were last pulled or chosen, and {from_peers}; "
-                f"`pxd pull {own}` takes these"
+                f"{changed} has other weights than were last pulled or chosen, and {from_peers}; "
+                f"`pxd pull {changed}` takes these"
             )
         try:
             return await self._elsewhere(

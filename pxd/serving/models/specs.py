@@ -11,7 +11,6 @@ import trio
 from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import check_tokenizer
 from pxd.cluster.causes import Cause
-from pxd.cluster.model_names import is_gguf_source
 from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.config import ModelConfig
@@ -134,8 +133,7 @@ class ModelSpecs:
         self, name: str, model: DescribedModel, variant: ModelVariant
     ) -> ModelCost | Cause:
         if model.vision is None:
-            is_gguf = any(map(is_gguf_source, self._cluster.sources_of(name)))
-            return Cause("gguf" if is_gguf else "text-model")
+            return Cause("text-model")
         try:
             if not (why := model.vision.refusal):
                 doing = "testing its vision encoder"

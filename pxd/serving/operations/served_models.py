@@ -322,7 +322,7 @@ class ServedModels:
 
 
 def _is_copied(asked: str) -> bool:
-    """Whether a model has to be made here, of a GGUF file or with an adapter."""
+    """Whether a model is made here, of a GGUF file or with an adapter."""
     return os.path.isfile(asked) or bool(split_adapter(asked)[1])
 
 

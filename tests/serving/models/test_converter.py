@@ -48,7 +48,7 @@ def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         code = WORKER.format(memory=memory, takes=takes)
         monkeypatch.setattr(converter, "COMMAND", (sys.executable, "-c", code))
         seen: list[float] = []
-        await own.run(CopyJob("gguf", "", str(tmp_path / "copy")), "copying", seen.append)
+        await own.run(CopyJob("merge", "", str(tmp_path / "copy")), "copying", seen.append)
         return round(1000 * seen[0])
 
     return run

@@ -353,10 +353,11 @@ async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
     manifest.parent.mkdir(parents=True)
     write_ollama(tmp_path, file).rename(manifest)
     assert (await models.located("qwen3:8b", notes=notes), notes) == (str(manifest), [])
-    file.write_bytes(file.read_bytes().replace(b"llama", b"other"))
+    file.write_bytes(file.read_bytes()[:-1000])
     write_ollama(tmp_path, file).rename(manifest)
     assert await models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
-    assert "Ollama has qwen3:8b, but pxd cannot run that file: its architecture" in notes[0]
+    assert "Ollama has qwen3:8b, but pxd cannot run that file" in notes[0]
+    assert "damaged or incomplete" in notes[0]
     manifest.rename(manifest.with_name("mine"))
     with pytest.raises(ModelError, match=r"Ollama has qwen3:mine.*pxd models search"):
         await models.located("qwen3:mine")
@@ -371,7 +372,7 @@ async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
 
     def fetch(name: str, _: object) -> Path:
         assert name == asked
-        file.touch()
+        write_gguf(file)
         return file
 
     monkeypatch.setattr(hugging_face, "fetch_gguf", fetch)
