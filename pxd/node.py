@@ -67,7 +67,7 @@ from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import LinkProber
-from pxd.serving.status.recommendations import recommend
+from pxd.serving.status.recommendations import better_files, recommend
 from pxd.serving.status.search import search_models
 from pxd.serving.status.view import (
     Planning,
@@ -435,7 +435,8 @@ class Node:
     async def status_with_speeds(self) -> ClusterStatus:
         status, plan, members = self.status(), self.cluster.plan, dict(self.cluster.members)
         models = await trio.to_thread.run_sync(with_speeds, status.models, plan, members)
-        return msgspec.structs.replace(status, models=models)
+        pulls = await trio.to_thread.run_sync(list, better_files(status.stored, members))
+        return msgspec.structs.replace(status, models=models, better_files=pulls)
 
     def metrics(self) -> bytes:
         return self.data_plane.metrics()

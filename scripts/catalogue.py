@@ -6,7 +6,7 @@ Of the makers' quantisations, only MXFP4 is loaded; tests/executors/test_formats
 SGLang need not be installed: it only has to accept the configuration, and tests/sglang loads them.
 
 With --hub, it first fetches each repository's configuration and the headers of its tensors, and
-stores the cost that these and an executor's dry run give.
+stores the cost that these and an executor's dry run give, and the sizes of the GGUF files.
 
 To add a model, add its name, strengths and repositories' ids, and run this with --hub.
 """
@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
-from huggingface_hub import get_safetensors_metadata, hf_hub_download
+from huggingface_hub import get_paths_info, get_safetensors_metadata, hf_hub_download
 from safetensors.numpy import load_file, save_file
 
 from pxd.cluster.executor_kinds import KINDS
@@ -33,6 +33,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalogue
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.describe import INDEX_NAME
+from pxd.models.hugging_face import find_gguf
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, with_tensors
@@ -227,6 +228,11 @@ def _fetch(entry: Config) -> None:
     for repository in entry["repositories"]:
         file = Path(hf_hub_download(repository["id"], "config.json"))
         entry["config"], repository["quantization"] = split_config(json.loads(file.read_text()))
+        repository.pop("checked", None)
+    for gguf in entry.get("gguf", ()):
+        files = get_paths_info(gguf["id"].partition(":")[0], find_gguf(gguf["id"]))
+        gguf["size"] = sum(getattr(each, "size", 0) for each in files)
+        gguf.pop("checked", None)
 
 
 def _stored_cost(repository: str, directory: Path) -> Config:

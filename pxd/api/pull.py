@@ -24,7 +24,7 @@ from pxd.api.model_permissions import permitted
 from pxd.api.request_body import read_json_body
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import without_affixes
-from pxd.models.catalogue import asked_for, repositories_of, repository_of, unknown_model_advice
+from pxd.models.catalogue import asked_for, repositories_of, unknown_model_advice
 from pxd.models.hugging_face import DEMO, is_hub_id
 from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import listed_models, removal_sentences
@@ -86,7 +86,7 @@ class PullAndDelete:
     def _public(self, name: str) -> str:
         """Return a name of the hub or of a listed model; local files play no part. Raises
         `ApiError`."""
-        if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repository_of(name))):
+        if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repositories_of(name)[0])):
             return name
         status = self._daemon.status()
         names = [model.name for model in listed_models(status)]
@@ -116,7 +116,7 @@ class _Pull:
 
     def progress(self, status: ClusterStatus) -> Line:
         repositories = {each.lower() for each in repositories_of(self._asked)}
-        repositories.add(self._asked.partition(":")[0].lower())
+        repositories |= {each.partition(":")[0] for each in repositories}
         for each in (each for each in status.downloads if each.node == status.self_id):
             if each.model == self._name or each.repository.lower() in repositories:
                 return self.transferred(each.done, each.total)

@@ -180,12 +180,12 @@ def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
 
 
 def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
-    from pxd.models.catalogue import catalogue
+    from pxd.models.catalogue import entry_called
     from pxd.models.gguf.linked_directory import temporary_directory
     from pxd.models.hugging_face import fetch_metadata
     from pxd.models.read_cost import read_cost, read_cost_with_vision
 
-    if known := next((each for each in catalogue() if each.name == name.lower()), None):
+    if known := entry_called(name):
         smallest = known.repositories[0]
         return known.cost(smallest), known.cost_with_vision(smallest) or ""
     try:

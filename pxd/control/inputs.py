@@ -34,7 +34,14 @@ Key = frozenset[tuple[str, int, int | None, tuple[float, float] | None]]
 def inputs_of(name: str, cost: ModelCost, members: Members, context: int = 0) -> PlanInputs:
     """Build a plan's inputs from the current records, with the speeds that nodes measured.
     `context` is what people asked for, if anything."""
-    present = [record for record in present_nodes(members) if name not in quarantined_for(record)]
+    return inputs_for(name, cost, present_nodes(members), context)
+
+
+def inputs_for(
+    name: str, cost: ModelCost, records: Iterable[NodeRecord], context: int = 0
+) -> PlanInputs:
+    """Like `inputs_of`, for nodes that are known to take part."""
+    present = [record for record in records if name not in quarantined_for(record)]
     there = {record.id for record in present}
     links = (link for record in present for link in _links(record) if link.b in there)
     return PlanInputs(

@@ -9,23 +9,32 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.model_names import called, nearest, others, without_affixes
-from pxd.cluster.plan_memory import usable_bytes
-from pxd.cluster.records import NodeRecord
+from pxd.cluster.records import LLAMA_CPP, NodeRecord
+from pxd.control.inputs import inputs_for
+from pxd.models.read_cost import scaled_cost
 from pxd.models.vision import with_vision
-from pxd.planning.capacity import StageSizes
+from pxd.planning.context import BASE_CONTEXT, MIN_CONTEXT
 from pxd.planning.cost.encoders import encoder_cost, max_positions
-from pxd.planning.model import AGENT_CONTEXT, ModelCost, offer_id
-from pxd.planning.working_memory import working_bytes
+from pxd.planning.fallbacks import USEFUL_CONTEXT, holds_model, with_fallbacks
+from pxd.planning.model import AGENT_CONTEXT, ExecutorRefusal, ModelCost
 
-FAST_ENOUGH = 30.0
-"""Tokens per second. Below that, smaller weights gain more than a better executor."""
 
+class _Fit(NamedTuple):
+    """A demand on memory. Only the last resort does without images, or has layers on the CPUs
+    beside GPUs."""
+
+    context: int
+    is_last: bool = False
+
+
+_AGENT, _AT_ALL = _Fit(AGENT_CONTEXT), _Fit(MIN_CONTEXT, is_last=True)
 
 _PER_LAYER = (
     *("layer_bytes", "kv_bytes_per_token", "layer_flops", "attention_flops"),
@@ -63,14 +72,19 @@ class Repository(msgspec.Struct, frozen=True):
     executors: tuple[str, ...] = ()
     """Those that loaded a small model of this architecture, with tensors named as here. SGLang has
     only accepted its configuration."""
+    size: int = 0
+    """Only of a GGUF file, which has no `cost`: its bytes. Its `id` is OWNER/NAME:QUANTISATION."""
+    checked: bool = True
+    """If not, its name and size are from public mentions or estimated, and were never compared with
+    the hub. `python -m scripts.catalogue --hub` does that."""
+
+    @property
+    def is_gguf(self) -> bool:
+        return self.size > 0
 
     def runs_on(self, node: NodeRecord) -> bool:
-        return any(kind in self.executors for each in node.devices for kind in each.executors)
-
-    def runs_best_on(self, node: NodeRecord) -> bool:
-        """Whether the executor that the node prefers runs it."""
-        kinds = (each.executors_of(False) for each in node.devices[:1])
-        return any(kind in self.executors for each in kinds for kind in each[:1])
+        kinds = (LLAMA_CPP,) if self.is_gguf else self.executors
+        return any(kind in kinds for each in node.devices for kind in each.executors)
 
 
 class CatalogueEntry(msgspec.Struct, frozen=True):
@@ -78,61 +92,95 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
     """As Ollama's users write it: qwen3:8b."""
     good_at: str
     repositories: Sequence[Repository]
-    """The smallest first, the makers' own last."""
+    """In safetensors: the smallest first, the makers' own last."""
     config: dict[str, Any] = {}
     parameters: int = 0
     """Only of an encoder."""
     max_tokens: int = 0
     """An encoder's limit, if that is below the number of its positions."""
+    gguf: Sequence[Repository] = ()
+    """Q4_K_M or its like first, then smaller ones."""
+    splits_gguf: bool = True
+    """Whether llama.cpp can run its architecture in stages."""
 
     def cost(self, repository: Repository) -> ModelCost:
+        if repository.is_gguf:
+            cost = scaled_cost(self.cost(self.repositories[0]), repository.size)
+            splits = cost.splits if self.splits_gguf else ()
+            return replace(cost, gguf=True, splits=splits, expansion=1.0, refusals=(), shardings=())
         if repository.cost is None:
             context = self.max_tokens or max_positions(self.config)
-            return encoder_cost(self.config, self.parameters, context)
-        return repository.cost.expanded()
+            cost = encoder_cost(self.config, self.parameters, context)
+        else:
+            cost = repository.cost.expanded()
+        unable = (kind for kind in KINDS if kind not in repository.executors)
+        return replace(cost, refusals=tuple(map(ExecutorRefusal, unable)))
 
     def cost_with_vision(self, repository: Repository) -> ModelCost | None:
         """None if it cannot see."""
         return with_vision(self.cost(repository), self.config)
 
     def repository_for(self, nodes: Collection[NodeRecord]) -> Repository:
+        """Choose the files for `nodes`: those of their fast executor if these fit with an agent's
+        context, else GGUF, unless safetensors are all that can run or fit."""
+        if not nodes:
+            return self.repositories[0]
+        fast = {_fast_executor(node) for node in nodes}
+        for each in self.repositories:
+            if len(fast) == 1 and fast <= {*each.executors} and self._fits(each, nodes, _AGENT):
+                return each
+        options = (
+            # A longer context is worth three bits instead of four, but not two.
+            *((each, _Fit(BASE_CONTEXT)) for each in self.gguf[:2]),
+            *((each, fit) for fit in (_Fit(USEFUL_CONTEXT), _AT_ALL) for each in self.gguf),
+        )
+        gguf = next((each for each, fit in options if self._fits(each, nodes, fit)), None)
+        # Groups need safetensors, and a CPU with llama.cpp is slower than a GPU without it.
+        suits = any(node.devices[0].runs(True) and node.tensor_parallel == 1 for node in nodes)
+        if gguf and suits:
+            return gguf
+        other = self.safetensors_for(nodes)
+        if self._fits(other, nodes, _AT_ALL) or not self.gguf:
+            return other
+        return gguf or (self.gguf[-1] if any(map(self.gguf[-1].runs_on, nodes)) else other)
+
+    def safetensors_for(self, nodes: Collection[NodeRecord]) -> Repository:
         """Choose the repository that most of `nodes` run, of those that fit their memory. If none
-        fits, choose the smallest that any of them runs.
+        fits, choose the smallest that any of them runs."""
 
-        A larger one goes first if more nodes run it on their preferred executor, and it is
-        `_comfortable` for them.
-        """
-        able = [[node for node in nodes if each.runs_on(node)] for each in self.repositories]
-        if not any(able):
-            # Executors that were never tried are most likely to read the makers' files.
-            return self.repositories[-1 if nodes else 0]
+        def rank(repository: Repository) -> tuple[int, int, bool]:
+            running = [node for node in nodes if repository.runs_on(node)]
+            fits = self._fits(repository, running, _AT_ALL)
+            fast = sum(_fast_executor(node) in repository.executors for node in running)
+            return len(running) * fits, fast * fits, bool(running)
 
-        def rank(index: int) -> tuple[int, int, bool]:
-            repository, running = self.repositories[index], able[index]
-            cost = self.cost(repository)
-            fits = cost.total_bytes <= usable_bytes(running).total()
-            best = sum(map(repository.runs_best_on, running)) * _comfortable(running, cost)
-            return len(running) * fits, best, bool(running)
+        best = max(self.repositories, key=rank)
+        # Executors that were never tried are most likely to read the makers' files.
+        return best if any(map(best.runs_on, nodes)) else self.repositories[-1]
 
-        return self.repositories[max(range(len(able)), key=rank)]
+    def _fits(self, repository: Repository, nodes: Collection[NodeRecord], fit: _Fit) -> bool:
+        cost = (not fit.is_last and self.cost_with_vision(repository)) or self.cost(repository)
+        tokens = min(fit.context, cost.context) if not cost.encoder else 0
+        inputs = inputs_for(repository.id, cost, [*filter(repository.runs_on, nodes)], tokens)
+        eased = with_fallbacks(inputs)
+        on_cpus = any(offer.fallback_layers for offer in eased.offers)
+        return holds_model(eased) and (fit.is_last or not on_cpus)
+
+    def better_than(self, held: Repository, nodes: Collection[NodeRecord]) -> Repository | None:
+        """What would be chosen now, if that is another format or has more bits, or fits at last."""
+        best = self.repository_for(nodes)
+        if best == held or not self._fits(best, nodes, _AT_ALL):
+            return None
+        is_better = best.is_gguf != held.is_gguf or best.size > held.size
+        return best if is_better or not self._fits(held, nodes, _AT_ALL) else None
 
 
-def _comfortable(nodes: Collection[NodeRecord], cost: ModelCost) -> bool:
-    """Whether a model fits with an agent's context, without the CPUs beside GPUs, and whether
-    their memory is fast enough for its weights."""
-    idle = sum((each.total - each.active) * each.bytes_each for each in cost.experts if each)
-    needed = (cost.total_bytes - idle) * FAST_ENOUGH / 1e9
-    if any(0 < device.bandwidth < needed for node in nodes for device in node.devices[:1]):
-        return False
-    usable, working = usable_bytes(nodes), working_bytes(cost)
-    memory = sum(
-        max(0, usable[offer_id(node.id, index)] - device.overhead - working)
-        for node in nodes
-        for index, device in enumerate(node.devices)
-        if not node.is_fallback(index, cost.gguf)
-    )
-    kv = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv(0, cost.layers)
-    return cost.total_bytes + kv <= memory
+def _fast_executor(node: NodeRecord) -> str:
+    """MLX on a Mac, or SGLang where it works; else empty."""
+    first = node.devices[0]
+    kind = "".join(first.executors_of(gguf=False)[:1])
+    is_fast = first.kind == "metal" if kind == "mlx" else kind == "sglang" and not node.downgrades
+    return kind if is_fast else ""
 
 
 @cache
@@ -141,18 +189,14 @@ def catalogue() -> tuple[CatalogueEntry, ...]:
     return msgspec.json.decode(path.read_bytes(), type=tuple[CatalogueEntry, ...])
 
 
-def repository_of(name: str, nodes: Collection[NodeRecord] = ()) -> str:
-    """The hub's repository that a short name means on `nodes`; any other name stays as it is."""
-    return next((each.repository_for(nodes).id for each in _entries(name)), name)
-
-
 def repositories_of(name: str) -> list[str]:
     """All that a short name may mean; for any other name, only that."""
-    return [one.id for each in _entries(name) for one in each.repositories] or [name]
+    entry = entry_called(name)
+    return [each.id for each in (*entry.repositories, *entry.gguf)] if entry else [name]
 
 
-def _entries(name: str) -> list[CatalogueEntry]:
-    return [each for each in catalogue() if each.name == without_affixes(name).lower()]
+def entry_called(name: str) -> CatalogueEntry | None:
+    return next((each for each in catalogue() if each.name == without_affixes(name).lower()), None)
 
 
 def asked_for(name: str, models: Mapping[str, str]) -> str | None:
@@ -165,8 +209,8 @@ def asked_for(name: str, models: Mapping[str, str]) -> str | None:
 def unknown_model_advice(asked: str, names: Collection[str]) -> str:
     """What to say after "there is no such model": the nearest of `names` and of the well-known
     models, and how to find others."""
-    if known := _entries(asked):
-        return f"`pxd pull {known[0].name}` downloads it; {others(asked, names)}"
+    if known := entry_called(asked):
+        return f"`pxd pull {known.name}` downloads it; {others(asked, names)}"
     found = [others(asked, names)] if names else []
     here = {name: name for name in names}
     near = nearest(asked, (each.name for each in catalogue()))

@@ -162,6 +162,17 @@ def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
         return _fetch_files(repository, str(found.sha), parts, progress)[0]
 
 
+def find_gguf(name: str) -> list[str]:
+    """The hub's files that OWNER/REPO:Q4_K_M means. Raises `ModelError`."""
+    repository, _, wanted = name.partition(":")
+    with _hub_errors(repository):
+        from huggingface_hub import HfApi
+
+        files = HfApi().model_info(repository, timeout=ASK_TIMEOUT_S).siblings or ()
+    models = [each.rfilename for each in files if is_model(each.rfilename)]
+    return list(map(str, part_names(Path(choose_gguf(repository, models, wanted)))))
+
+
 def choose_gguf(repository: str, files: list[str], wanted: str) -> str:
     """Choose by quantisation or file name. If none is wanted, take the usual quantisation, or the
     only file. Raises `ModelError`."""

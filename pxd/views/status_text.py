@@ -141,7 +141,8 @@ class StatusText:
         """List (node, what is wrong with it), the more serious first."""
         status = self._status
         own = self.name(status.self_id)
-        found = self._node_warnings() + [(own, clean(hint)) for hint in status.hints]
+        hints = (*status.hints, *status.better_files)
+        found = self._node_warnings() + [(own, clean(hint)) for hint in hints]
         if status.waits_for:
             found.append((own, f"is about to leave and waits for {clean(status.waits_for)}"))
         for node in status.nodes:

@@ -402,6 +402,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""
     uptime: float = 0.0
     hints: list[str] = []
+    better_files: list[str] = []
+    """Sentences that offer pulls of files which suit the machines better than those on disk."""
     stored: list[StoredModel] = []
     aliases: dict[str, str] = {}
     """The model of each alias."""

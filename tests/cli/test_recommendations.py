@@ -11,7 +11,7 @@ from .tools import pxd, write_daemon_file
 def test_it_says_what_fits_and_what_is_missing(server: LiveServer, default_instance: Path) -> None:
     write_daemon_file(default_instance, server.url)
     lines = pxd("models").stdout.splitlines()
-    assert " ".join(lines[1].split()) == "qwen3:8b 5.0 GiB 7.0 GiB fits reasoning"
+    assert " ".join(lines[1].split()) == "qwen3:8b safetensors 5.0 GiB 7.0 GiB fits reasoning"
     assert "needs 60.0 GiB more" in lines[2]
     assert "`pxd run qwen3:8b`" in lines[6]
     assert json.loads(pxd("models", "--json").stdout)[0]["repository"].endswith("Qwen3-8B-4bit")

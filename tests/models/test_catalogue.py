@@ -4,18 +4,21 @@ from typing import Any
 
 import pytest
 
-from pxd.cluster.records import Device, NodeRecord
+from pxd.cluster.records import Device, Downgrade, NodeRecord
 from pxd.models.catalogue import (
     CatalogueEntry,
     Repository,
     StoredCost,
     asked_for,
     catalogue,
-    repository_of,
+    entry_called,
 )
 from pxd.planning.cost.config import cost_from_config
 
 PUBLISHED = {
+    "glm-5.3": 744,
+    "deepseek-v4:flash": 284,
+    "qwen3.8:27b": 27,
     "glm-5.2": 744,
     "glm-5.1": 744,
     "kimi-k2.5": 1026,
@@ -73,13 +76,14 @@ def test_the_stored_costs_are_those_of_the_published_models() -> None:
     assert sizes == pytest.approx(PUBLISHED, rel=0.02)
 
 
-def test_a_short_name_means_a_repository_and_any_other_itself() -> None:
-    assert repository_of("qwen3:8b") == "mlx-community/Qwen3-8B-4bit"
-    assert repository_of("Qwen/Qwen3-8B") == "Qwen/Qwen3-8B"
-
-
 def test_a_short_name_finds_a_model_from_any_of_its_repositories() -> None:
     assert asked_for("qwen3:8b", {"Qwen3-8B": "Qwen/Qwen3-8B"}) == "Qwen3-8B"
+    name = "Qwen3-8B-GGUF:UD-Q3_K_XL"
+    for source in (
+        name,
+        "/hub/models--unsloth--Qwen3-8B-GGUF/snapshots/0/Qwen3-8B-UD-Q3_K_XL.gguf",
+    ):
+        assert asked_for("qwen3:8b", {name: source}) == name
 
 
 @pytest.mark.parametrize(
@@ -104,23 +108,54 @@ def test_the_repository_is_one_that_most_nodes_run_and_hold(
     assert entry.repository_for(nodes).id == expected
 
 
+GIB = 1 << 30
+
+
+def mac(gib: int, kinds: tuple[str, ...] = ("llama.cpp", "mlx")) -> tuple[Device, ...]:
+    return (Device(kind="metal", executors=kinds, offer=gib * GIB),)
+
+
+def pc(gib: int, *kinds: str, host: int = 48) -> tuple[Device, ...]:
+    cpu = Device(executors=("llama.cpp", "torch"), offer=host * GIB)
+    return Device(kind="cuda", executors=kinds, offer=gib * GIB), cpu
+
+
+def records(*machines: tuple[Device, ...], **more: Any) -> list[NodeRecord]:
+    return [NodeRecord(id=str(n), name="", devices=each, **more) for n, each in enumerate(machines)]
+
+
+ALL, NO_SGLANG = ("llama.cpp", "sglang", "torch"), ("llama.cpp", "torch")
+DENSE, EXPERTS, WHOLE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
+
+
 @pytest.mark.parametrize(
-    ("gpu_gib", "gbs", "mac", "expected"),
+    ("name", "nodes", "expected"),
     [
-        (16, 900, False, "fp8"),
-        (11, 900, False, "small"),
-        (16, 200, False, "small"),
-        (16, 900, True, "small"),
+        (DENSE, records(mac(24)), "27B-4bit"),
+        (DENSE, records(mac(17)), ":UD-Q3_K_XL"),
+        (DENSE, records(mac(13)), ":UD-Q2_K_XL"),
+        (DENSE, records(mac(17, ("mlx",))), "27B-4bit"),
+        (DENSE, records(pc(48, *ALL)), "27B-FP8"),
+        (DENSE, records(pc(24, *ALL)), ":UD-Q4_K_XL"),
+        (DENSE, records(pc(48, *ALL), downgrades=(Downgrade("m", ""),)), ":UD-Q4_K_XL"),
+        (DENSE, records(pc(48, *ALL), mac(48)), ":UD-Q4_K_XL"),
+        (DENSE, records(pc(80, "torch")), "27B-4bit"),
+        (DENSE, records(pc(4, "torch", host=24)), ":UD-Q4_K_XL"),
+        (DENSE, records(pc(80, *NO_SGLANG), tensor_parallel=2), "27B-4bit"),
+        (EXPERTS, records(pc(12, *NO_SGLANG)), ":UD-Q4_K_XL"),
+        (WHOLE, records(mac(100), pc(24, *NO_SGLANG)), ":UD-Q2_K_XL"),
+        ("smollm2:135m", records(pc(24, *NO_SGLANG)), "135M-Instruct"),
     ],
 )
-def test_sglangs_repository_is_taken_if_all_run_it_and_the_gpus_hold_it(
-    gpu_gib: int, gbs: float, mac: bool, expected: str
-) -> None:
-    """Qwen3-8B in FP8 takes 8.8 GiB, and 5.6 GiB for the KV of 40,960 tokens."""
-    small = repository("small", {"quantization": {"bits": 4}}, ("mlx", "torch"))
-    fp8 = repository("fp8", {"quantization_config": {"quant_method": "fp8"}}, ("sglang", "torch"))
-    gpu = Device(kind="cuda", executors=("sglang", "torch"), offer=gpu_gib << 30, bandwidth=gbs)
-    boxes = [(gpu, Device(executors=("torch",), offer=64 << 30))]
-    boxes += [(Device(kind="metal", executors=("mlx",), offer=16 << 30),)] * mac
-    nodes = [NodeRecord(id=str(n), name="", devices=each) for n, each in enumerate(boxes)]
-    assert CatalogueEntry("m", "", [small, fp8]).repository_for(nodes).id == expected
+def test_the_planner_chooses_the_files(name: str, nodes: list[NodeRecord], expected: str) -> None:
+    entry = entry_called(name)
+    assert entry is not None
+    assert entry.repository_for(nodes).id.endswith(expected)
+
+
+def test_gguf_files_have_the_bits_that_their_names_say() -> None:
+    for entry in catalogue():
+        bits = [8 * each.size / 1e9 / PUBLISHED[entry.name] for each in entry.gguf]
+        assert bits == sorted(bits, reverse=True)
+        assert all(4.2 < each < 6 for each in bits[:1])
+        assert all(each > 2.5 for each in bits)

@@ -31,6 +31,7 @@ def recommend(
     show(
         table(
             Column("model", [each.name for each in found]),
+            Column("files", [_files(each) for each in found], rank=1),
             Column("size", [gib(each.size) for each in found], rank=1, right=True),
             Column("memory", [gib(each.memory) for each in found], right=True),
             Column("here", [_speed(each) + _context(each) for each in found]),
@@ -58,6 +59,10 @@ def _encoder_table(found: list[Recommendation]) -> RenderableType:
         Column("good at", [each.good_at for each in found], min_width=8),
         width=screen_width(),
     )
+
+
+def _files(recommendation: Recommendation) -> str:
+    return recommendation.repository.partition(":")[2] or "safetensors"
 
 
 def _good_at(recommendation: Recommendation) -> str:

@@ -25,7 +25,7 @@ from pxd.cluster.model_spec import Revision
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
-from pxd.models.catalogue import asked_for, repository_of, unknown_model_advice
+from pxd.models.catalogue import CatalogueEntry, asked_for, entry_called, unknown_model_advice
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import (
@@ -186,19 +186,36 @@ class ModelSource:
             if not why:
                 return found.source
             note = f"{found.program} has {found.name}, but pxd cannot run that file: {why}"
-            if "/" not in repository_of(asked):
+            if entry_called(asked) is None and "/" not in asked:
                 raise ModelError(f"{note}; {unknown_model_advice(asked, ())}")
             log.warning("%s", note)
             if notes is not None:
                 notes.append(f"{note}. pxd takes the hub's model instead.")
+        if entry := entry_called(asked):
+            return await self._chosen_for(entry, [] if notes is None else notes)
+        return str(await self._fetch_gguf(asked) or asked) if may_be_gguf(asked) else asked
+
+    async def _chosen_for(self, entry: CatalogueEntry, notes: list[str]) -> str:
+        """The source for a short name. A name keeps its files, though nodes come and go."""
+        chosen, known = served(self._cluster.choice), known_sources(self._cluster)
+        if name := asked_for(entry.name, chosen):
+            return chosen[name]
+        if (name := asked_for(entry.name, known)) and await self._has_files(name):
+            return name
         nodes = [each for each in self._cluster.live_records() if each.devices and not each.drained]
-        if (repository := repository_of(asked, nodes)) != asked:
-            # Nodes may have joined since another repository was chosen for this name.
-            chosen = served(self._cluster.choice)
-            return chosen.get(asked_for(asked, chosen) or "", repository)
-        if not may_be_gguf(asked):
-            return asked
-        return str(await self._fetch_gguf(asked) or asked)
+        repository = await in_thread(entry.repository_for, nodes)
+        if not repository.is_gguf:
+            return repository.id
+        try:
+            # Only what fails before a download begins is a reason to take other files.
+            await in_thread(hugging_face.find_gguf, repository.id)
+        except ModelError as error:
+            other = (await in_thread(entry.safetensors_for, nodes)).id
+            notes.append(f"pxd takes {other}, as {repository.id} cannot be had: {error}.")
+            return other
+        why = "" if repository == entry.gguf[0] else ", as more bits do not fit these machines"
+        notes.append(f"pxd takes {repository.id}{why}.")
+        return str(await self._fetch_gguf(repository.id))
 
     async def _why_unusable(self, source: str, *, asks_executor: bool) -> str:
         """Why pxd cannot run another program's file. Ollama has some for an engine of its own."""

@@ -1,18 +1,19 @@
 """Recommends well-known models for the machines of the cluster, the best first."""
 
 import math
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.model_names import called, name_for
 from pxd.cluster.pipeline_status import Members
-from pxd.control.inputs import inputs_of, nodes_by_software
+from pxd.control.inputs import inputs_of, present_nodes
 from pxd.models.catalogue import CatalogueEntry, Repository, catalogue
 from pxd.planning.capacity import StageSizes
 from pxd.planning.fallbacks import holds_model, with_fallbacks
-from pxd.planning.model import AGENT_CONTEXT, ExecutorRefusal
+from pxd.planning.model import AGENT_CONTEXT
 from pxd.planning.planner import plan_cluster
-from pxd.views.status_types import Recommendation
+from pxd.views.status_types import Recommendation, StoredModel
 
 READABLE = 8.0
 """Tokens per second. Models slower than reading speed come last, ordered by speed."""
@@ -21,13 +22,29 @@ READABLE = 8.0
 def recommend(members: Members) -> list[Recommendation]:
     """Chat models come first, then encoders. Leaves out the models that no node runs. Takes a
     moment: run it in a thread."""
-    nodes = [record for alike in nodes_by_software(members).values() for record in alike]
+    nodes = list(present_nodes(members))
     found = []
     for known in catalogue():
         repository = known.repository_for(nodes)
         if able := {node.id: members[node.id] for node in nodes if repository.runs_on(node)}:
             found.append(_recommendation(known, repository, able))
     return sorted(found, key=_order)
+
+
+def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[str]:
+    """Offer the pulls of files that suit the machines better than those of a well-known model on
+    disk. Takes a moment: run it in a thread."""
+    nodes = list(present_nodes(members))
+    sources = {each.name: each.source or each.name for each in stored}
+    for entry in catalogue() if nodes else ():
+        names = {each.id: called(each.id, sources) for each in (*entry.gguf, *entry.repositories)}
+        for held in (each for each in (*entry.gguf, *entry.repositories) if names[each.id]):
+            if (better := entry.better_than(held, nodes)) and not names[better.id]:
+                yield (
+                    f"{names[held.id]} does not suit these machines best: `pxd pull {better.id}` "
+                    f"gets the files that do, and `pxd rm {names[held.id]}` deletes the old ones"
+                )
+                break
 
 
 def _order(recommendation: Recommendation) -> tuple[str, int, float, bool, bool]:
@@ -40,12 +57,11 @@ def _order(recommendation: Recommendation) -> tuple[str, int, float, bool, bool]
 def _recommendation(
     known: CatalogueEntry, repository: Repository, members: Members
 ) -> Recommendation:
-    refusals = tuple(ExecutorRefusal(kind) for kind in KINDS if kind not in repository.executors)
-    cost = replace(known.cost(repository), refusals=refusals)
+    cost = known.cost(repository)
     inputs = inputs_of(repository.id, cost, members)
     with_vision = known.cost_with_vision(repository)
     if with_vision:
-        with_it = replace(inputs, model=replace(with_vision, refusals=refusals))
+        with_it = replace(inputs, model=with_vision)
         if holds_model(with_fallbacks(with_it)):
             inputs = with_it
         elif holds_model(with_fallbacks(inputs)):
@@ -58,7 +74,7 @@ def _recommendation(
     stages = [stage for pipeline in plan.pipelines for stage in pipeline.stages]
     cpus = {offer.id for offer in inputs.offers if offer.fallback}
     reports = (report for member in members.values() for report in member.record.stages)
-    names = repository.id, known.name
+    names = repository.id, name_for(repository.id), known.name
     measured = [1 / each.token_s for each in reports if each.model in names and each.token_s]
     return Recommendation(
         name=known.name,

@@ -13,7 +13,7 @@ from pxd.cluster.member_list import Member
 from pxd.cluster.model_names import with_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
+from pxd.cluster.records import Device, HeldModel, ModelChoice, NodeRecord
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.identity import NodeState
 from pxd.models import hugging_face
@@ -341,6 +341,27 @@ async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     assert await source.models.located("qwen3:8b") == "Qwen/Qwen3-8B", "it is served already"
     source.cluster.local_sources["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
     assert await source.models.located("qwen3:8b") == "qwen3:8b"
+
+
+async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
+    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_hub = {"unsloth/Qwen3-8B-GGUF:UD-Q4_K_XL"}
+
+    def find(name: str) -> list[str]:
+        if name not in on_hub:
+            raise ModelError("it is gone")
+        return ["a.gguf"]
+
+    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
+    monkeypatch.setattr(hugging_face, "find_gguf", find)
+    monkeypatch.setattr(hugging_face, "fetch_gguf", lambda *_: tmp_path / "a.gguf")
+    source, notes = Source(nursery, tmp_path, FakeFetcher(None)), list[str]()
+    source.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
+    assert await source.models.located("qwen3:8b", notes=notes) == str(tmp_path / "a.gguf")
+    assert on_hub.pop() in notes.pop()
+    assert await source.models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
+    assert "it is gone" in notes.pop()
 
 
 async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
