@@ -50,7 +50,7 @@ class Daemon(Protocol):
         """The cluster as this node sees it, without the speed of its pipelines."""
 
     async def status_with_speeds(self) -> ClusterStatus:
-        """Like `status`, with the measured and expected speed of each pipeline."""
+        """Like `status`, with the speed of each pipeline and the price of an agent's context."""
 
     def metrics(self) -> bytes:
         """This node's metrics as Prometheus reads them."""

@@ -97,8 +97,12 @@ class _ModelList(msgspec.Struct):
 class RequestFailed(Exception):
     """A request did not get its whole response.
 
-    The message is one short line without the key. It quotes the server only after a colon.
+    The message is one short line without the key. Of its parts, `kind` never quotes the server.
     """
+
+    def __init__(self, kind: str, detail: str = "") -> None:
+        super().__init__(f"{kind}: {detail}" if detail else kind)
+        self.kind, self.detail = kind, detail
 
 
 class ServerUnreachable(RequestFailed):
@@ -115,8 +119,7 @@ class ErrorResponse(RequestFailed):
 
     def __init__(self, server: ChatServer, status: int, body: bytes, retry_after: str = "") -> None:
         where = "error in the stream" if status == 200 else f"HTTP {status}"
-        message = printable(server, _error_message(body))
-        super().__init__(f"{where}: {message}" if message else where)
+        super().__init__(where, printable(server, _error_message(body)))
         self.status, self.body, self.retry_after = status, body, retry_after
 
 
@@ -175,7 +178,7 @@ def _decode(server: ChatServer, data: bytes, kind: type[DecodedT]) -> DecodedT:
         return msgspec.json.decode(data, type=kind)
     except DECODE_ERRORS as error:
         reason = printable(server, str(error))
-        raise RequestFailed(f"the response does not follow OpenAI's API: {reason}") from error
+        raise RequestFailed("the response does not follow OpenAI's API", reason) from error
 
 
 class _Exchange:
@@ -217,7 +220,7 @@ def _while_connected() -> Iterator[None]:
     try:
         yield
     except trio.BrokenResourceError as error:
-        raise ConnectionBroke(f"the connection broke: {error.__cause__ or error}") from error
+        raise ConnectionBroke("the connection broke", str(error.__cause__ or error)) from error
     except h11.RemoteProtocolError as error:
         raise ConnectionBroke("the response was cut off, or is not HTTP") from error
 
@@ -260,4 +263,4 @@ async def _connect(server: ChatServer) -> trio.abc.Stream:
             )
         return await trio.open_tcp_stream(host, url.port or 80)
     except (OSError, UnicodeError) as error:
-        raise ServerUnreachable(f"no connection: {error}") from error
+        raise ServerUnreachable("no connection", str(error)) from error

@@ -96,7 +96,8 @@ class _LoadGenerator:
             else:
                 timing = self._record(request)
                 timing.sent = timing.ended = time.monotonic()
-                timing.state, timing.error = "failed", f"not sent: {MAX_RUNNING} were running"
+                timing.state = "failed"
+                timing.error = RequestFailed("not sent", f"{MAX_RUNNING} were running")
             # Counted from when this one was due, so that delays here do not lower the rate.
             due += rng.expovariate(rate)
             if due >= self._until:

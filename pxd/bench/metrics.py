@@ -34,7 +34,8 @@ class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
 
     Failed requests count for `duration_s`, and for nothing else. Those that Ctrl-C left
     `unfinished` count with what had arrived. Counts that the server did not give are None.
-    `errors` counts the failures by their message. `notes` say what qualifies the figures.
+    `errors` counts the failures by their message, and `error_kinds` by `RequestFailed.kind`.
+    `notes` say what qualifies the figures.
     """
 
     streams: int | None
@@ -57,6 +58,7 @@ class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
     tpot_ms: LatencyStats | None
     e2e_ms: LatencyStats | None
     errors: dict[str, int]
+    error_kinds: dict[str, int]
     notes: list[str]
 
 
@@ -88,12 +90,12 @@ def summarize(
     prompt = _total([each.prompt_tokens for each in completed])
     output = sum(each.output_tokens for each in counted)
     gaps = (later - first for each in counted for first, later in pairwise(each.chunks))
-    errors = Counter(each.error for each in sent if each.state == "failed")
+    errors = [each.error for each in sent if each.error is not None]
     return LoadResult(
         streams=run.pattern.streams,
         rate=run.pattern.rate,
         completed=len(completed),
-        failed=errors.total(),
+        failed=len(errors),
         unfinished=len(counted) - len(completed),
         interrupted=run.interrupted,
         duration_s=duration,
@@ -109,7 +111,8 @@ def summarize(
         itl_ms=latency_stats(gaps),
         tpot_ms=latency_stats(each.tpot_s for each in completed),
         e2e_ms=latency_stats(each.ended - each.sent for each in completed),
-        errors=dict(errors.most_common(MAX_ERRORS)),
+        errors=dict(Counter(map(str, errors)).most_common(MAX_ERRORS)),
+        error_kinds=dict(Counter(error.kind for error in errors).most_common(MAX_ERRORS)),
         notes=[*_load_notes(run, sent), *_token_notes(completed, prompt_tokens, prefix_tokens)],
     )
 

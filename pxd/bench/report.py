@@ -10,7 +10,6 @@ import os
 import platform
 import re
 import socket
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
@@ -97,20 +96,8 @@ def make_report(
         served=_model(served, names) if served else None,
         nodes=list(_nodes(status, served, names)) if status else [],
         checks=[msgspec.structs.replace(check, evidence=()) for check in checks],
-        loads=[msgspec.structs.replace(load, errors=_error_kinds(load)) for load in loads],
+        loads=[msgspec.structs.replace(load, errors=load.error_kinds) for load in loads],
     )
-
-
-def error_kind(message: str) -> str:
-    """The beginning of a `RequestFailed`'s message, which never quotes the server."""
-    return message.partition(":")[0]
-
-
-def _error_kinds(load: LoadResult) -> dict[str, int]:
-    kinds: Counter[str] = Counter()
-    for message, count in load.errors.items():
-        kinds[error_kind(message)] += count
-    return dict(kinds)
 
 
 def _own_names() -> Iterator[str]:

@@ -67,7 +67,7 @@ class RequestTiming(msgspec.Struct, kw_only=True):
     finished: float = 0.0
     ended: float = 0.0
     state: Literal["running", "completed", "failed"] = "running"
-    error: str = ""
+    error: RequestFailed | None = None
     status: int = 0
     """The HTTP status of an error response."""
     finish_reason: str = ""
@@ -146,7 +146,7 @@ async def send(
         _check_complete(timing)
         timing.state = "completed"
     except RequestFailed as error:
-        timing.state, timing.error = "failed", str(error)
+        timing.state, timing.error = "failed", error
         timing.status = error.status if isinstance(error, ErrorResponse) else 0
         raise
     finally:

@@ -75,7 +75,8 @@ async def _first_request(server: ChatServer, timeout_s: float) -> tuple[ChatServ
             raise
         if len(models) > 1:
             names = listed(printable(server, name) for name in models)
-            raise RequestFailed(f"{refusal}; choose a model with --model: {names}") from refusal
+            details = filter(None, (refusal.detail, f"choose a model with --model: {names}"))
+            raise RequestFailed(refusal.kind, "; ".join(details)) from refusal
     return await _with_or_without_extensions(replace(server, model=models[0]), timeout_s)
 
 

@@ -41,9 +41,8 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
     try:
         found = find_controlled(node, data_dir)
     except NotRunning as error:
-        text = str(error).partition(";")[0]
         remedy = f"start it:\npxd start{data_dir_option(error.data_dir)}"
-        return _without_daemon(error.data_dir, problem("daemon", text, remedy))
+        return _without_daemon(error.data_dir, problem("daemon", error.problem, remedy))
     try:
         return Client(node, data_dir).control("doctor", DoctorReport)
     except DaemonUnreachable:

@@ -29,11 +29,11 @@ class NoDaemon(CommandError):
 
 
 class NotRunning(NoDaemon):
-    """No daemon runs with that data directory."""
+    """No daemon runs with that data directory. `problem` says so without the remedy."""
 
-    def __init__(self, message: str, data_dir: Path) -> None:
-        super().__init__(message)
-        self.data_dir = data_dir
+    def __init__(self, problem: str, remedy: str, data_dir: Path) -> None:
+        super().__init__(f"{problem}; {remedy}")
+        self.problem, self.data_dir = problem, data_dir
 
 
 class DaemonAddress(msgspec.Struct, frozen=True):
@@ -172,8 +172,7 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         found = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
-        message = f"no node runs {where}; start one with `{start}`"
-        raise NotRunning(message, data_dir) from None
+        raise NotRunning(f"no node runs {where}", f"start one with `{start}`", data_dir) from None
     except OSError as error:
         raise NoDaemon(
             f"cannot read {path}: {error.strerror or error}; run this as the user that runs the "
@@ -183,7 +182,7 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         raise NoDaemon(f"{path} is damaged; restart the daemon with `{start}`") from error
     if found.pid is None or not is_running(found.pid):
         raise NotRunning(
-            f"the daemon of {data_dir} (process {found.pid}) ended unexpectedly; "
+            f"the daemon of {data_dir} (process {found.pid}) ended unexpectedly",
             f"`pxd logs{data_dir_option(data_dir)}` may say why; start it again with `{start}`",
             data_dir,
         )

@@ -181,7 +181,7 @@ class Page:
 
     async def agents(self, request: Request) -> Response:
         asked = decode_body(await read_json_body(request), AgentsQuery)
-        status, needs_key = self._daemon.status(), caller_of(request).needs_key
+        status, needs_key = await self._daemon.status_with_speeds(), caller_of(request).needs_key
         models = loaded_for_agents(status, usable_models(request, status))
         model = max(models, key=lambda each: each.name == asked.model, default=None)
         is_here = asked.url.replace("//localhost:", "//127.0.0.1:") == status.http

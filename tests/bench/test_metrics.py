@@ -4,6 +4,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from pxd.bench.chat_stream import RequestFailed
 from pxd.bench.load import LoadPattern, LoadRun
 from pxd.bench.metrics import latency_stats, summarize
 from pxd.bench.timed_request import RequestTiming
@@ -33,10 +34,11 @@ def test_percentiles_are_numpys_and_need_enough_samples() -> None:
 
 
 def test_figures_follow_their_definitions_and_failures_add_only_time() -> None:
-    failed = timing(10, 10.1, 20, state="failed", error="HTTP 502")
+    failed = timing(10, 10.1, 20, state="failed", error=RequestFailed("HTTP 502", "oom"))
     run = LoadRun(LoadPattern(streams=2), [timing(10, 11, 12, 15), timing(11, 14, 15), failed])
     result = summarize(run, prompt_tokens=100)
-    assert (result.completed, result.failed, result.errors) == (2, 1, {"HTTP 502": 1})
+    assert (result.completed, result.failed, result.errors) == (2, 1, {"HTTP 502: oom": 1})
+    assert result.error_kinds == {"HTTP 502": 1}
     assert (result.output_tokens_per_s, result.prompt_tokens_per_s) == (0.5, 20)
     assert (result.ttft_ms.mean, result.tpot_ms.mean, result.e2e_ms.mean) == (2000, 1500, 4500)
     assert (result.itl_ms.samples, result.itl_ms.max) == (3, 3000)

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.records import Device, ModelDemand
-from pxd.serving.status.view import _without_fixed_layers, model_views
+from pxd.serving.status.view import _without_fixed_layers, model_views, with_speeds
 from pxd.views.causes import explain
+from pxd.views.status_types import ModelView
 from tests.control.leader import GIB, Leader, Models, description
 
 
@@ -43,15 +44,20 @@ async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: Mock
 async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> None:
     model = replace(description(), context=1 << 17, kv_bytes_per_token=(1 << 14,) * 6)
     leader = Leader(Models(lambda: model), a=14)
+
+    def views() -> list[ModelView]:
+        members = leader.cluster.members
+        return with_speeds(model_views(leader.plan, members), leader.plan, members)
+
     leader.device("a", Device(tflops=100.0, bandwidth=1000.0))
     await leader.run_for(5)
-    [alone] = model_views(leader.plan, leader.cluster.members)
+    [alone] = views()
     assert alone.agent_context_price.missing_bytes == pytest.approx(1.5 * GIB, rel=0.01)
 
     leader.add("b", 14)
     leader.device("b", Device(tflops=10.0, bandwidth=250.0))
     await leader.run_for(5)
-    [view] = model_views(leader.plan, leader.cluster.members)
+    [view] = views()
     assert view.context == alone.context
     assert view.agent_context_price.token_slowdown == pytest.approx(1.6, rel=0.25)
     assert "would make it slower" in view.context_note

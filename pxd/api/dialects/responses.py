@@ -3,7 +3,6 @@
 This node remembers the latest conversations, for `previous_response_id` and `item_reference`.
 """
 
-import re
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -528,5 +527,5 @@ def _shown(form: ResponseFormat | None) -> dict[str, Any]:
 def error_body(error: ApiError) -> dict[str, Any]:
     """The services call `messages` what is `input` here."""
     if error.param == "messages":
-        error.param, error.message = "input", re.sub(r"^messages(\[\d+\])?", "input", error.message)
+        error.param = "input"
     return error.body()

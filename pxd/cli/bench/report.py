@@ -3,14 +3,15 @@
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import cast
 from urllib.parse import urlsplit
 
 import trio
 
 from pxd.bench.answer_checks import AnswerCheck, check_answers
-from pxd.bench.chat_stream import ChatServer
+from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.metrics import LoadResult
-from pxd.bench.report import error_kind, make_report
+from pxd.bench.report import make_report
 from pxd.bench.report_page import report_page
 from pxd.bench.timed_request import BenchRequest
 from pxd.cli import progress
@@ -76,7 +77,7 @@ def _examine(
         try:
             warm = wait_until_warm(server, options, show)
         except CommandError as error:
-            found.problem = f"No request succeeded: {error_kind(str(error.__cause__))}."
+            found.problem = f"No request succeeded: {cast(RequestFailed, error.__cause__).kind}."
             _tell([str(error)])
             return
         found.model = warm.model

@@ -21,7 +21,7 @@ from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
-from pxd.wire import Buffer, DType, Tensor
+from pxd.wire import DType
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
 """Caches grow this often, and MLX would keep their old arrays."""
@@ -196,9 +196,7 @@ class MlxRunner:
         own = inputs[mx.array([chunk.start for chunk in chunks])][:, None]
         return self.stage.forward(own, caches)[:, -1]
 
-    def to_wire(self, hidden_states: mx.array) -> tuple[Tensor, Buffer]:
-        """Encode float ``(tokens, hidden)``."""
-        return to_wire(hidden_states)
+    to_wire = staticmethod(to_wire)
 
     def skip_to(self, layer: int) -> None:
         self.stage.skip_to(layer)

@@ -22,7 +22,7 @@ from pxd.executors.sglang.passes import SglangPass, split_batch
 from pxd.executors.sglang.runtime import SglangStageSpec, allocate_pools
 from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.tensors import from_wire, to_wire
-from pxd.wire import Buffer, DType, Tensor
+from pxd.wire import DType
 
 PROXY_TENSORS = frozenset({"hidden_states", "residual"})
 
@@ -92,9 +92,7 @@ class SglangRunner:
                 normed |= _pooled_rows(batch, part, seen[0])
         return ForwardOutput(output, normed)
 
-    def to_wire(self, hidden_states: torch.Tensor) -> tuple[Tensor, Buffer]:
-        """Encode float ``(tokens, hidden)``."""
-        return to_wire(hidden_states)
+    to_wire = staticmethod(to_wire)
 
     def skip_to(self, _layer: int) -> None:
         raise ExecutorError("this executor cannot skip layers")

@@ -3,8 +3,6 @@
 from contextlib import AbstractContextManager
 from typing import Any
 
-import torch
-
 from pxd.executors.group.collective import Collective, Messenger
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.torch.all_reduce import AllReduce
@@ -16,7 +14,7 @@ from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire, to_wire
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import Vision
-from pxd.wire import Buffer, CollectiveKind, DType, LinkSpec, Tensor
+from pxd.wire import CollectiveKind, DType, LinkSpec
 
 
 class TorchRunner:
@@ -63,9 +61,7 @@ class TorchRunner:
         }
         return ForwardOutput(output, normed)
 
-    def to_wire(self, hidden_states: torch.Tensor) -> tuple[Tensor, Buffer]:
-        """Encode float ``(tokens, hidden)``."""
-        return to_wire(hidden_states)
+    to_wire = staticmethod(to_wire)
 
     def skip_to(self, layer: int) -> None:
         self.stage.skip_to(layer)

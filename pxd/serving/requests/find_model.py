@@ -84,18 +84,20 @@ def default_model(
         *cluster.choice.names,
     ]
     usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
+    on_disk: set[str] = set()
     if may_load:
-        complete = (name for name, model in stored.items() if model.complete)
-        usable |= {DEMO_MODEL, *(name for name in complete if not rival_sources(name, records))}
+        usable.add(DEMO_MODEL)
+        on_disk = {name for name, model in stored.items() if model.complete}
     names = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
     if not _is_preparing(cluster):
-        recent = sorted(usable, key=lambda name: (-uses.get(name, ModelUse()).used_at, name))
+        recent = sorted(usable | on_disk, key=lambda n: (-uses.get(n, ModelUse()).used_at, n))
         is_chat = capability == "completion" and may_load
         names += [cluster.last_used.name, DEMO_MODEL] if is_chat else recent
     able = (
         name
         for name in names
-        if name in usable and capability in (capabilities.get(name) or ["completion"])
+        if capability in (capabilities.get(name) or ["completion"])
+        if name in usable or (name in on_disk and not rival_sources(name, records))
     )
     if (name := next(able, "")) or capability != "embedding":
         return name

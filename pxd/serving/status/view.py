@@ -166,11 +166,15 @@ def _faults(record: NodeRecord) -> list[str]:
 
 
 def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> list[ModelView]:
-    """Add the measured and expected speeds of a plan's pipelines to its views. Call it in a thread:
-    it runs the planner's model of every pipeline."""
+    """Add the measured and expected speeds of a plan's pipelines to its views, and the price of an
+    agent's context. Call it in a thread: it runs the planner."""
     models = plan.models if plan else ()
     return [
-        msgspec.structs.replace(view, metrics=[] if model.encoder else speeds(model, members))
+        msgspec.structs.replace(
+            view,
+            metrics=[] if model.encoder else speeds(model, members),
+            agent_context_price=context_price(model, plan, members, AGENT_CONTEXT, view.context),
+        )
         for view, model in zip(views, models, strict=True)
     ]
 
@@ -226,9 +230,6 @@ def model_views(
                 max_context=model.max_context,
                 context_note=explain_context(model, plan, members, had),
                 context_warning=is_short(model, limits.advertised),
-                agent_context_price=context_price(
-                    model, plan, members, AGENT_CONTEXT, limits.advertised
-                ),
                 options=model.options,
                 source=model.source,
                 size=_size(model),

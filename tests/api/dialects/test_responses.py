@@ -46,9 +46,9 @@ def test_parts_of_a_response_come_back(server: LiveServer, client: openai.OpenAI
 
 
 def test_errors_say_input(server: LiveServer, client: openai.OpenAI) -> None:
-    refusal = InvalidRequest("messages[1]: the template leaves it out", param="messages")
+    refusal = InvalidRequest("the template leaves it out", param="messages")
     server.daemon.ingress.refusals.append(refusal)
-    with pytest.raises(openai.BadRequestError, match="input: the template") as caught:
+    with pytest.raises(openai.BadRequestError, match="the template") as caught:
         client.responses.create(model="demo", input="one")
     assert caught.value.param == "input"
 
