@@ -30,7 +30,7 @@ class ContextOptions(NamedTuple):
 
     kv_bits: int = 16
     yarn: Yarn | None = None
-    returns_hidden: bool = False  # the last layer's output, instead of logits
+    output: bytes = b""  # the name of the tensor with hidden states to return, instead of logits
 
 
 class ContextSize(NamedTuple):
@@ -67,6 +67,8 @@ class LlamaContext:
         params.n_batch = params.n_ubatch = size.batch
         params.n_outputs_max = max(size.outputs, size.sequences)
         params.kv_unified, params.swa_full = True, False
+        if model.architecture == "minimax-m3":  # In a unified cache, its attention would be dense.
+            params.kv_unified, params.n_ctx = False, size.cells * size.sequences
         params.pooling_type = llama.LLAMA_POOLING_TYPE_NONE
         if options.kv_bits == 8:
             params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
@@ -74,8 +76,8 @@ class LlamaContext:
             params.rope_scaling_type = llama.LLAMA_ROPE_SCALING_TYPE_YARN
             params.rope_freq_scale = 1 / options.yarn.factor
             params.yarn_orig_ctx = options.yarn.original
-        if options.returns_hidden:
-            self._hidden = _TensorReader(f"l_out-{model.layers - 1}", model.hidden_size)
+        if options.output:
+            self._hidden = _TensorReader(options.output, model.hidden_size)
             params.cb_eval = self._hidden.callback
         with logged() as messages:
             self.pointer = llama.llama_init_from_model(model.pointer, params)
@@ -101,7 +103,7 @@ class LlamaContext:
 
     def decode(self, batch: Batch) -> Floats:
         """Hidden states ``(tokens, hidden)``, or the wanted logits ``(outputs, vocab)``."""
-        if self._options.returns_hidden:
+        if self._options.output:
             # The last layer leaves out the tokens that are no outputs.
             self._hidden.results = []
             self._run(batch._replace(outputs=np.ones_like(batch.outputs)))
@@ -226,13 +228,13 @@ def _c_bytes(data: Buffer) -> "ctypes.Array[ctypes.c_uint8]":
 class _TensorReader:
     """Copies a tensor out of each graph, and skips all that follows it."""
 
-    def __init__(self, name: str, width: int) -> None:
+    def __init__(self, name: bytes, width: int) -> None:
         self.results: list[Floats] = []
-        wanted, name_of = name.encode(), ggml.ggml_get_name
+        name_of = ggml.ggml_get_name
 
         def on_node(tensor: int, ask: bool, _: object) -> bool:
             if ask:
-                return bool(name_of(tensor) == wanted)
+                return bool(name_of(tensor) == name)
             values = np.empty((ggml.ggml_nrows(tensor), width), np.float32)
             ggml.ggml_backend_tensor_get(tensor, values.ctypes.data, 0, values.nbytes)
             self.results.append(values)

@@ -83,7 +83,7 @@ _graph_reserve = declare(
 
 def viewed_tensors(context: int) -> set[int]:
     """The tensors that a step has views of. Those of the KV cache and the state are among them."""
-    graph = _graph_reserve(context, 1, 1, 1)
+    graph = _graph_reserve(context, *[llama.llama_n_seq_max(context)] * 3)
     count = ggml.ggml_graph_n_nodes(graph) if graph else 0
     return {ggml.ggml_graph_node(graph, index)[0].view_src for index in range(count)} - {None}
 

@@ -10,14 +10,14 @@ from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memo
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel, simulate, weight_bytes
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.sizes import measure_layers, with_largest_batch
-from pxd.executors.llama_cpp.split import find_splits, stage_header
+from pxd.executors.llama_cpp.split import find_splits, output_name, stage_header
 from pxd.executors.model_files import as_executor_error, check_cuts, explained, read_files
 from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits
 from pxd.executors.unusable_gpu import refuse_cpu
 from pxd.models.gguf.directory import WEIGHTS, read_model
 
-UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "moshi", "qwen4exp")
+UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "minimax-m3", "moshi", "qwen4exp")
 """The architectures whose sequences llama.cpp can only copy whole."""
 SEQUENCES, SEQUENCES_WITH_STATE = 8, 2
 """How many conversations a new context holds. Each state takes memory."""
@@ -35,7 +35,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     if not is_whole:
         check_cuts(files, find_splits(header)[0], spec.start, spec.end)
         stage = stage_header(header, spec.start, spec.end)
-    options = ContextOptions(spec.variant.kv_bits, files.yarn, returns_hidden=not last)
+    options = ContextOptions(spec.variant.kv_bits, files.yarn, b"" if last else output_name(stage))
     simulated = simulate(stage, spec.host_layers)
     measured = measure_layers(simulated, options)
     sizes = CacheSizes(sum(measured.token), 2 * sum(measured.state), simulated.hidden_size)

@@ -50,6 +50,9 @@ class LlamaModel:
         if not self.pointer:
             error = ModelRefused if simulate else ExecutorError
             raise error(f"llama.cpp cannot load it: {messages.reason}")
+        name = ctypes.create_string_buffer(64)
+        llama.llama_model_meta_val_str(self.pointer, b"general.architecture", name, len(name))
+        self.architecture = name.value.decode()
         self.layers: int = llama.llama_model_n_layer(self.pointer)
         self.hidden_size: int = llama.llama_model_n_embd(self.pointer)
         self.input_size: int = llama.llama_model_n_embd_inp(self.pointer)

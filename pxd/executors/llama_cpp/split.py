@@ -213,6 +213,7 @@ def _stage_settings(header: GgufHeader, start: int, end: int) -> dict[str, tuple
     settings: dict[str, tuple[int, Any]] = {
         "block_count": (UINT32, end - start),
         "nextn_predict_layers": (UINT32, 0),
+        "rope.section_order": (STRING, "tyxz"),  # another applies to embeddings, but not to tokens
         _DENSE: (UINT32, max(0, min(_number(header, _DENSE), end) - start)),
     }
     for name in _SIZES:

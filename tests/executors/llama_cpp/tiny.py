@@ -25,7 +25,7 @@ Shapes = dict[str, tuple[int, ...]]
 
 _PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
 BYTES = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
-MERGES = ["h e", "l l", "Ġ t", "Ġt he"]
+MERGES = ["h e", "l l", "Ġ t", "Ġt he", "Ċ Ċ"]
 SPECIAL = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
@@ -214,6 +214,7 @@ FAMILIES = {
     "qwen3vlmoe": Family("qwen3vlmoe", (48, 94), QWEN3_MOE, ROUTED | DEEPSTACK),
     "qwen3next": Family("qwen3next", (48,), _qwen_hybrid(QWEN_MOE, "ssm_ba"), ROUTED | SSM),
     "qwen35": Family("qwen35", (32, 64), QWEN35, SSM | MROPE, mtp=QWEN35(3)),
+    "minicpm-v": Family("qwen35", (24,), QWEN35, SSM | MROPE | {"rope.section_order": "zyxt"}),
     "qwen35moe": Family("qwen35moe", (40, 60), QWEN35_MOE, ROUTED | SSM | MROPE),
     "gpt-oss": Family("gpt-oss", (24, 36), GPT_OSS, ROUTED | WINDOWS | YARN),
     "gemma3": Family("gemma3", (26, 34, 48), GEMMA | ATTENTION | QK_NORMS, WINDOWS, {}),
@@ -222,7 +223,8 @@ FAMILIES = {
         "gemma4", (30,), _gemma4(GEMMA4_MOE), GEMMA4 | ROUTED, {"rope_freqs": (HEAD,)}
     ),
     "deepseek-lite": Family("deepseek2", (26, 27), _deepseek(MLA | PLAIN_QUERIES), SHARED | LATENT),
-    "deepseek-v3": Family("deepseek2", (47, 61), DEEPSEEK, V3 | YARN, mtp=DEEPSEEK(3)),
+    "deepseek-v3": Family("deepseek2", (60, 61), DEEPSEEK, V3 | YARN, mtp=DEEPSEEK(3)),
+    "glm-4.7-flash": Family("deepseek2", (47,), DEEPSEEK, V3 | {"expert_gating_func": 0}),
     "deepseek32": Family("deepseek32", (61,), DSA, V3 | SPARSE, mtp=DSA(3)),
     "kimi-linear": Family(
         "kimi-linear",
@@ -272,6 +274,7 @@ def tiny_gguf(
     directory: Path,
     settings: Mapping[str, Any] = {},
     special: tuple[str, ...] = (),
+    template: str = TEMPLATE,
 ) -> Path:
     """Write `directory/model.gguf`, with a byte-level BPE tokenizer and the ChatML template.
 
@@ -297,7 +300,7 @@ def tiny_gguf(
         "tokenizer.ggml.bos_token_id": len(tokens),
         "tokenizer.ggml.eos_token_id": len(tokens) + 2,
         "tokenizer.ggml.add_bos_token": False,
-        "tokenizer.chat_template": TEMPLATE,
+        "tokenizer.chat_template": template,
     }
     shapes = {"token_embd": (WIDTH, VOCAB_SIZE), "output_norm": (WIDTH,), **others}
     for index, block in enumerate(blocks):
@@ -319,7 +322,7 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
         else:
             values *= shape[0] ** -0.5
             values = values if "conv1d" in name or "position" in name else values.astype(np.float16)
-        named = name.endswith(("bias", ".scale", "ssm_a", "ssm_d", ".weight", ".weight.1"))
+        named = name.endswith(("bias", ".scale", "ssm_a", "ssm_d", ".weight.1", "img_break"))
         arrays[name if named else f"{name}.weight"] = values
     tensors = {k: GgufTensor(v.shape[::-1], int(v.dtype == np.float16)) for k, v in arrays.items()}
     head, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))

@@ -1,0 +1,62 @@
+"""llama.cpp as its own programs use it, and pxd's engines with their logits, to compare the two."""
+
+import ctypes
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from pxd.executors.llama_cpp.library import llama
+from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.models.gguf.linked_directory import linked_directory
+from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from tests.executors.pipeline import Pipeline
+
+
+class PlainLlama:
+    """A whole file, with one sequence."""
+
+    def __init__(self, file: Path, kv_bits: int = 16) -> None:
+        self.model = llama.llama_model_load_from_file(
+            bytes(file), llama.llama_model_default_params()
+        )
+        params = llama.llama_context_default_params()
+        params.n_ctx, params.n_threads, params.n_threads_batch = 2048, 1, 1
+        params.kv_unified, params.swa_full = True, False
+        if kv_bits == 8:
+            params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
+        self.context = llama.llama_init_from_model(self.model, params)
+        assert self.context
+
+    def decode(self, tokens: Sequence[int]) -> np.ndarray:
+        ids = (ctypes.c_int32 * len(tokens))(*tokens)
+        assert llama.llama_decode(self.context, llama.llama_batch_get_one(ids, len(ids))) == 0
+        return self.logits()
+
+    def logits(self) -> np.ndarray:
+        """Of the last token, float32 ``(vocab,)``."""
+        size = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(self.model))
+        return np.ctypeslib.as_array(llama.llama_get_logits_ith(self.context, -1), (size,)).copy()
+
+    def __del__(self) -> None:
+        llama.llama_free(self.context)
+        llama.llama_model_free(self.model)
+
+
+def load_stages(
+    file: Path, layers: int, cuts: Sequence[int], variant: ModelVariant = DEFAULT_VARIANT
+) -> tuple[Pipeline, list[np.ndarray]]:
+    """Also returns the list that gets the logits of each step."""
+    directory = linked_directory(file, file.parent / "linked")
+    pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
+    runner: Any = pipeline.engines[-1].runner
+    forward = runner.forward
+
+    def record(batch: ForwardBatch) -> ForwardOutput:
+        output: ForwardOutput = forward(batch)
+        logits.extend(np.array(output.values))
+        return output
+
+    runner.forward = record
+    return pipeline, logits
