@@ -181,7 +181,7 @@ class ModelSource:
         if is_here or os.path.isabs(asked):
             return asked
         if found := await in_thread(partial(find_local, asked, hub_only=hub_only)):
-            has_other = "/" in repository_of(asked) and repository_of(asked) != asked
+            has_other = entry_called(asked) is not None
             why = await self._why_unusable(found.source, asks_executor=has_other)
             if not why:
                 return found.source
