@@ -159,9 +159,21 @@ def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -
     else:
         write_commands(machine.bin, {"df": "echo; echo d 0 0 3000000"})
     for output in (machine.install()[1], machine.install("sglang", status=1)[1]):
-        assert f"{trouble}), so PyTorch runs all models" in output
+        assert f"{trouble}), so PyTorch runs all safetensors" in output
         assert (tmp_path / ".local/bin/pxd").exists()
         assert not machine.sglang.exists()
+
+
+def test_llama_cpp_is_added_unless_refused_and_pxd_works_without_it(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    failing = "printf '#!/bin/sh\\necho no compiler; exit 1' >\"$PXD_VENV/bin/python\""
+    write_commands(tmp_path / "source/scripts", {"setup": SETUP + failing})
+    assert "! no compiler" in machine.install()[1]
+    assert (tmp_path / ".local/bin/pxd").exists()
+    for arguments in (["vlm", "--no-llama.cpp"], []):
+        assert "! " not in machine.install(*arguments)[1]
+    assert machine.install("llama.cpp", status=1)[0] == ["cpu vlm torch"]
+    assert "! no compiler" in machine.install()[1]
 
 
 def test_a_dry_run_writes_nothing(tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ def test_help_prints_the_usage_and_does_nothing_else(name: str, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("file", "extras"),
     [
-        ("constraints.txt", ("dev", "test", "torch", "vlm")),
+        ("constraints.txt", ("dev", "test", "torch", "vlm", "llama-cpp")),
         ("constraints-sglang.txt", ("sglang", "test")),
     ],
 )

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pxd
 from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.protocol import ExecutorError
 from pxd.process.child_process import PACKAGE_ROOT, worker_environment
 
@@ -57,6 +58,12 @@ def python_for(kind: str) -> tuple[str, dict[str, str]]:
     """The interpreter of a kind's workers, and their environment variables. Raises `ExecutorError`
     if they would run another version of pxd, whose messages may differ."""
     variables, prefix = worker_environment(), _separate_prefix(kind)
+    if kind == LLAMA_CPP:
+        # Its wheels for NVIDIA's GPUs lack CUDA's libraries, which come with PyTorch.
+        cuda = sorted(map(str, Path(sys.prefix).glob("lib/python3*/site-packages/nvidia/cu*/lib")))
+        if cuda:
+            before = filter(None, [variables.get("LD_LIBRARY_PATH")])
+            variables["LD_LIBRARY_PATH"] = os.pathsep.join([*before, *cuda])
     if prefix is None:
         return sys.executable, variables
     if not (PACKAGE_ROOT / "pyproject.toml").exists():
