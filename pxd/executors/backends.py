@@ -53,8 +53,8 @@ class Backend:
         """This backend, or PyTorch's for the encoders that MLX has no code for."""
         from pxd.executors.model_files import open_files
 
-        kind, family = KINDS[self.kind], open_files(path).architecture
-        if family in kind.encoders:
+        kind, files = KINDS[self.kind], open_files(path)
+        if (family := files.architecture) in kind.encoders or files.format == "gguf":
             return self
         if not kind.encoders:
             raise ModelRefused(f"pxd runs no encoders on {kind.title}")

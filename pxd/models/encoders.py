@@ -6,6 +6,7 @@ from pathlib import Path
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
+from pxd.models.gguf.cost import read_gguf_cost
 from pxd.models.pooling import read_embedding
 from pxd.planning.cost.encoders import FAMILIES, encoder_cost, encoder_task, max_positions
 from pxd.planning.model import EncoderTask, ModelCost
@@ -30,8 +31,11 @@ def task_of(directory: Path) -> EncoderTask:
 def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     """Raises `ModelError` for an encoder that no executor would compute as its makers do."""
     config, embedding = ModelConfig.read(directory), read_embedding(directory)
-    if flaw := _flaw(config) or embedding.flaw:
+    is_gguf = model_files.format == "gguf"
+    if flaw := ("" if is_gguf else _flaw(config)) or embedding.flaw:
         raise ModelError(f"this {config.architecture} encoder cannot be served: {flaw}")
+    if is_gguf:
+        return read_gguf_cost(directory, model_files)
     if model_files.exact:
         headers = (read_header(directory / file) for file in set(model_files.shards.values()))
         parameters = sum(math.prod(each.shape) for header in headers for each in header.values())

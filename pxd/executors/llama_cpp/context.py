@@ -31,6 +31,7 @@ class ContextOptions(NamedTuple):
     kv_bits: int = 16
     yarn: Yarn | None = None
     output: bytes = b""  # the name of the tensor with hidden states to return, instead of logits
+    pooling: int = llama.LLAMA_POOLING_TYPE_NONE  # an encoder's
 
 
 class ContextSize(NamedTuple):
@@ -69,7 +70,7 @@ class LlamaContext:
         params.kv_unified, params.swa_full = True, False
         if model.architecture == "minimax-m3":  # In a unified cache, its attention would be dense.
             params.kv_unified, params.n_ctx = False, size.cells * size.sequences
-        params.pooling_type = llama.LLAMA_POOLING_TYPE_NONE
+        params.pooling_type, params.embeddings = options.pooling, bool(options.pooling)
         if options.kv_bits == 8:
             params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
         if options.yarn is not None:
@@ -122,6 +123,15 @@ class LlamaContext:
         finally:
             llama.llama_set_embeddings(self.pointer, False)
         return logits[batch.outputs], normed
+
+    def pool(self, batch: Batch, width: int) -> list[Floats]:
+        """An encoder's result ``(width,)`` for each sequence. They are numbered from 0."""
+        llama.llama_memory_clear(self.memory, False)
+        self._run(batch)
+        results = (
+            llama.llama_get_embeddings_seq(self.pointer, n) for n in range(batch.sequences[-1] + 1)
+        )
+        return [np.ctypeslib.as_array(each, (width,)).copy() for each in results]
 
     def _copied(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
         values = np.empty((rows, width), np.float32)

@@ -16,6 +16,7 @@ from pxd import hardware
 # Otherwise a failed assertion starts a debugger, which delays the recovery.
 os.environ.setdefault("GGML_NO_BACKTRACE", "1")
 
+import psutil
 from llama_cpp import llama_cpp
 
 log = logging.getLogger("pxd.executors")
@@ -114,6 +115,12 @@ def free_memory() -> int:
     return min(on_gpus or sys.maxsize, hardware.memory_available())
 
 
+def count_cores() -> int:
+    """The physical cores, as llama.cpp's programs take them, within the process's affinity."""
+    cores = psutil.cpu_count(logical=False) or 1
+    return min(cores, len(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else cores
+
+
 class Messages:
     """What llama.cpp has logged. Its functions return only that they failed, and not why."""
 
@@ -142,7 +149,7 @@ def logged() -> Iterator[Messages]:
 
 
 @llama.llama_log_callback  # type: ignore[untyped-decorator]
-def _on_log(level: int, data: bytes, _: object) -> None:
+def on_log(level: int, data: bytes, _: object) -> None:
     text = data.decode(errors="replace").strip()
     if _listeners:
         (_listeners[-1].errors if level == _ERROR else _listeners[-1].lines).append(text)
@@ -150,5 +157,5 @@ def _on_log(level: int, data: bytes, _: object) -> None:
         log.error("llama.cpp: %s", text)
 
 
-llama.llama_log_set(_on_log, None)
+llama.llama_log_set(on_log, None)
 llama.llama_backend_init()

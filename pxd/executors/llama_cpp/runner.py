@@ -1,15 +1,14 @@
 """Runs the steps of a stage as calls of `llama_decode`."""
 
-import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 
 import numpy as np
-import psutil
 
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.llama_cpp.context import Batch, Floats, Integers
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
+from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.sizes import max_batch
 from pxd.executors.model_files import check_skip
@@ -33,7 +32,7 @@ class LlamaRunner:
         self.kv_cache, self.ops = kv_cache, NumpyOps()
         self._layers, self._embedding = layers, embedding
         self._context, model = kv_cache.context, kv_cache.context.model
-        self._threads = ThreadCount(_count_cores()).half()
+        self._threads = ThreadCount(count_cores()).half()
         first = layers.start == 0
         self.config = RunnerConfig(
             first=first,
@@ -113,9 +112,3 @@ def from_wire(tensor: Tensor, body: Buffer) -> Integers | Floats:
     """Token ids as int32, and hidden states as float32."""
     values = np.frombuffer(body, _DTYPES[tensor.dtype]).reshape(tensor.shape)
     return values if tensor.dtype in ("i32", "f32") else to_float32(values)
-
-
-def _count_cores() -> int:
-    """The physical cores, as llama.cpp's programs take them, within the process's affinity."""
-    cores = psutil.cpu_count(logical=False) or 1
-    return min(cores, len(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else cores

@@ -51,6 +51,10 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         ))  # fmt: skip
     flops, attention, kv, state, experts = zip(*rows, strict=True)
     task = encoder_task(ModelConfig.read(directory).raw)
+    if task:  # The memory of a forward pass, with its masks, stands where other models have KV.
+        inner = max(_each(header, "feed_forward_length", count))
+        kv = (1 + (32 * hidden + 12 * inner + 8 * (model_files.context or 0)) // count,) * count
+        windows = ()
     cost = ModelCost(
         layer_bytes=model_files.layer_bytes,
         embedding_bytes=model_files.embedding_bytes,

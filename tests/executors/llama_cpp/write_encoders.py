@@ -1,7 +1,7 @@
 """Writes tiny encoders with llama.cpp's own converter, and what transformers computes for the
-originals with their tokenizers. See `write_gguf_families.py`.
+originals with their tokenizers. LLAMA_CPP is a directory with its source.
 
-python -m tests.models.write_gguf_encoders LLAMA_CPP
+python -m tests.executors.llama_cpp.write_encoders LLAMA_CPP
 """
 
 import io
@@ -13,8 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from tests.models.write_gguf_families import FILES
-
+FILES = Path(__file__).with_name("encoders")
 TEXTS = ("Où est  the Café?", "the cafés are \uff4fpen, the cats unknown", "cat")
 QUERY = "the open café"
 
@@ -38,7 +37,7 @@ _MORE: dict[str, dict[str, Any]] = {
     "modernbert": {
         "local_attention": 4, "global_attn_every_n_layers": 2, "local_rope_theta": 50.0,
         "global_rope_theta": 700.0, "classifier_pooling": "cls", "bos_token_id": 2,
-        "eos_token_id": 3, "cls_token_id": 2, "sep_token_id": 3,
+        "eos_token_id": 3, "cls_token_id": 2, "sep_token_id": 3, "layer_norm_eps": 1e-5,
     },
 }
 _NOMIC = {
@@ -128,7 +127,9 @@ def main(llama_cpp: Path) -> None:
     for name, (*_, kind) in ENCODERS.items():
         with tempfile.TemporaryDirectory() as scratch:
             original = Path(scratch)
-            np.save(FILES / f"{name}.npy", _write_original(name, original))
+            expected = _write_original(name, original)
+            if name != "bert-reranker":  # which is refused
+                np.save(FILES / f"{name}.npy", expected)
             config = json.loads((original / "config.json").read_text())
             converter = get_model_class(config["architectures"][0])
             # It knows the real tokenizers by their digests.
