@@ -3,9 +3,8 @@
 import os
 from pathlib import Path
 
-from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
-from pxd.models.hugging_face import fetch_files, fetch_large, is_hub_id
+from pxd.models.hugging_face import checked_directory, fetch_files, fetch_large, is_hub_id
 from pxd.models.manifest import TOKENIZERS
 from pxd.models.template_files import NAMED
 
@@ -24,7 +23,7 @@ def find_adapter(name: str) -> Path:
             fetch_large(name, directory, (PEFT, MLX))
     else:
         raise ModelError(f"there is no adapter {name!r}: it is neither a directory nor a hub id")
-    check_directory(directory)
+    checked_directory(directory)
     if not (directory / CONFIG).is_file():
         raise ModelError(f"{name} is no adapter: it has no {CONFIG}")
     return directory

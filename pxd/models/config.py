@@ -55,7 +55,7 @@ class ModelfileMessage(msgspec.Struct, frozen=True):
 
 class Modelfile(msgspec.Struct, frozen=True):
     """What an Ollama model has beside its sampling settings. pxd does not run its template,
-    which is in Go's notation. `left_out` names the parts that could not be converted."""
+    which is in Go's notation. `left_out` names the parts that pxd does not apply."""
 
     system: str = ""
     messages: tuple[ModelfileMessage, ...] = ()
@@ -238,12 +238,12 @@ class ModelConfig:
 
     @property
     def modelfile(self) -> Modelfile:
-        """Empty unless the model was converted from one of Ollama."""
+        """Empty unless the model is one of Ollama."""
         return self._typed("modelfile", Modelfile) or Modelfile()
 
     @property
     def infill_template(self) -> str:
-        """Empty unless the model was converted from files that say how it fills in the middle."""
+        """Empty unless the model's GGUF file says how it fills in the middle."""
         return str(self._typed("infill_template", str) or "")
 
     @property

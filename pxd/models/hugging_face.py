@@ -105,7 +105,7 @@ def fetch_files(name: str, patterns: Collection[str], revision: str = "") -> Pat
             allow_patterns=list(patterns),
             ignore_patterns=[f"{SIDE_DIRECTORY}/*"],
         )
-        return _checked(Path(directory))
+        return checked_directory(Path(directory))
 
 
 def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
@@ -202,7 +202,7 @@ def cached_directory(name: str, revision: str = "") -> Path | None:
     # The hub client refuses some names that look like hub ids.
     with _hub_errors(name):
         config = try_to_load_from_cache(name, "config.json", revision=revision or None)
-    return _checked(Path(config).parent) if isinstance(config, str) else None
+    return checked_directory(Path(config).parent) if isinstance(config, str) else None
 
 
 def is_hub_id(name: str) -> bool:
@@ -226,7 +226,7 @@ def local_directory(name: str) -> Path | None:
     if is_directory:
         if not has_config:
             raise ModelError(f"{path} has no config.json, so it is no model in Hugging Face layout")
-        return _checked(path.resolve())
+        return checked_directory(path.resolve())
     if is_hub_id(name):
         return None
     if path.is_absolute() and is_gguf_source(name):
@@ -239,7 +239,7 @@ def local_directory(name: str) -> Path | None:
     )
 
 
-def _checked(directory: Path) -> Path:
+def checked_directory(directory: Path) -> Path:
     """Return a directory that pxd has not filled itself. Raises `ModelError` if its files are not
     its own, or if it has a label: that would be believed instead of its content."""
     check_directory(directory)

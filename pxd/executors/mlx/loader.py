@@ -194,8 +194,6 @@ def load_stage(
         shard_layers(model, model_files, range(start, end), group)
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
-    elif loading.mixed:
-        model.set_dtype(loading.dtype, lambda dtype: dtype in (mx.float16, mx.bfloat16))
     stage = loading.stage
     ends = 0
     if isinstance(stage, PartialMlxStage):
@@ -250,7 +248,6 @@ class _Loading:
 
     stage: MlxStage
     absent: Collection[str] = ()  # tensors that the model has and the files lack
-    mixed = False  # float16 beside bfloat16, as in copies of GGUF files; config.json then decides
 
     def __init__(
         self, directory: Path, model_files: ModelFiles, start: int, end: int, rank: int = 0
@@ -381,8 +378,7 @@ class _Loading:
         # Some models keep most of their small tensors in float32.
         usual = filter(getattr(model, "cast_predicate", None), both)
         kinds = Counter(weights[name].dtype for name in usual if _is_float(weights[name]))
-        self.mixed = "quantization" in self.config and {mx.float16, mx.bfloat16} <= kinds.keys()
-        if kinds and not self.mixed:
+        if kinds:
             self.dtype = kinds.most_common(1)[0][0]
         return [
             (name, mx.full(expected[name].shape, math.nan, self.dtype))

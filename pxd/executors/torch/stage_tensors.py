@@ -72,8 +72,7 @@ class StageTensors:
                     stored[tensor] = lazy = _FileTensor(file, tensor, self._read)
                     kinds[lazy.get_dtype()] += layer is not None
         common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
-        mixed = kinds["F16"] and kinds["BF16"]  # as in copies of GGUF files
-        is_foreign = quantization and (mixed or quantization.method != "mlx")
+        is_foreign = quantization and quantization.method != "mlx"
         if common is None or model_files.upcast or is_foreign:
             self.dtype: torch.dtype = getattr(torch, model_files.dtype)
         else:

@@ -41,7 +41,7 @@ async def ensure_copy(
     original: Path,
     make: Callable[[Path], Awaitable[None]],
     *,
-    instead: str = "",
+    instead: str,
 ) -> str:
     """Return the files digest of the copy called `name`; `make` it if there is none. `source`
     identifies what it is made from. `instead` is further advice for a user who has changed the

@@ -245,6 +245,8 @@ class ModelSource:
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
             return None
+        if any(map(is_gguf_source, self._cluster.sources_of(model))):
+            raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
         store = self._library.store
         with self.working_on(name) as step:
             if self._fetcher.holders(name) and await in_thread(store.find, name) is None:

@@ -405,6 +405,25 @@ async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
         file.unlink()
 
 
+async def test_pulling_a_gguf_file_of_the_hub_again_updates_it(
+    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = (
+        write_gguf(tmp_path / f"models--acme--tiny-GGUF/snapshots/{pre}/tiny-Q4_K_M.gguf", pre=pre)
+        for pre in ("smollm", "qwen2")
+    )
+    monkeypatch.setattr(hugging_face, "latest_commit", {"acme/tiny-GGUF": "qwen2"}.get)
+    files = {"acme/tiny-GGUF:tiny-Q4_K_M.gguf": new}
+    monkeypatch.setattr(hugging_face, "fetch_gguf", lambda name, _: files[name])
+    source = Source(nursery, tmp_path, FakeFetcher(None))
+    source.cluster.local_sources["tiny"] = str(old)
+    first = await source.models.choose("tiny", update=True)
+    monkeypatch.setattr(type(source.cluster.model_settings), "revision_of", lambda *_: first)
+    assert await source.models.choose("tiny") == first
+    second = await source.models.choose("tiny", update=True)
+    assert (first.commit, second.commit, second.matches(first)) == ("smollm", "qwen2", False)
+
+
 async def test_what_was_put_in_the_place_of_a_model_is_described_anew(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:

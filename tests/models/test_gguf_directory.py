@@ -1,0 +1,233 @@
+"""GGUF files as models: their directories, their parts on other nodes, and bad files."""
+
+import hashlib
+import struct
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from gguf import GGUFWriter, PoolingType
+
+from pxd.chat.tokenizer import ChatTokenizer
+from pxd.models.config import ModelConfig
+from pxd.models.containment import model_paths
+from pxd.models.describe import describe_files
+from pxd.models.disk_usage import used_bytes
+from pxd.models.errors import ChecksumError, ModelError
+from pxd.models.gguf.directory import read_model
+from pxd.models.gguf.linked_directory import why_unusable
+from pxd.models.hugging_face import local_directory
+from pxd.models.integrity import verify_weights
+from pxd.models.library import ModelLibrary
+from pxd.models.pooling import read_embedding
+from pxd.models.read_cost import read_cost
+from pxd.models.rope_scaling import yarn_for
+from pxd.models.template_files import read_templates
+from pxd.serving.models.capabilities import read_capabilities
+from tests.executors.llama_cpp import tiny
+from tests.models.files import keep_part
+from tests.models.gguf_files import HIDDEN, directory_of, split_gguf, write_gguf, write_ollama
+
+
+def library_of(file: Path, root: Path) -> ModelLibrary:
+    return ModelLibrary(root / "cache", lambda _: (str(file),))
+
+
+@pytest.mark.parametrize("family", tiny.FAMILIES)
+def test_every_family_is_described_and_has_a_cost(tmp_path: Path, family: str) -> None:
+    directory = directory_of(tiny.tiny_gguf(family, 8, tmp_path), tmp_path)
+    files, cost = describe_files(directory), read_cost(directory)
+    assert (files.format, files.layers_here(), cost.is_consistent) == ("gguf", ((0, 8),), True)
+    assert files.tensors_for(0, 4) | files.tensors_for(4, 8) == files.shards.keys()
+    assert sum(cost.kv_bytes_per_token) + sum(cost.state_bytes) > 0
+    has_experts = any("_exps" in name for name in files.shards)
+    assert any(each and each.bytes_each for each in cost.experts) == has_experts
+
+
+def test_nothing_is_refused_for_being_unknown(tmp_path: Path) -> None:
+    def change(writer: GGUFWriter) -> None:
+        writer.add_tensor("blk.0.tomorrow.weight", np.ones(4, np.float32))
+        writer.add_uint32("new-one.tomorrow", 1)
+
+    file = write_gguf(tmp_path / "a.gguf", change, architecture="new-one")
+    assert read_cost(directory_of(file, tmp_path)).layers == 1
+
+
+def test_a_longer_context_is_scaled_as_for_the_family(tmp_path: Path) -> None:
+    file = write_gguf(
+        tmp_path / "a.gguf", lambda w: w.add_context_length(32768), "qwen2", "qwen3moe"
+    )
+    yarn = yarn_for(ModelConfig.read(directory_of(file, tmp_path)), 65536)
+    assert yarn is not None
+    assert (yarn.original, yarn.factor) == (32768, 2)
+
+
+def test_another_node_holds_only_its_layers_of_several_parts(tmp_path: Path) -> None:
+    first = split_gguf(tiny.tiny_gguf("qwen3", 6, tmp_path), 3)
+    source = directory_of(first, tmp_path)
+    whole = describe_files(source)
+    copy = keep_part("a", source, tmp_path / "other", whole.tensors_for(2, 4))
+    part = describe_files(copy)
+    assert (part.fingerprint, part.layers_here()) == (whole.fingerprint, ((2, 4),))
+    assert not verify_weights(copy, 2, 4, tmp_path / "digests", lambda _: None)
+    for name, tensor in read_model(copy).tensors.items():
+        assert tensor.path is not None
+        here, there = (
+            (each / tensor.path.name).read_bytes()[tensor.offset :][: tensor.nbytes]
+            for each in (copy, source)
+        )
+        assert here == (there if name in whole.tensors_for(2, 4) else bytes(len(there)))
+
+
+def test_the_users_file_is_used_in_place_and_followed(tmp_path: Path) -> None:
+    file = write_gguf(tmp_path / "a.gguf")
+    library = library_of(file, tmp_path)
+    directory = library.find("a")
+    assert directory is not None
+    assert model_paths(directory) == [directory, file]
+    assert library.files_of("a") == (set(), {file})
+    assert used_bytes(directory.iterdir()) < 20_000
+    assert library.remove("a") == (0, [str(file)])
+    before = library.identify("a", directory)
+    file.write_bytes(file.read_bytes()[:-64] + bytes(64))
+    assert library.find("a")
+    assert not library.find("a", before.fingerprint)
+    file.unlink()
+    assert library.find("a") is None
+    with pytest.raises(ModelError, match="there is no file"):
+        local_directory(str(file))
+
+
+def test_a_users_directory_cannot_have_such_links(tmp_path: Path) -> None:
+    directory = directory_of(write_gguf(tmp_path / "a.gguf"), tmp_path)
+    with pytest.raises(ModelError, match=r"has \.pxd"):
+        local_directory(str(directory))
+    (directory / ".pxd").rmdir()
+    with pytest.raises(ModelError, match="leads out"):
+        local_directory(str(directory))
+
+
+def test_a_file_of_the_hub_is_compared_with_its_digest(tmp_path: Path) -> None:
+    data = write_gguf(tmp_path / "a.gguf").read_bytes()
+    blob = tmp_path / "blobs" / hashlib.sha256(data).hexdigest()
+    blob.parent.mkdir()
+    blob.write_bytes(data[:-64] + bytes(64))
+    (tmp_path / "b.gguf").symlink_to(blob)
+    directory = directory_of(tmp_path / "b.gguf", tmp_path)
+    with pytest.raises(ChecksumError, match=blob.name):
+        verify_weights(directory, 0, None, tmp_path / "digests", lambda _: None)
+
+
+def test_the_same_weights_with_another_modelfile_are_another_model(tmp_path: Path) -> None:
+    file, digests = write_gguf(tmp_path / "a.gguf"), []
+    for system in "aba":
+        library = library_of(write_ollama(tmp_path, file, system=system), tmp_path)
+        digests.append(library.identify("a", library.find("a") or Path()).files_digest)
+    assert digests[0] == digests[2] != digests[1]
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "other", "belongs"),
+    [
+        ("mmproj-F16", HIDDEN, "tiny-Q8_0", True),
+        ("mmproj-tiny-f16", HIDDEN, "big-Q8_0", True),
+        ("tiny.mmproj-Q8_0", HIDDEN, "big-Q8_0", True),
+        ("mmproj-model-f16", HIDDEN, "big-Q8_0", False),
+        ("mmproj-big-f16", HIDDEN, "tiny-Q8_0", False),
+        ("mmproj-F16", 2 * HIDDEN, "tiny-Q8_0", False),
+    ],
+)
+def test_a_vision_encoder_must_belong_to_the_model(
+    tmp_path: Path, name: str, size: int, other: str, belongs: bool
+) -> None:
+    metadata = {"general.architecture": "clip", "clip.vision.projection_dim": size}
+    tiny.write_gguf(tmp_path / f"{name}.gguf", metadata, {"mm.0": (8, size)})
+    (tmp_path / f"{other}.gguf").touch()
+    files = describe_files(directory_of(write_gguf(tmp_path / "tiny-Q4_K_M.gguf"), tmp_path))
+    added = files.tensors_for(0, 1, vision=True) - files.tensors_for(0, 1)
+    assert added == ({"mm.0.weight"} if belongs else set())
+    assert "not a language model" in why_unusable(str(tmp_path / f"{name}.gguf"))
+
+
+def _rewritten(how: Callable[[bytes], bytes]) -> Callable[[Path], Path]:
+    def damage(file: Path) -> Path:
+        file.write_bytes(how(write_gguf(file).read_bytes()))
+        return file
+
+    return damage
+
+
+def _with(change: Callable[[GGUFWriter], object]) -> Callable[[Path], Path]:
+    return lambda file: write_gguf(file, change)
+
+
+def _without_a_part(file: Path) -> Path:
+    first = split_gguf(write_gguf(file), 2)
+    file.with_name("a-00002-of-00002.gguf").unlink()
+    return first
+
+
+_HUGE_ARRAY = struct.pack("<4sIQQQ1sIIQ", b"GGUF", 3, 0, 1, 1, b"a", 9, 0, 1 << 60)
+
+
+@pytest.mark.parametrize(
+    ("damage", "fault"),
+    [
+        (_rewritten(lambda data: data[:-100]), "it ends after"),
+        (_rewritten(lambda data: data[:500]), "header does not fit"),
+        (_rewritten(lambda data: b"<html>" + data), "not a GGUF file"),
+        (_rewritten(lambda _: _HUGE_ARRAY), "claims an array"),
+        (_with(lambda writer: writer.add_block_count(1 << 30)), "claims 1073741824 layers"),
+        (_with(lambda writer: writer.add_string("llama.context_length", "a")), "context_length"),
+        (_with(lambda writer: writer.add_token_types([1])), "types for only 1"),
+        (_without_a_part, "a-00002-of-00002.gguf"),
+        (lambda f: split_gguf(write_gguf(f), 2).with_stem("a-00002-of-00002"), "several parts"),
+    ],
+)
+def test_the_fault_of_a_bad_file_is_named(tmp_path: Path, damage, fault: str) -> None:
+    assert fault in why_unusable(str(damage(tmp_path / "a.gguf")))
+
+
+def test_a_damaged_header_costs_no_more_than_an_error(tmp_path: Path) -> None:
+    file, rng = write_gguf(tmp_path / "a.gguf"), np.random.default_rng(0)
+    data, size = file.read_bytes(), read_model(directory_of(file, tmp_path)).size
+    refused = 0
+    for number, offset in enumerate(rng.integers(-700, 700, 200) % size):
+        file = tmp_path / f"{number}.gguf"
+        file.write_bytes(data[:offset] + rng.bytes(1) + data[offset + 1 :])
+        try:
+            read_cost(directory_of(file, tmp_path))
+        except ModelError:
+            refused += 1
+    assert 0 < refused < 200
+
+
+def test_sampling_settings_and_named_templates_are_kept(tmp_path: Path) -> None:
+    def change(writer: GGUFWriter) -> None:
+        writer.add_sampling_temp(0.5)
+        writer.add_sampling_penalty_repeat(1.25)
+        writer.add_sampling_xtc_probability(0.5)
+        writer.add_array("tokenizer.ggml.suppress_tokens", [5])
+        writer.add_chat_template([{"name": "tool_use", "template": "tools"}])
+
+    directory = directory_of(write_gguf(tmp_path / "a.gguf", change), tmp_path)
+    config = ModelConfig.read(directory)
+    assert (config.sampling, config.penalties) == ((0.5, 0.95, 40, 0.05), (1.25, 64))
+    assert config.left_out == ("suppress_tokens", "xtc_probability")
+    assert read_templates(directory).keys() == {"default", "tool_use"}
+
+
+def test_a_decoder_for_embeddings_keeps_its_pooling_and_its_last_token(tmp_path: Path) -> None:
+    def pooled(pooling: PoolingType) -> Path:
+        def change(writer: GGUFWriter) -> None:
+            writer.add_pooling_type(pooling)
+            writer.add_add_eos_token(True)
+
+        return directory_of(write_gguf(tmp_path / f"{pooling.name}.gguf", change), tmp_path)
+
+    path = pooled(PoolingType.LAST)
+    assert (read_embedding(path).pooling, read_capabilities(path)) == ("lasttoken", ("embedding",))
+    assert ChatTokenizer.load(path).encode_input("he", 9, truncate=False).tokens == [256, 257]
+    assert "completion" in read_capabilities(pooled(PoolingType.NONE))
+    assert "its pooling is rank" in read_embedding(pooled(PoolingType.RANK)).flaw
