@@ -1,6 +1,8 @@
-"""Three daemons run a GGUF model in two parts. Two have its files, at different paths."""
+"""Three daemons run a GGUF model in two parts. One has its files, at a path of its own."""
 
+import os
 import shutil
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -10,7 +12,7 @@ from pxd.models.describe import describe_files
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.models.gguf_files import split_gguf
 
-from .daemons import Daemon, pipelines, serving_on
+from .daemons import Daemon, pipelines, serving_on, wait_for
 
 pytest.importorskip("llama_cpp")
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
@@ -24,17 +26,28 @@ def test_files_are_used_in_place_and_others_store_only_their_layers(
     twin = shutil.copytree(file.parent, tmp_path / "twins") / file.name
     options = ("--executor", "llama.cpp", "--max-layers", "2")
     with ExitStack() as stack:
-        daemons = [Daemon(tmp_path, "anna", *options, "--model", str(file))]
-        stack.callback(daemons[0].end)
-        for name, more in (("ben", ("--model", str(twin))), ("carl", ())):
-            daemons.append(Daemon(tmp_path, name, *options, *more, join=daemons[0].ticket()))
-            stack.callback(daemons[-1].end)
-            daemons[0].wait_status(lambda status: status["models"], "the model is chosen")
+
+        def start(name: str, *more: str, join: str | None = None) -> Daemon:
+            daemon = Daemon(tmp_path, name, *options, *more, join=join)
+            stack.callback(daemon.end)
+            return daemon
+
+        anna = start("anna", "--model", str(file))
+        anna.wait_status(lambda status: status["models"], "the model is chosen")
+        ben = start("ben", "--model", str(twin), join=anna.ticket())
+        wait_for(lambda: str(twin) in map(os.readlink, _links(ben)), "ben has found its own files")
+        # On one machine, all daemons would find the files at the path that the cluster knows.
+        shutil.rmtree(file.parent)
+        daemons = [anna, ben, start("carl", join=anna.ticket())]
         *_, status = (each.wait_status(serving_on(3), "served by three nodes") for each in daemons)
-        answers = {each.answer("Hello", max_tokens=12) for each in daemons}
-        assert len(answers) == 1
-        assert "" not in answers
-        stored = [[*each.data_dir.glob("cache/models/*")] for each in daemons]
-        assert list(map(len, stored)) == [0, 0, 1]
-        [stage] = (each for each in pipelines(status)[0] if each["node"] == daemons[2].id)
-        assert describe_files(stored[2][0]).layers_here() == ((stage["start"], stage["end"]),)
+        [answer] = {each.answer("Hello", max_tokens=12) for each in daemons}
+        assert answer
+        layers = {each["node"]: ((each["start"], each["end"]),) for each in pipelines(status)[0]}
+        for daemon in daemons:
+            stored = [describe_files(each) for each in daemon.data_dir.glob("cache/models/*")]
+            expected = [] if daemon is ben else [layers[daemon.id]]
+            assert [each.layers_here() for each in stored] == expected
+
+
+def _links(daemon: Daemon) -> Iterator[Path]:
+    return daemon.data_dir.glob("cache/gguf/[0-9a-f]*/*.gguf")
