@@ -75,6 +75,7 @@ class Engine:
         self.runner: ModelRunner | None = None
         self._requests: dict[int, RequestState] = {}
         self._replays: dict[int, Replay] = {}
+        self._kept_drafts: dict[int, Replay] = {}  # see `_settle_drafts`
         self.encoded_images: dict[bytes, ImageEmbeddings] = {}
         """By the digests in spans. `ImageThread` adds to them, and evicts as the head says."""
         self._offloader: KVOffloader | None = None
@@ -161,6 +162,7 @@ class Engine:
         for request in requests:
             self._requests.pop(request, None)
             self._replays.pop(request, None)
+            self._kept_drafts.pop(request, None)
         if requests and self.runner is not None:
             self._cancel_async()
             self.runner.kv_cache.free(requests)
@@ -174,6 +176,7 @@ class Engine:
         if self.runner is None:
             raise ExecutorError("no layers are loaded")
         self._cancel_async()
+        self._settle_drafts(self.runner)
         cache = self.runner.kv_cache
         before, size = cache.spec.num_blocks, self._budget.resize(kv_bytes, self._cache_limits)
         if (limit := cache.spec.num_blocks) < before:
@@ -205,6 +208,7 @@ class Engine:
         """Run `probe_step` like any other step, but isolated from all requests and their KV.
         Raises `StepRejected`."""
         runner, isolated = self._loaded(), copy.copy(self)
+        self._settle_drafts(runner)
         isolated._requests, isolated._offloader = {}, None
         isolated._replays, isolated._async = {}, None
         isolated._checkpoints = StateCheckpoints(runner.kv_cache, isolated._requests)
@@ -250,6 +254,7 @@ class Engine:
         self._session = _NO_SESSION
         self._requests.clear()
         self._replays.clear()
+        self._kept_drafts.clear()
         self._checkpoints.clear()
         runner.kv_cache.clear()
 
@@ -295,6 +300,7 @@ class Engine:
     def _update_cache(self, runner: ModelRunner, step: Step) -> None:
         """Offload blocks before they are reused, open new requests, restore their state, and roll
         back rejected draft tokens."""
+        self._settle_drafts(runner, step.rows)
         if self._offloader is not None and step.store is not None:
             self._offloader.store(step, step.store)
         runner.kv_cache.open(step)
@@ -306,34 +312,50 @@ class Engine:
             self._offloader.load(step, step.load)
         for row in step.rows:
             replay = self._replays.pop(row.request, None)
-            if row.position < self._requests[row.request].seq_len:
+            is_behind = replay is not None and replay.snapshot is None
+            if is_behind or row.position < self._requests[row.request].seq_len:
                 self._roll_back(runner, row.request, row.position, replay)
                 self._requests[row.request].seq_len = row.position
+
+    def _settle_drafts(self, runner: ModelRunner, rows: Sequence[Row] = ()) -> None:
+        """A runner keeps the states of draft tokens only until it does anything else. So roll back
+        now: to the request's next row, or else before its draft tokens, which are then replayed."""
+        starts = {row.request: row.position for row in reversed(rows)}
+        while self._kept_drafts:
+            request, replay = self._kept_drafts.popitem()
+            runner.kv_cache.truncate(request, starts.get(request, replay.position))
+            if request not in starts:
+                self._replays[request] = replay
 
     def _roll_back(
         self, runner: ModelRunner, request: int, length: int, replay: Replay | None
     ) -> None:
-        if replay is None:
-            runner.kv_cache.truncate(request, length)
-            return
         cache = cast(StatefulKVCache, runner.kv_cache)
-        cache.truncate(request, replay.position)
-        cache.restore(request, replay.snapshot)
-        row, inputs, body = replay.up_to(request, length)
-        runner.forward(self._batch(runner, [row], inputs, body))
-        cache.commit(request, replay.position, length)
+        cache.truncate(request, replay.position if replay else length)
+        if replay is not None and replay.snapshot is not None:
+            cache.restore(request, replay.snapshot)
+        if replay is not None and length > replay.position:
+            row, inputs, body = replay.up_to(request, length)
+            runner.forward(self._batch(runner, [row], inputs, body))
+            cache.commit(request, replay.position, length)
 
-    def _prepare_replays(self, runner: ModelRunner, step: Step, body: Buffer) -> None:
+    def _prepare_replays(self, runner: ModelRunner, step: Step, batch: ForwardBatch) -> None:
         drafts = {
             row.request: count
             for row in step.rows
             if (count := row.num_draft_tokens(self._requests[row.request].num_scored))
         }
         keep_states = runner.config.keep_draft_states
-        if drafts and not (keep_states and keep_states(max(drafts.values()))):
-            for request in drafts:
-                snapshot = cast(StatefulKVCache, runner.kv_cache).snapshot(request)
-                self._replays[request] = Replay.of(step, body, request, snapshot)
+        are_kept = drafts and keep_states and keep_states(batch, max(drafts.values()))
+        for request, count in drafts.items():
+            snapshot = (
+                None if are_kept else cast(StatefulKVCache, runner.kv_cache).snapshot(request)
+            )
+            replay = Replay.of(step, batch.body, request, snapshot)
+            if are_kept:
+                self._kept_drafts[request] = replay.last(count)
+            else:
+                self._replays[request] = replay
 
     def _batch(
         self,
@@ -353,7 +375,7 @@ class Engine:
         pooled = {row.request for row in step.rows if self._requests[row.request].is_pooled}
         forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
         if cache.spec.state_bytes:
-            self._prepare_replays(runner, step, body)
+            self._prepare_replays(runner, step, forward_batch)
         started = self._async.take() if self._async is not None else None
         output = started or runner.forward(forward_batch)
         for row in step.rows:
@@ -401,4 +423,5 @@ class Engine:
         for request in lost:
             self._requests.pop(request, None)
             self._replays.pop(request, None)
+            self._kept_drafts.pop(request, None)
         return lost

@@ -255,9 +255,9 @@ class RunnerConfig(NamedTuple):
     takes_images: bool = False  # it honours `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
     step_tokens: int = 0  # given if it keeps to its working memory by itself; see `step_size.py`
-    keep_draft_states: Callable[[int], bool] | None = None
-    """Asks it to keep the state after each of so many draft tokens in the next forward pass. If it
-    agrees, `KVCache.truncate` rolls back state, too."""
+    keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
+    """Asks it to keep the state after each of so many draft tokens of the next batch. If it
+    agrees, a `KVCache.truncate` right after that batch rolls back state, too."""
 
 
 class ModelRunner(Protocol):

@@ -144,7 +144,7 @@ class Replay:
     """
 
     position: int
-    snapshot: object
+    snapshot: object  # None if the cache is at `position` already
     tensor: Tensor
     body: bytes
 
@@ -158,6 +158,12 @@ class Replay:
             start += row.count
         position = next(row.position for row in step.rows if row.request == request)
         return cls(position, snapshot, *_tokens_of(step.tensor, body, spans))
+
+    def last(self, count: int) -> "Replay":
+        """Of only the last `count` tokens, and without a snapshot."""
+        end = self.tensor.shape[0]
+        inputs = _tokens_of(self.tensor, self.body, [(end - count, end)])
+        return Replay(self.position + end - count, None, *inputs)
 
     def up_to(self, request: int, length: int) -> tuple[Row, Tensor, bytes]:
         """The row and inputs that lead from the snapshot to `length` tokens."""

@@ -178,10 +178,6 @@ class LlamaContext:
         target the source's state, too."""
         llama.llama_memory_seq_cp(self.memory, source, target, start, end)
 
-    def first_position(self, sequence: int) -> int:
-        """The first position of a sequence that all layers still have."""
-        return int(llama.llama_memory_seq_pos_min(self.memory, sequence))
-
     def size_of(self, sequence: int, *, state_only: bool = False) -> int:
         flags = _PARTIAL * state_only
         return int(llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags))

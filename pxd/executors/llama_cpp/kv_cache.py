@@ -97,10 +97,6 @@ class LlamaKVCache(PagedKVCache):
         if self._in_scratch:
             self._running = {new.request: _Sequence(SPARE) for new in step.new_requests}
             return
-        for row in step.rows:
-            # Now, as a larger context would not have the snapshots.
-            if (sequence := self._running.get(row.request)) and sequence.has_snapshots:
-                self.truncate(row.request, row.position)
         if not (step.new_requests or step.new_blocks or step.state_blocks):
             return
         hits = {block for new in step.new_requests for block in new.hits}
@@ -242,30 +238,24 @@ class LlamaKVCache(PagedKVCache):
         while self._kept and (excess := len(needed.union(self._holders())) - room) > 0:
             self._cut(self._kept[0], max(0, len(self._kept[0].blocks) - excess))
 
-    def keep_draft_states(self, count: int) -> bool:
-        """See `RunnerConfig.keep_draft_states`. Windows have room for a batch beyond their end."""
-        context = self.context
-        self._keeps_states = not context.model.is_recurrent
+    def keep_draft_states(self, count: int, *, is_one_call: bool) -> bool:
+        """See `RunnerConfig.keep_draft_states`. What a window has passed stays until a later call
+        overwrites it."""
+        context, self._keeps_states = self.context, is_one_call
         if context.model.is_recurrent:
             self.make_room(snapshots=min(1 << (count - 1).bit_length(), MAX_DRAFT_TOKENS))
-            self._keeps_states = context.can_snapshot and count <= context.size.snapshots
+            has_snapshots = context.can_snapshot and count <= context.size.snapshots
+            self._keeps_states = has_snapshots and (is_one_call or not context.model.window)
         return self._keeps_states
 
     def truncate(self, request: int, length: int) -> None:
-        sequence, model = self._running[request], self.context.model
+        sequence = self._running[request]
         if length < sequence.length:
             if not sequence.has_snapshots:
                 self._drop_state(sequence.number)  # The engine restores its own snapshot.
             self.context.remove(sequence.number, length)
-            if (
-                sequence.has_snapshots
-                and not model.is_recurrent
-                and self.context.first_position(sequence.number) > max(0, length - model.window + 1)
-            ):
-                raise RuntimeError("other requests have overwritten the window")
             sequence.length = length
             del sequence.blocks[length // BLOCK_TOKENS :]
-        sequence.has_snapshots = False
         super().truncate(request, length)
 
     def commit(self, request: int, start: int, end: int) -> None:

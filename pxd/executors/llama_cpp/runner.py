@@ -40,7 +40,7 @@ class LlamaRunner:
             vocab_size=(embedding or model).vocab_size,
             hidden_bytes=4 * model.hidden_size,
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
-            keep_draft_states=kv_cache.keep_draft_states,
+            keep_draft_states=self._keep_draft_states,
         )
 
     def input_width(self, _dtype: DType) -> int:
@@ -69,6 +69,10 @@ class LlamaRunner:
                     normed.setdefault(pooled_row, []).append(states)
         values = results[0] if len(results) == 1 else np.concatenate(results)
         return ForwardOutput(values, {row: np.concatenate(parts) for row, parts in normed.items()})
+
+    def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
+        self.kv_cache.make_room()  # which may change the size of a call
+        return self.kv_cache.keep_draft_states(count, is_one_call=len([*self._calls(batch)]) == 1)
 
     def _calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:
         """Divide a step's tokens among calls, each with the row that it pools, if any.

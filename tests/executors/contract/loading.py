@@ -2,17 +2,31 @@
 
 import shutil
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
+import pytest
 
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec
+from tests.executors.llama_cpp.converted import converted
 from tests.executors.pipeline import new_engine
 
+_converted = cache(converted)
 LAYERS = 6
 Editor = Callable[[dict[str, mx.array]], dict[str, mx.array]]
+
+
+def in_format_of(kind: str, path: Path) -> Path:
+    """A model of safetensors, as the files that an executor runs."""
+    return _converted(path) if kind == "llama.cpp" else path
+
+
+def needs_safetensors(kind: str) -> None:
+    if kind == "llama.cpp":
+        pytest.skip("tests/executors/llama_cpp tries this with GGUF files")
 
 
 def load(kind: str, path: Path, start: int = 0, end: int = LAYERS, **options: Any) -> Engine:

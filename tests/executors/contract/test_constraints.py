@@ -15,6 +15,7 @@ from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import write_grammar
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.wire import History, SamplingParams
+from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model
 
@@ -90,22 +91,28 @@ schemas = st.recursive(leaves, _deeper, max_leaves=8)
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3", dtype="float32")
 
 
 @pytest.fixture(scope="module")
-def vocabulary(model: Path) -> Vocabulary:
-    return ChatTokenizer.load(model).vocabulary
+def model(kind: str, original: Path) -> Path:
+    return in_format_of(kind, original)
+
+
+@pytest.fixture(scope="module")
+def vocabulary(original: Path) -> Vocabulary:
+    return ChatTokenizer.load(original).vocabulary
 
 
 @pytest.fixture(scope="module")
 def pipelines(kind: str, model: Path) -> list[Pipeline]:
     """One, two and three stages, the last of them with executors of both kinds."""
+    other = kind if kind == "llama.cpp" else "mlx"
     return [
         Pipeline.load(model, LAYERS, kinds=[kind]),
         Pipeline.load(model, LAYERS, (2,), kinds=[kind]),
-        Pipeline.load(model, LAYERS, (2, 4), kinds=["mlx", kind, "mlx"]),
+        Pipeline.load(model, LAYERS, (2, 4), kinds=[other, kind, other]),
     ]
 
 

@@ -12,6 +12,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
+from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
 from tests.tiny_models import make_tiny_model
 
@@ -22,9 +23,14 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("models") / "qwen3"
     return make_tiny_model("qwen3", directory, dtype="float32")
+
+
+@pytest.fixture(scope="module")
+def model(kind: str, original: Path) -> Path:
+    return in_format_of(kind, original)
 
 
 @pytest.mark.parametrize("cuts", [(), (3,), (2, 4)])
@@ -165,6 +171,7 @@ def test_positions_rolled_back_do_not_count_as_capacity(kind: str, model: Path) 
 def test_windows_roll_back_or_say_that_they_cannot(kind: str, tmp_path: Path) -> None:
     if kind == "toy":
         pytest.skip("it runs no model with sliding windows")
+    needs_safetensors(kind)
     if kind == "sglang":
         pytest.skip("it refuses Gemma; tests/sglang rolls back the windows of gpt-oss")
     engine, can_rollback = loaded(

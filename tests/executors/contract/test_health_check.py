@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.engine import Engine
 from pxd.executors.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError
-from tests.executors.contract.loading import LAYERS, load
+from tests.executors.contract.loading import LAYERS, in_format_of, load
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model
 
@@ -20,11 +21,11 @@ pytestmark = pytest.mark.slow
 def model(tmp_path_factory: pytest.TempPathFactory, kind: str) -> Path:
     if kind == "sglang":
         pytest.skip("its engine runs in another process")
-    return make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3")
+    return in_format_of(kind, make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3"))
 
 
 def test_checks_between_steps_find_nothing_and_change_nothing(kind: str, model: Path) -> None:
-    ranges = (0, 2), (1, 4), (4, LAYERS)
+    ranges = (0, 2), (1 if KINDS[kind].skips_layers else 2, 4), (4, LAYERS)
     pipeline = Pipeline([load(kind, model, *layers) for layers in ranges])
     checks = [
         HealthCheck(one, start) for one, (start, _) in zip(pipeline.engines, ranges, strict=True)

@@ -17,6 +17,7 @@ from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.models.describe import describe_files
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine
 from tests.tiny_models import make_tiny_model
 
@@ -27,8 +28,13 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_tiny_model("llama", tmp_path_factory.mktemp("models") / "llama")
+
+
+@pytest.fixture(scope="module")
+def model(kind: str, original: Path) -> Path:
+    return in_format_of(kind, original)
 
 
 def load(kind: str, path: Path, start: int, end: int) -> tuple[Engine, StageInfo]:
@@ -125,11 +131,14 @@ def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     described = Backend(kind).describe(model)
     checkpoint = describe_files(model)
     assert (described.layers, described.splits) == (LAYERS, (1, 2, 3, 4, 5))
-    assert described.layer_bytes == checkpoint.layer_bytes
     # Two heads of 16 numbers, keys and values, in float32.
-    assert described.kv_bytes_per_token == (2 * 2 * 16 * 4,) * LAYERS
+    token_bytes, padding = 2 * 2 * 16 * 4, 0
+    if kind == "llama.cpp":
+        token_bytes, padding = token_bytes // 2, 256
+    assert described.kv_bytes_per_token == (token_bytes,) * LAYERS
+    assert described.layer_bytes == tuple(n + padding * token_bytes for n in checkpoint.layer_bytes)
     engine, info = load(kind, model, 1, 3)
-    assert info.capabilities.kv_tokens == (1 << 26) // (2 * 256)
+    assert info.capabilities.kv_tokens == (1 << 26) // (2 * token_bytes)
     assert engine.memory().requests == 0
 
 

@@ -26,7 +26,14 @@ from pxd.wire import (
     Step,
     Tensor,
 )
-from tests.executors.contract.loading import LAYERS, Editor, edited_copy, load
+from tests.executors.contract.loading import (
+    LAYERS,
+    Editor,
+    edited_copy,
+    in_format_of,
+    load,
+    needs_safetensors,
+)
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine, torch_weight_bytes
 from tests.executors.toy.runner import ToyRunner
 from tests.tiny_models import VOCABULARY, make_tiny_model
@@ -37,8 +44,13 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3")
+
+
+@pytest.fixture(scope="module")
+def model(kind: str, original: Path) -> Path:
+    return in_format_of(kind, original)
 
 
 @pytest.fixture(scope="module")
@@ -281,7 +293,7 @@ def test_tokens_that_do_not_exist_are_of_no_consequence(kind: str, model: Path) 
 
 
 def test_logits_that_are_not_finite_end_the_step_but_not_the_engine(
-    kind: str, model: Path, tmp_path: Path
+    kind: str, original: Path, tmp_path: Path
 ) -> None:
     def poison(weights: dict[str, mx.array]) -> dict[str, mx.array]:
         table = weights["model.embed_tokens.weight"]
@@ -290,13 +302,13 @@ def test_logits_that_are_not_finite_end_the_step_but_not_the_engine(
 
     # Tied weights would put the NaN into everybody's logits.
     path = edited_copy(
-        model,
+        original,
         tmp_path / "poisoned",
         lambda w: poison({**w, "lm_head.weight": mx.array(w["model.embed_tokens.weight"])}),
     )
     config = json.loads((path / "config.json").read_text())
     (path / "config.json").write_text(json.dumps({**config, "tie_word_embeddings": False}))
-    pipeline = Pipeline.load(path, LAYERS, kinds=[kind])
+    pipeline = Pipeline.load(in_format_of(kind, path), LAYERS, kinds=[kind])
     wanted = pipeline.generate(PROMPT, 3)
     pipeline.prefill(1, PROMPT)
     pipeline.prefill(2, [7, 8, 9])
@@ -310,13 +322,13 @@ def test_logits_that_are_not_finite_end_the_step_but_not_the_engine(
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
 def test_hidden_states_that_are_not_finite_are_named_where_they_arise(
-    kind: str, model: Path, tmp_path: Path, bad: float
+    kind: str, original: Path, tmp_path: Path, bad: float
 ) -> None:
     def poison(weights: dict[str, mx.array]) -> dict[str, mx.array]:
         weights["model.layers.3.mlp.down_proj.weight"][5, 7] = bad
         return weights
 
-    path = edited_copy(model, tmp_path / "poisoned", poison)
+    path = in_format_of(kind, edited_copy(original, tmp_path / "poisoned", poison))
     if kind == "sglang":  # It tries its kernels when it loads, and cannot tell them from weights.
         with pytest.raises(ExecutorError, match="not finite"):
             load(kind, path, 2, 4)
@@ -338,6 +350,10 @@ def where_a_step_runs(kind: str) -> tuple[Any, str]:
         from pxd.executors.mlx.runner import MlxRunner
 
         return MlxRunner, "forward"
+    if kind == "llama.cpp":
+        from pxd.executors.llama_cpp.context import LlamaContext
+
+        return LlamaContext, "decode"
     if kind == "toy":
         return ToyRunner, "forward"
     if kind == "sglang":
@@ -383,6 +399,7 @@ def test_a_step_without_memory_says_so_and_frees_what_it_had(
 def test_only_own_layers_take_memory(kind: str, model: Path) -> None:
     if kind == "sglang":
         pytest.skip("its engine runs in another process, out of this test's reach")
+    needs_safetensors(kind)
     description = Backend(kind).describe(model)
     engine = new_engine(kind)
     gc.collect()
@@ -406,6 +423,7 @@ def test_progress_grows_to_one(kind: str, model: Path) -> None:
 @pytest.mark.usefixtures("hub_cache")
 def test_a_stage_loads_with_only_its_own_files(kind: str, sharded: Path, tmp_path: Path) -> None:
     """As in the hub's cache on each node."""
+    needs_safetensors(kind)
     wanted = Pipeline.load(sharded, LAYERS, kinds=[kind]).generate(PROMPT, 4)
     whole = tmp_path / "whole" / "snapshots" / "c0ffee"
     checkpoint = describe_files(shutil.copytree(sharded, whole))
@@ -440,6 +458,7 @@ def test_refused_loads_say_why_and_may_be_followed_by_a_right_one(
     assert "no layers 4–9" in refused(model, 3, 9)
     assert "no layers 4–3" in refused(model, 3, 3)
     assert "no directory" in refused(tmp_path / "nowhere")
+    needs_safetensors(kind)
 
     def without(name: str) -> Editor:
         return lambda weights: {key: value for key, value in weights.items() if name not in key}

@@ -14,9 +14,9 @@ from pxd.wire import Buffer, Tensor
 DTYPES = {"bf16": mx.bfloat16, "f16": mx.float16, "f32": mx.float32}
 
 
-@pytest.fixture(params=installed_kinds())
+@pytest.fixture(params=[kind for kind in installed_kinds() if kind != "llama.cpp"])
 def kind(request: pytest.FixtureRequest) -> str:
-    """Without the toy backend, which sends only float32."""
+    """Without llama.cpp and the toy backend, which send only float32."""
     return request.param
 
 

@@ -3,12 +3,14 @@
 `scripts/compare` does the same with real models and real daemons.
 """
 
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from pxd.wire import Embed, Pooling, SamplingParams, Score
+from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import VOCABULARY
 
@@ -47,13 +49,26 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[int]]:
     return path, whole[0, len(PROMPT) :].tolist()
 
 
+@pytest.fixture(autouse=True)
+def _kv_in_float32(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """llama.cpp rounds KV to 16 bits, which this model amplifies."""
+    if kind == "llama.cpp":
+        from pxd.executors.llama_cpp.library import llama
+
+        params = llama.llama_context_default_params()
+        params.type_k = params.type_v = llama.GGML_TYPE_F32
+        params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
+        copy = partial(type(params).from_buffer_copy, params)
+        monkeypatch.setattr(llama, "llama_context_default_params", copy)
+
+
 @pytest.mark.parametrize("cuts", [(), (2, 4)], ids=["one stage", "three stages"])
 def test_greedy_outputs_are_those_of_transformers(
     kind: str, saved: tuple[Path, list[int]], cuts: tuple[int, ...]
 ) -> None:
     path, wanted = saved
     assert len(set(wanted)) > TOKENS // 2
-    pipeline = Pipeline.load(path, LAYERS, cuts, kinds=[kind])
+    pipeline = Pipeline.load(in_format_of(kind, path), LAYERS, cuts, kinds=[kind])
     assert pipeline.generate(PROMPT, TOKENS, chunk=128) == wanted
 
 
@@ -74,7 +89,7 @@ def test_prompts_are_scored_and_embedded_as_by_transformers(
         "weightedmean": weights @ hidden / weights.sum(),
         "lasttoken": hidden[-1],
     }
-    pipeline = Pipeline.load(path, LAYERS, cuts, kinds=[kind])
+    pipeline = Pipeline.load(in_format_of(kind, path), LAYERS, cuts, kinds=[kind])
     begins = range(0, len(PROMPT), 100)
     scored = {1: SamplingParams(temperature=0, logprobs=1)}
     tasks = {1: Score(tuple(PROMPT[1:]))}

@@ -8,7 +8,7 @@ import pytest
 
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
-from tests.executors.contract.loading import Editor, edited_copy, load
+from tests.executors.contract.loading import Editor, edited_copy, load, needs_safetensors
 from tests.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
@@ -17,6 +17,11 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3")
+
+
+@pytest.fixture(autouse=True)
+def _only_safetensors(kind: str) -> None:
+    needs_safetensors(kind)
 
 
 UP = "model.layers.1.mlp.up_proj.weight"
