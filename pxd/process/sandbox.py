@@ -25,10 +25,11 @@ _SYSTEM = (
     "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/usr", "/opt", "/nix/store", "/gnu/store",
     "/run/opengl-driver", "/proc", "/sys", "/dev/random", "/dev/urandom", "/dev/zero",
     "/etc/ld.so.conf.d", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/crypto-policies",
-    "/etc/OpenCL", "/etc/libibverbs.d",
+    "/etc/OpenCL", "/etc/vulkan", "/etc/libibverbs.d",
 )  # fmt: skip
 _LIBRARY_VARIABLES = ("LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "ROCM_PATH", "CONDA_PREFIX")
 _GPU_DEVICES = ("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/kfd", "/dev/dxg", "/dev/nvmap")
+_VULKAN_DEVICES = "/dev/dri"
 _GPU_CACHES_IN_HOME = (".nv", ".triton", ".tilelang", ".deep_gemm", ".config/miopen")
 _GPU_CACHES = (
     "comgr", "deep_gemm", "flashinfer", "miopen", "sglang", "torch", "torch_extensions", "tvm-ffi",
@@ -122,6 +123,8 @@ def _compute_paths() -> Iterator[Path]:
         yield from (Path("/dev"), Path("/proc"))
         yield from (home / name for name in _GPU_CACHES_IN_HOME)
         yield from (caches / name for name in _GPU_CACHES)
+    if os.path.exists(_VULKAN_DEVICES):
+        yield from (Path(_VULKAN_DEVICES), caches / "mesa_shader_cache")
     # MLX keeps compiled kernels among the temporary files, which hold others' secrets, too.
     temporary = mlx = Path(os.environ.get("TMPDIR") or "/tmp", "mlx")
     yield mlx

@@ -16,7 +16,7 @@ from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import Reservations, all_reservations, usable_bytes
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
-from pxd.control.inputs import inputs_of
+from pxd.control.inputs import inputs_for, inputs_of
 from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.doctor.executor_check import several_devices
 from pxd.models.catalogue import catalogue
@@ -24,6 +24,7 @@ from pxd.page.dashboard import build_dashboard
 from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
+from pxd.planning.planner import plan_cluster
 from pxd.planning.result import Basis
 from pxd.serving.status.recommendations import READABLE, recommend
 from pxd.serving.status.view import model_views, node_views, planning, with_speeds
@@ -32,6 +33,27 @@ from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview
 from pxd.views.status_types import ClusterStatus
 from tests.control.leader import GIB, Leader, Models, description
+
+
+@pytest.mark.parametrize(
+    ("on_gpu", "gguf", "expected"),
+    [
+        (("llama.cpp", "torch"), True, [("a", "llama.cpp", False), ("a#1", "llama.cpp", True)]),
+        (("llama.cpp",), False, [("a#1", "torch", False)]),
+        (("torch",), True, [("a#1", "llama.cpp", False)]),
+    ],
+)
+def test_a_format_is_planned_on_the_devices_that_run_it_with_its_executors_overhead(
+    on_gpu: tuple[str, ...], gguf: bool, expected: list[tuple[str, str, bool]]
+) -> None:
+    gpu, cpu = (replace(each, overhead=8 * GIB, gguf_overhead=1) for each in box(24, cpu=32))
+    devices = replace(gpu, executors=on_gpu), replace(cpu, executors=("llama.cpp", "torch"))
+    entry = next(each for each in catalogue() if each.name == "qwen3:0.6b")
+    cost = entry.cost(entry.gguf[0] if gguf else entry.repositories[0])
+    inputs = inputs_for("m", cost, [NodeRecord(id="a", name="a", devices=devices)])
+    assert [(each.id, each.executor, each.fallback) for each in inputs.offers] == expected
+    assert all((each.overhead < GIB) == gguf for each in inputs.offers)
+    assert plan_cluster(inputs).pipelines[0].stages[0].node == expected[0][0]
 
 
 def box(*gpus: float, cpu: float = 0) -> tuple[Device, ...]:

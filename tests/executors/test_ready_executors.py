@@ -14,9 +14,11 @@ from pxd.executors import ready_executors
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.worker_process import WorkerExecutor
+from pxd.models.gguf.linked_directory import temporary_directory
 from pxd.planning.model import ExecutorRefusal
 from tests.executors.test_worker_process import fake_executor
 from tests.models.files import write_model
+from tests.models.gguf_files import write_gguf
 from tests.tiny_models import save_tokenizer
 
 DEADLINE_S = 240
@@ -56,6 +58,26 @@ async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
                 assert another.pid != executor.pid
         assert await executor.wait_died() == "it was stopped"
         assert len(opened) == 2
+
+
+async def test_only_llama_cpp_gets_gguf_and_no_other_process_is_kept_then(
+    executors: ReadyExecutors, nursery: trio.Nursery, model: Path, tmp_path: Path
+) -> None:
+    opened: dict[tuple[str, int], WorkerExecutor] = {}
+
+    def open_new(kind: str, device: int) -> WorkerExecutor:
+        return opened.setdefault((kind, device), fake_executor())
+
+    write_gguf(tmp_path / "a.gguf")
+    devices = [Device(executors=("torch",)), Device(executors=("llama.cpp", "torch"))]
+    both = ReadyExecutors(devices, open_new, tmp_path / "known", nursery)
+    with trio.fail_after(DEADLINE_S), temporary_directory(tmp_path / "a.gguf") as gguf:
+        with pytest.raises(ExecutorError, match=r"scripts/install llama\.cpp"):
+            await executors.describe(gguf)
+        assert not (await both.describe(model)).gguf
+        assert (await both.describe(gguf)).gguf
+        assert list(opened) == [("torch", 0), ("llama.cpp", 1)]
+        assert await opened["torch", 0].wait_died() == "it was stopped"
 
 
 async def test_a_process_that_has_described_a_model_runs_no_other(

@@ -171,7 +171,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_role("button", name="What fits these machines?").press("Enter")
         page.get_by_role("button", name="Download and pin qwen3:8b").press("Enter")
         expect(page.locator("#toast")).to_contain_text("being downloaded")
-        assert choices.choice.names == ("mlx-community/Qwen3-8B-4bit",)
+        assert choices.choice.names == ("qwen3:8b",)
         page.get_by_label("From Hugging Face").fill("nonsense")
         page.keyboard.press("Enter")
         expect(page.locator("#toast")).to_contain_text("no such model")

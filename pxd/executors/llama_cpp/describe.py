@@ -46,5 +46,8 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         description,
         layer_bytes=layer_bytes,
         lm_head_bytes=lm_head_bytes,
-        sharding=Sharding(refusal="llama.cpp runs no tensor parallelism; pull the safetensors"),
+        sharding=Sharding(
+            refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as its "
+            "makers' safetensors for others"
+        ),
     )

@@ -84,7 +84,7 @@ class DraftModelChooser:
                 return _Choice(key, await self._best(model, here))
             if not await self._models.shares_vocabulary(model.name, requested):
                 raise ModelError(f"{requested} has another vocabulary")
-            return _Choice(key, await self._describe(requested))
+            return _Choice(key, await self._describe(requested, model))
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             problem = f"there is no draft model for {model.name}: {error}"
             return _Choice(key, None, problem, trio.current_time() + RETRY_S)
@@ -132,10 +132,13 @@ class DraftModelChooser:
                 problem = error
         if problem is not None and not fitting:
             raise problem
-        return await self._describe(max(fitting)[1]) if fitting else None
+        return await self._describe(max(fitting)[1], model) if fitting else None
 
-    async def _describe(self, name: str) -> ModelPlan:
+    async def _describe(self, name: str, target: ModelPlan) -> ModelPlan:
         _, revision, description, cost, _ = await self._models.describe(name)
+        devices = self._cluster.record.devices
+        if any(each.runs(target.spec.cost.gguf) and not each.runs(cost.gguf) for each in devices):
+            raise ModelError(f"a device here cannot run {name}; take one in the same format")
         own = {self._cluster.me: self._cluster.members[self._cluster.me]}
         inputs = for_tokens(inputs_of(name, cost, own), min(KV_TOKENS, description.context))
         return ModelPlan(
