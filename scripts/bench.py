@@ -71,7 +71,7 @@ Examples
 
   scripts/bench groups DIR         two nodes as a group against one, and what pxd chooses
 
-  scripts/bench llama --plain FILE pxd beside llama.cpp's server, with a GGUF file
+  scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
   scripts/bench weights DIR DIR    time per active weight, against the first model
 """

@@ -1,80 +1,84 @@
 """pxd on CPUs beside llama.cpp's server, with the same GGUF files and the same cores."""
 
-import json
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import psutil
 import typer
 
+from pxd.weights.gguf import read_header
 from scripts.benchmarks import report
 from scripts.benchmarks.baselines import is_healthy
 from scripts.benchmarks.bench import Load, alternate, prompts, say
 from scripts.benchmarks.client import Client, Result
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.nodes import cluster
-from scripts.benchmarks.processes import Program, free_port
+from scripts.benchmarks.processes import Program, free_port, memory_of
 
-QUANTIZED, PLAIN, SPLIT = Load(85, 32), Load(600, 32), Load(400, 24)
+SHORT, OUTPUT, SPLIT_PROMPT = 64, 48, 2000
 STREAMS, OF_STREAMS = 8, Load(40, 24)
 QUICK = Load(40, 4)
-ROUNDS = {1: 5, 2: 2}
-"""By the number of nodes, so that all takes about 8 minutes on 2 cores."""
-SLOT_TOKENS = 768
-"""llama.cpp's context for each stream."""
+SHORT_ROUNDS = 5
 RPC_SERVERS = ("ggml-rpc-server", "rpc-server")  # Its name has changed.
 
 
-def _gguf(text: str) -> Any:
-    return typer.Option(metavar="GGUF", exists=True, dir_okay=False, resolve_path=True, help=text)
-
-
 def llama(
-    quantized: Annotated[Path | None, _gguf("One node, and a prompt of 85 tokens.")] = None,
-    plain: Annotated[Path | None, _gguf("One node, and a prompt of 600 tokens.")] = None,
-    split: Annotated[Path | None, _gguf("Two nodes with a core each, beside RPC.")] = None,
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(metavar="GGUF...", help="Files for one node.", exists=True, dir_okay=False),
+    ] = None,
+    split: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="GGUF",
+            help="Two nodes with a core each, beside RPC.",
+            exists=True,
+            dir_okay=False,
+        ),
+    ] = None,
     programs: Annotated[
         Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
     ] = None,
+    long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 7000,
     rounds: Annotated[
-        int | None, typer.Option(min=1, help="How often the servers take turns: 5, or 2 if split.")
-    ] = None,
+        int, typer.Option(min=1, help="How often the servers take turns at long loads.")
+    ] = 1,
     quick: Annotated[bool, typer.Option("--quick", help="Tiny loads, to try it out.")] = False,
 ) -> None:
-    """pxd with PyTorch beside llama-server, in turns, without prefix caching or speculation.
+    """pxd beside llama-server, in turns, without prefix caching or speculation.
 
-    Each of --quantized, --plain and --split adds a comparison. Build llama.cpp for this processor,
-    and with -DGGML_RPC=ON for --split; some packages use no AVX at all.
+    Build llama.cpp from vendor/llama.cpp in the source of pxd's llama-cpp-python, with the same
+    options, and with -DGGML_RPC=ON for --split.
     """
-    cases = [(quantized, QUANTIZED, 1), (plain, PLAIN, 1), (split, SPLIT, 2)]
-    if not (quantized or plain or split):
-        raise typer.BadParameter("give a GGUF file with --quantized, --plain or --split")
+    if not (files or split):
+        raise typer.BadParameter("name GGUF files, or one with --split")
     server = _find(programs, ["llama-server"])
     rpc_server = _find(programs, RPC_SERVERS) if split else ""
     print(f"pxd vs llama.cpp {_version(server)}; {report.machine()}")
     print("medians; ratios are pxd's speed as a multiple of llama.cpp's, with their extremes")
-    with tempfile.TemporaryDirectory(prefix="pxd-bench-") as root:
-        for number, (file, load, nodes) in enumerate(cases):
-            if file is None:
-                continue
-            scratch, loads = Path(root, str(number)), [(1, load), (STREAMS, OF_STREAMS)][:nodes]
-            loads = [(streams, QUICK if quick else load) for streams, load in loads]
-            try:
-                model = file
-                with _servers(file, model, scratch, server, rpc_server * (nodes > 1)) as both:
-                    turns = rounds or ROUNDS[nodes]
-                    rows = [row for each in loads for row in _compare(*both, *each, turns)]
-            except BenchError as error:
-                sys.exit(f"{file.name}: {error}")
-            print(f"\n{file.name} on {'one node' if nodes == 1 else 'two nodes, a core each'}")
-            print("\n".join(report.lines(rows)), flush=True)
+    short = 1, Load(SHORT, OUTPUT), max(rounds, SHORT_ROUNDS)
+    alone = [short, *([(1, Load(long, OUTPUT), rounds)] if long else [])]
+    together = [short, (1, Load(SPLIT_PROMPT, 8), rounds), (STREAMS, OF_STREAMS, rounds + 1)]
+    cases = [(file, alone, "") for file in files or ()]
+    for file, loads, rpc in [*cases, *([(split, together, rpc_server)] if split else [])]:
+        loads = [(streams, QUICK, 1) for streams, _, _ in loads] if quick else loads
+        context = max(streams * (load.prompt + 256) for streams, load, _ in loads)
+        try:
+            with _servers(file.resolve(), server, rpc, context) as (ours, theirs, memory):
+                rows = [row for each in loads for row in _compare(ours, theirs, *each)]
+                ours_mib, theirs_mib = memory()
+        except BenchError as error:
+            sys.exit(f"{file.name}: {error}")
+        print(f"\n{file.name} on {'two nodes, a core each' if rpc else 'one node'}")
+        print("\n".join(report.lines(rows)))
+        print(f"memory of all processes: {ours_mib:,.0f} MiB beside {theirs_mib:,.0f}", flush=True)
 
 
 def _find(directory: Path | None, names: Sequence[str]) -> str:
@@ -90,26 +94,25 @@ def _version(server: str) -> str:
     return (done.stdout + done.stderr).partition("version: ")[2].partition("\n")[0]
 
 
-def _cores() -> int:
-    """Both PyTorch and llama.cpp take a thread for each physical core."""
-    return psutil.cpu_count(logical=False) or 1
-
-
 @contextmanager
 def _servers(
-    file: Path, model: Path, root: Path, server: str, rpc_server: str
-) -> Iterator[tuple[Client, Client]]:
-    """pxd and llama.cpp. With an `rpc_server`, each has half of the layers on a second core."""
+    file: Path, server: str, rpc_server: str, context: int
+) -> Iterator[tuple[Client, Client, Callable[[], tuple[float, float]]]]:
+    """pxd and llama.cpp, and a function that returns the PSS of each in MiB. With an `rpc_server`,
+    each has half of the layers on a second core."""
     say("starting the servers")
-    root.mkdir()
-    layers = json.loads((model / "config.json").read_text())["num_hidden_layers"]
-    nodes, slots, threads = (2, STREAMS, 1) if rpc_server else (1, 1, _cores())
+    layers = read_header(file).setting("block_count")
+    cores = psutil.cpu_count(logical=False) or 1
+    nodes, slots, threads = (2, STREAMS, 1) if rpc_server else (1, 1, cores)
+    programs: list[Program] = []
     with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-bench-")))
 
         def start(name: str, command: Sequence[object], core: int) -> Program:
             own = [*map(str, command), "--threads", str(threads)]
             program = Program(name, own, root / f"{name}.log", core=core if rpc_server else None)
             stack.callback(program.stop)
+            programs.append(program)
             return program
 
         devices: list[object] = ["--device", "none"]
@@ -121,17 +124,24 @@ def _servers(
             devices += ["--gpu-layers", layers // 2 + 1]  # `lm_head` counts as one
         port = free_port()
         command = [server, "--model", file, "--port", port, "--cache-ram", 0, *devices]
-        command += ["--parallel", slots, "--ctx-size", slots * SLOT_TOKENS]
+        command += ["--parallel", slots, "--ctx-size", context, "--kv-unified"]
         theirs, url = start("llama-server", command, 0), f"http://127.0.0.1:{port}"
         # pxd measures the machine when it starts, so that must be quiet by then.
         theirs.wait_for(partial(is_healthy, url), "starting")
-        options = ["--executor", "torch", "--devices", "cpu", "--speculate", "off"]
-        cores = 2 if rpc_server else None
+        options = ["--executor", "llama.cpp", "--devices", "cpu", "--speculate", "off"]
         ours = stack.enter_context(
-            cluster(root, model, layers, nodes, options=options, cores=cores)
+            cluster(root, file, layers, nodes, options=options, cores=2 if rpc_server else None)
         )
         say(f"pxd's stages have the layers {ours.stages}")
-        yield Client(ours.url(), cached=False), Client(url, cached=False)
+
+        def memory() -> tuple[float, float]:
+            return _memory([node.program for node in ours.nodes]), _memory(programs)
+
+        yield Client(ours.url(), cached=False), Client(url, cached=False), memory
+
+
+def _memory(programs: Sequence[Program]) -> float:
+    return sum(memory_of(each).proportional for program in programs for each in program.family())
 
 
 def _listens(program: Program) -> bool | None:
@@ -157,6 +167,6 @@ def _compare(
     rates = ([1 / result.token_s for result in side] for side in both)
     waits = ([result.ttft_s for result in side] for side in both)
     return [
-        row("one stream", "tokens/s", *rates),
+        row(f"decoding at {load.prompt}", "tokens/s", *rates),
         row(f"first token of {load.prompt}", "s", *waits),
     ]
