@@ -18,7 +18,7 @@ from collections.abc import Sequence as Items
 import msgspec
 
 from pxd.engine import fair_share, preemption
-from pxd.engine.batch import PlannedStep, work_of
+from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.engine.chunked_prefill import prefill_chunks
 from pxd.engine.deadlines import Deadlines
@@ -94,10 +94,14 @@ class Scheduler:
         return self._waiting.numbers
 
     @property
-    def only_prefills(self) -> bool:
-        """Whether requests run, and all of them are still in prefill."""
+    def prefill_work(self) -> float:
+        """The work of the running prompts from their cached prefixes on; 0 if any of them has left
+        prefill. See `batch.work_of`."""
         running = self._running.values()
-        return bool(running) and all(sequence.prefill_left > 0 for sequence in running)
+        if not all(sequence.prefill_left > 0 for sequence in running):
+            return 0.0
+        spans = ((each.num_cached, each.num_sent + each.prefill_left) for each in running)
+        return sum((end - start) * work_at((start + end) // 2) for start, end in spans)
 
     @property
     def next_deadline(self) -> float:

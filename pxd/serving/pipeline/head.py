@@ -112,7 +112,7 @@ class Head:
         self._is_full = False
         """Whether the latest step left requests waiting. New ones always wait for a step."""
         self._restores_until: float | None = None
-        self._timings = PipelineTimings()
+        self._timings = PipelineTimings(len(self.pipeline.stages))
         self._frames: deque[tuple[str, ToHead]] = deque()
         self._wake = trio.Event()
         self._next_request = 0
@@ -240,7 +240,7 @@ class Head:
             stages=len(self.pipeline.stages),
             speculate=self._stages.settings.speculate,
             shared=self._tenants.count(now) > 1,
-            only_prefills=scheduler.only_prefills,
+            prefill_work=scheduler.prefill_work,
             alone=scheduler.running == 1,
         )
         step = scheduler.schedule(limits)
@@ -445,7 +445,7 @@ class Head:
             pressure.shrink(pressure.max_tokens, 1)
         self._scheduler.announce_session()
         self._session, self._restores_until = secrets.randbits(47), None
-        self._timings = PipelineTimings()
+        self._timings = PipelineTimings(len(self.pipeline.stages))
         self._wake.set()
         log.debug(
             "pipeline %s serves: KV cache of %d tokens, %d blocks for offloading",
@@ -462,7 +462,7 @@ class Head:
         queued = set(self._scheduler.queued) if self._scheduler else set()
         self._scheduler = None
         self._encoding.cancel()
-        self._timings = PipelineTimings()
+        self._timings = PipelineTimings(len(self.pipeline.stages))
         self._oldest_copy = None, 0.0
         if self._clients:
             log.warning(

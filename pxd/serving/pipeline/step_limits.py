@@ -12,7 +12,7 @@ from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS
 
 PREFILL_S = 0.5
-"""How long the prompts in one step may occupy all stages together, which delays other requests."""
+"""How long the prompts in one step may occupy all stages together, while others decode."""
 FIRST_PREFILL = BLOCK_TOKENS
 """Prompt tokens per step until the prefill speed is known."""
 SHARED_S = 10.0
@@ -48,11 +48,11 @@ def step_limits(
     stages: int,
     speculate: str,
     shared: bool,
-    only_prefills: bool,
+    prefill_work: float,
     alone: bool,
 ) -> StepLimits:
     """`speculate` is the value of that option. `shared` says that several tenants are active, and
-    `alone` that one request runs."""
+    `alone` that one request runs. `prefill_work` is the scheduler's."""
     # Beside others, a request's draft tokens would take their time, and nothing would count that.
     speculates = state.capabilities.can_rollback and speculate != "off" and alone
     looks_up = speculates and (
@@ -60,10 +60,13 @@ def step_limits(
     )
     # Shared, prompts get as much time as a decode, so that they at most halve the others' speed.
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
+    work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
+    if prefill_work and not shared:
+        work = timings.chunk_sizer.best(prefill_work) or FIRST_PREFILL
     return StepLimits(
-        work_budget=timings.work_within(prefill_s / stages) or FIRST_PREFILL,
+        work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
-        spare_steps=int(stages > 1 and only_prefills),
+        spare_steps=int(stages > 1 and prefill_work > 0),
         shared=shared,
         max_lookup_tokens=MAX_DRAFT_TOKENS if looks_up else 0,
         draft_model=draft_runner.current() if speculates else None,

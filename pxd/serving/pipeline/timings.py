@@ -11,6 +11,7 @@ from statistics import median, median_low
 import msgspec
 
 from pxd.engine.batch import work_of
+from pxd.engine.chunk_size import ChunkSizer
 from pxd.engine.requests import Generated
 from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.executors.watchdog import StepWatchdog
@@ -148,7 +149,7 @@ class PipelineTimings:
     Steps return in the order in which they were sent.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, stages: int = 1) -> None:
         # By step: when it was sent, its work, and whether it has much of a prompt.
         self._sent: dict[int, tuple[float, int, bool]] = {}
         self._returned_at = -math.inf
@@ -164,6 +165,7 @@ class PipelineTimings:
         self._decoding: dict[int, int] = {}
         self._running = 0  # how many requests all decoded when the last step came back
         self._prefill_s = RunningMedian(warm_up=1, needed=3, window=5)
+        self.chunk_sizer = ChunkSizer(stages)
         self._work: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
         self.encoding_until = -math.inf
         """When an image was last being encoded; infinity while one is. Steps beside the vision
@@ -209,7 +211,7 @@ class PipelineTimings:
             self._speed.decoded(running, tokens, now - self._returned_at, context)
         self._running = decoding
         sent, work, prompts = self._sent.pop(step)
-        seconds = now - max(sent, self._returned_at)
+        seconds, was_idle = now - max(sent, self._returned_at), sent >= self._returned_at
         self._returned_at = now
         self._watchdog.record(work, seconds)
         self._work.append((seconds, tokens))
@@ -223,6 +225,7 @@ class PipelineTimings:
                 self.token.add(now - sent)
         if prompts:
             self._prefill_s.add(seconds / work)
+            self.chunk_sizer.add(work, seconds, was_idle=was_idle)
         if self._lone_prompt is not None:
             request, prompt, submitted = self._lone_prompt
             for result in (each for each in results if each.request == request):
