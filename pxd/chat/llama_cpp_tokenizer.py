@@ -102,5 +102,6 @@ def _load(file: Path) -> int:
     finally:
         _llama.llama_log_set(previous, data)
     if not model:
-        raise ModelError(f"llama.cpp says: {(errors or ['nothing'])[0].rpartition(': ')[2][:300]}")
+        # The first two parts say which function has failed.
+        raise ModelError(f"llama.cpp says: {(errors or [''])[0].split(': ', 2)[-1][:300]}")
     return model

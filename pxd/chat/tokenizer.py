@@ -40,6 +40,7 @@ from pxd.models.infill_templates import infill_template
 from pxd.models.manifest import TOKENIZERS
 from pxd.models.pooling import read_embedding
 from pxd.models.template_files import DEFAULT, read_templates
+from pxd.patches import index_transformers
 from pxd.weights.safetensors import check_pointer
 from pxd.wire import ImageSpan
 
@@ -388,6 +389,7 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
 
 
 def _load_from_gguf(path: Path) -> Any:
+    index_transformers()  # llama.cpp's executor has not done that.
     from pxd.chat.gguf_tokenizer import load_gguf_tokenizer
 
     try:

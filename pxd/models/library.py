@@ -197,7 +197,7 @@ class ModelLibrary:
         """Where to fetch a model that is on no other node."""
         sources = self._sources(name)
         usable = (each for each in sources if hugging_face.is_hub_id(each) or self._cached(each))
-        return next(usable, sources[-1])
+        return next(usable, sources[0])
 
     def revision(self, name: str, directory: Path) -> str:
         """The hub's commit for what is in `directory`, if known."""

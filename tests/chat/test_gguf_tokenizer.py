@@ -49,7 +49,7 @@ def test_llama_cpp_runs_a_tokenizer_that_pxd_does_not_know(tmp_path: Path) -> No
     assert theirs.encode_input("he is", 3, truncate=True) == ours.encode_input(
         "he is", 3, truncate=True
     )
-    with pytest.raises(ModelError, match=r"llama\.cpp says.*tomorrow"):
+    with pytest.raises(ModelError, match=r"unknown pre-tokenizer.*tomorrow"):
         ChatTokenizer.load(model(tmp_path, pre="tomorrow"))
 
 

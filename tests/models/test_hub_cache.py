@@ -43,6 +43,7 @@ def test_a_running_download_is_shown_cancelled_and_deleted(
     source = tmp_path_factory.mktemp("hub")
     for kind in ("Q4_0", "Q8_0"):
         (source / f"m-{kind}.gguf").write_bytes(kind.encode() * 300_000)
+    (source / "mmproj-F16.gguf").write_bytes(b"shared")
     seen = []
 
     def cancel_half_way(share: float) -> None:
@@ -61,5 +62,6 @@ def test_a_running_download_is_shown_cancelled_and_deleted(
     library, size = ModelLibrary(tmp_path / "pxd"), du(*tmp_path.glob("*/blobs/*.incomplete"))
     assert library.remove(partial) == (size, [])
     assert Path(first).is_file()
+    assert Path(first).with_name("mmproj-F16.gguf").is_file()
     library.remove(first)
     assert not hub_cache.repository_directory(NAME).exists()

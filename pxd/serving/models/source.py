@@ -176,10 +176,11 @@ class ModelSource:
         if adapter:
             return with_adapter(await self.located(model, notes=notes), adapter)
         known = called(asked, known_sources(self._cluster))
-        # Users delete GGUF files, and may want the model again.
-        is_here = known and (not may_be_gguf(asked) or await self._has_files(known))
-        if is_here or os.path.isabs(asked):
+        if os.path.isabs(asked) or (known and not may_be_gguf(asked)):
             return asked
+        # Users delete GGUF files, and may want the model again.
+        if known and may_be_gguf(asked) and await self._has_files(known):
+            return known  # Its source stays the path of its file.
         if found := await in_thread(partial(find_local, asked, hub_only=hub_only)):
             has_other = entry_called(asked) is not None
             why = await self._why_unusable(found.source, asks_executor=has_other)

@@ -401,7 +401,7 @@ async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
     for _ in range(2):
         assert await source.models.located(asked) == str(file)
         source.cluster.local_sources["tiny-GGUF:Q4_K_M"] = str(file)
-        assert await source.models.located(asked) == asked
+        assert await source.models.located(asked) == "tiny-GGUF:Q4_K_M"
         file.unlink()
 
 
