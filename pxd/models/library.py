@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.cluster.model_names import gguf_commit, split_adapter
+from pxd.cluster.model_names import gguf_commit, is_gguf_source, split_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.models import hugging_face
 from pxd.models.describe import ModelFiles, describe_files, revision_of
@@ -197,7 +197,7 @@ class ModelLibrary:
         """Where to fetch a model that is on no other node."""
         sources = self._sources(name)
         usable = (each for each in sources if hugging_face.is_hub_id(each) or self._cached(each))
-        return next(usable, sources[0])
+        return next(usable, sources[0] if is_gguf_source(sources[0]) else sources[-1])
 
     def revision(self, name: str, directory: Path) -> str:
         """The hub's commit for what is in `directory`, if known."""

@@ -13,7 +13,7 @@ from pxd.chat.gguf_tokenizer import load_gguf_tokenizer
 from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
-from tests.models.gguf_files import TOKENS, directory_of, write_gguf
+from tests.models.gguf_files import TOKENS, directory_of, split_gguf, write_gguf
 
 
 def model(root: Path, **options: Any) -> Path:
@@ -39,7 +39,8 @@ def test_text_is_cut_into_the_words_of_the_family(
 
 def test_llama_cpp_runs_a_tokenizer_that_pxd_does_not_know(tmp_path: Path) -> None:
     pytest.importorskip("llama_cpp")
-    known, other = (model(tmp_path / pre, pre=pre) for pre in ("smollm", "poro-chat"))
+    known = model(tmp_path / "known")
+    other = directory_of(split_gguf(write_gguf(tmp_path / "b.gguf", pre="poro-chat"), 2), tmp_path)
     assert shares_vocabulary(known, other)
     ours, theirs = ChatTokenizer.load(known), ChatTokenizer.load(other)
     # Grammars and detokenising need nothing else.

@@ -6,6 +6,9 @@ For a plan, llama.cpp itself gives the sizes of weights, KV and state.
 import math
 from collections import defaultdict
 from pathlib import Path
+from typing import Annotated
+
+import msgspec
 
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
@@ -19,6 +22,7 @@ from pxd.weights.gguf import GgufHeader, GgufTensor
 
 _WINDOW_PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "olmo2": 4}
 """llama.cpp's defaults: the last of so many layers has no window."""
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 _RECURRENT = ("ssm_", "time_mix_", "shortconv.")
 
 
@@ -85,7 +89,7 @@ def _parameters(tensors: list[GgufTensor]) -> int:
 
 def _each(header: GgufHeader, name: str, layers: int, default: int = 0) -> list[int]:
     """A setting that layers may differ in."""
-    value = typed(header, f".{name}", int | list[int | bool], default)
+    value = typed(header, f".{name}", _Count | list[_Count | bool], default)
     return (value + [default] * layers)[:layers] if isinstance(value, list) else [value] * layers
 
 

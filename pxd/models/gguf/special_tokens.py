@@ -6,6 +6,8 @@ from pxd.models.gguf.directory import typed
 from pxd.models.infill_templates import PREFIX, SUFFIX, family_tokens
 from pxd.weights.gguf import GgufHeader
 
+MAX_SPECIAL_TOKENS = 1 << 17
+
 _END_OF_GENERATION = {
     "<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<|return|>",
     "<|call|>", "<|calls|>", "<|flush|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>",
@@ -51,6 +53,8 @@ def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
         generation["suppress_tokens"] = suppressed
     for text in (*ends, *infill):
         kinds[ids[text]] = _CONTROL
+    if sum(map(kinds.count, (_UNKNOWN, _CONTROL, _USER_DEFINED))) > MAX_SPECIAL_TOKENS:
+        raise ModelError(f"it has more than {MAX_SPECIAL_TOKENS} special tokens")
     added = {
         token: {"content": text, "special": kind != _USER_DEFINED}
         for token, (text, kind) in enumerate(zip(tokens, kinds, strict=False))
