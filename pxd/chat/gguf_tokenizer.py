@@ -115,9 +115,9 @@ def _around_text(values: Config) -> TemplateProcessing:
 
 def _around_pairs(values: Config) -> TemplateProcessing:
     """An encoder's texts and pairs stand between special tokens."""
-    first, last = (101, 102) if values["model"] == "bert" else (0, 2)
-    first = values.get("cls_token_id", values.get("bos_token_id", first))
-    last = values.get("seperator_token_id", values.get("eos_token_id", last))  # sic
+    usual = (101, 102) if values["model"] == "bert" else (0, 2)
+    first = values.get("cls_token_id", values.get("bos_token_id", usual[0]))
+    last = values.get("seperator_token_id", values.get("eos_token_id", usual[1]))  # sic
     pair = "CLS $A SEP SEP $B SEP"  # RoBERTa's
     if values["model"] == "bert" or values.get("pre") == "modern-bert":
         pair = "CLS $A SEP $B:1 SEP:1"
@@ -162,7 +162,9 @@ def _sentence_piece(architecture: str, values: Config) -> Tokenizer | None:
         return None  # It treats spaces in another way.
     # Phi-3's builder is also right for Llama, whose own loses one of the spaces that begin a text.
     builder = "gemma3" if is_gemma else "phi3"
-    return convert_gguf_tokenizer(builder, values | {"tokenizer_type": kind, "token_type": ()})[0]
+    settings = values | {"tokenizer_type": kind, "token_type": ()}
+    tokenizer: Tokenizer = convert_gguf_tokenizer(builder, settings)[0]
+    return tokenizer
 
 
 def _word_piece(values: Config) -> Tokenizer:

@@ -12,6 +12,7 @@ from pxd.models.describe import describe_files
 from pxd.models.disk_space import disk_error
 from pxd.models.encoders import task_of
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import is_gguf
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import read_label
 from pxd.serving.models.new_copy import new_copy
@@ -25,6 +26,10 @@ _ELSEWHERE = "hf_quant_config.json"
 def check_unquantized(name: str, directory: Path) -> None:
     """Raises `ModelError` if the weights of the model in `directory` are already quantised, or
     cannot be."""
+    if is_gguf(directory):
+        raise ModelError(
+            f"{name} is a GGUF file: pull one with fewer bits, or make one with `llama-quantize`"
+        )
     if task_of(directory):
         raise ModelError(f"{name} is an encoder, which runs in float32: leave out --quantize")
     quantization = ModelConfig.read(directory).quantization
