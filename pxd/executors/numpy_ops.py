@@ -36,13 +36,13 @@ class NumpyOps:
         return x.astype(np.int32)
 
     def max(self, x: Array) -> Array:
-        return np.max(x, axis=-1, keepdims=True)
+        return np.asarray(np.max(x, axis=-1, keepdims=True))
 
     def sum(self, x: Array) -> Array:
-        return np.sum(x, axis=-1, keepdims=True)
+        return np.asarray(np.sum(x, axis=-1, keepdims=True))
 
     def argmax(self, x: Array) -> Array:
-        return np.argmax(x, axis=-1, keepdims=True)
+        return np.asarray(np.argmax(x, axis=-1, keepdims=True))
 
     greedy = argmax
 

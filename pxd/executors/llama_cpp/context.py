@@ -3,7 +3,7 @@
 import ctypes
 import re
 import tempfile
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,7 +47,7 @@ class ContextSize(NamedTuple):
 class Batch(NamedTuple):
     """The tokens of one call of `llama_decode`."""
 
-    inputs: Integers | Floats  # token ids (tokens,), or embeddings (tokens, hidden)
+    inputs: NDArray[Any]  # int32 token ids (tokens,), or float32 embeddings (tokens, hidden)
     positions: Integers  # (tokens,)
     sequences: Integers  # (tokens,)
     outputs: NDArray[np.bool_]  # (tokens,): whose logits are wanted

@@ -45,8 +45,8 @@ class LlamaEncoder:
             for first in range(0, len(tokens), texts):
                 rows, positions = np.nonzero(mask[first : first + texts])
                 arrays = tokens[first + rows, positions], positions, rows
-                ids, positions, rows = (each.astype(np.int32) for each in arrays)
-                batch = Batch(ids, positions, rows, np.ones(len(ids), bool))
+                ids, places, numbers = (each.astype(np.int32) for each in arrays)
+                batch = Batch(ids, places, numbers, np.ones(len(ids), bool))
                 results += self._context.pool(
                     batch, 1 if self._reranks else self._model.hidden_size
                 )

@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 from pxd import hardware
@@ -22,7 +23,7 @@ from llama_cpp import llama_cpp
 log = logging.getLogger("pxd.executors")
 
 llama: Any = llama_cpp
-ggml: Any = llama._lib  # ggml's symbols resolve through libllama
+ggml: Any = SimpleNamespace()
 
 _P, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _ERROR = 4  # GGML_LOG_LEVEL_ERROR
@@ -58,9 +59,10 @@ class _Tensor(ctypes.Structure):
 
 
 def declare(name: str, result: Any, *arguments: Any) -> Any:
-    """Give a function of `ggml` its C types, and return it."""
-    function = getattr(ggml, name)
-    function.restype, function.argtypes = result, arguments
+    """Add a function with these C types to `ggml`, and return it."""
+    # ggml's symbols resolve through libllama.
+    function = ctypes.CFUNCTYPE(result, *arguments)((name, llama._lib))
+    setattr(ggml, name, function)
     return function
 
 

@@ -37,9 +37,12 @@ class LlamaModel:
         # A CPU repacks weights, which a mapped file would then hold a second time.
         if isinstance(source, GgufHeader) or not find_gpus():
             params.load_mode = llama.LLAMA_LOAD_MODE_NONE
-        params.progress_callback = llama.llama_progress_callback(
-            lambda done, _: progress(done) or True
-        )
+
+        def goes_on(done: float, _: object) -> bool:
+            progress(done)
+            return True
+
+        params.progress_callback = llama.llama_progress_callback(goes_on)
         self._pattern = ctypes.create_string_buffer(_experts_of(host_layers).encode())
         override = ctypes.addressof(self._pattern), ggml.ggml_backend_cpu_buffer_type()
         self._overrides = (ctypes.c_void_p * 4)(*override)

@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
-from pxd.executors.llama_cpp.context import Batch, Floats, Integers
+from pxd.executors.llama_cpp.context import Batch, Floats
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
@@ -103,7 +105,7 @@ class LlamaRunner:
             yield slice(start, end), None
 
     def to_wire(self, hidden_states: Floats) -> tuple[Tensor, Buffer]:
-        return Tensor("f32", hidden_states.shape), memoryview(hidden_states).cast("B")
+        return Tensor("f32", hidden_states.shape), hidden_states.data.cast("B")
 
     def skip_to(self, layer: int) -> None:
         check_skip((), self._layers.start, self._layers.stop, layer)
@@ -112,7 +114,7 @@ class LlamaRunner:
         return nullcontext()
 
 
-def from_wire(tensor: Tensor, body: Buffer) -> Integers | Floats:
+def from_wire(tensor: Tensor, body: Buffer) -> NDArray[Any]:
     """Token ids as int32, and hidden states as float32."""
     values = np.frombuffer(body, _DTYPES[tensor.dtype]).reshape(tensor.shape)
     return values if tensor.dtype in ("i32", "f32") else to_float32(values)

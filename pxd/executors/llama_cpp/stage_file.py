@@ -88,7 +88,7 @@ def _fopencookie(content: _Content) -> tuple[int, object]:
     class Functions(ctypes.Structure):
         _fields_ = (("read", read_type), ("write", _P), ("seek", seek_type), ("close", _P))
 
-    def seek(_cookie: int, offset: "ctypes._Pointer[_OFFSET]", whence: int) -> int:
+    def seek(_cookie: int, offset: "ctypes._Pointer[ctypes.c_int64]", whence: int) -> int:
         offset[0] = content.seek(offset[0], whence)
         return 0
 
