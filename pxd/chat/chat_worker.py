@@ -27,6 +27,7 @@ from pxd.chat.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.models.config import ModelConfig
 from pxd.models.containment import model_paths
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MMPROJ
 from pxd.models.image_inputs import ImageInputs
 from pxd.patches import index_transformers, without_torch
 from pxd.process import memory
@@ -36,6 +37,7 @@ from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.wire import ImageSpans, Limits
 
 if TYPE_CHECKING:
+    from pxd.chat.gguf_images import GgufImageProcessor
     from pxd.chat.image_processor import ModelImageProcessor
 
 log = logging.getLogger("pxd.chat.chat_worker")
@@ -198,7 +200,7 @@ class TokenizerWorker:
             confine(model_paths(Path(load.path)))
         self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
         self._path = Path(load.path)
-        if "vision_config" in ModelConfig.read(self._path).raw:
+        if "vision_config" in ModelConfig.read(self._path).raw or (self._path / MMPROJ).exists():
             # Import the processor once for all workers. Each image will get its own refusal.
             with suppress(Exception):
                 _ = self._images
@@ -219,7 +221,7 @@ class TokenizerWorker:
             frames.send(reply)
 
     @cached_property
-    def _images(self) -> "ModelImageProcessor":
+    def _images(self) -> "ModelImageProcessor | GgufImageProcessor":
         return self.tokenizer.image_processor(self._path)
 
     def _read_image(self, command: ReadImage) -> JobResult:

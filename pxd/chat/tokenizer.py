@@ -45,6 +45,7 @@ from pxd.weights.safetensors import check_pointer
 from pxd.wire import ImageSpan
 
 if TYPE_CHECKING:
+    from pxd.chat.gguf_images import GgufImageProcessor
     from pxd.chat.image_processor import ModelImageProcessor
 
 log = logging.getLogger("pxd.models")
@@ -236,11 +237,14 @@ class ChatTokenizer:
         text = self._write(template, with_marks(messages), options, tools)
         return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
 
-    def image_processor(self, path: Path) -> "ModelImageProcessor":
+    def image_processor(self, path: Path) -> "ModelImageProcessor | GgufImageProcessor":
         """The processor of the model in `path`. Raises `ModelError`."""
         # Not at the top: the daemon imports this module, and never decodes an image.
+        from pxd.chat.gguf_images import GgufImageProcessor
         from pxd.chat.image_processor import ModelImageProcessor
 
+        if is_gguf(path):
+            return GgufImageProcessor(path, partial(self._encode, max_tokens=MAX_TOKENS))
         return ModelImageProcessor(path, self._tokenizer)
 
     def _write(

@@ -11,7 +11,7 @@ from pxd.wire import Count, TokenId
 class ImageArray(msgspec.Struct, frozen=True):
     """A NumPy array that can cross a socket: row-major and little-endian."""
 
-    dtype: Literal["float32", "int64", "bool"]
+    dtype: Literal["float32", "int64", "bool", "uint8"]
     shape: tuple[Count, ...]
     data: bytes
 
@@ -36,4 +36,4 @@ class ImageInputs(msgspec.Struct, frozen=True):
     """Those of its `ImageSpan`."""
     arrays: dict[str, ImageArray]
     """What transformers' image processor returns for this image alone, by the names of the model's
-    arguments: `pixel_values`, `image_grid_thw` and so on."""
+    arguments: `pixel_values`, `image_grid_thw` and so on. llama.cpp takes only `pixels`."""

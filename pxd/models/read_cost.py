@@ -53,7 +53,8 @@ def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
     vision = read_vision(directory) if has_layout else vision_of(config)
     if vision is None or vision.refusal:
         return vision.refusal if vision else ""
-    return with_vision(text, config.raw, read_vision_cost(directory, vision)) or ""
+    encoder = read_vision_cost(directory, vision)
+    return with_vision(text, config.raw, encoder) or msgspec.structs.replace(text, vision=encoder)
 
 
 def _has_layout(directory: Path) -> bool:

@@ -12,6 +12,8 @@ from pxd.models.describe import tensor_names
 from pxd.models.errors import ModelError
 from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import FAMILIES
+from pxd.models.gguf.directory import MMPROJ, is_gguf
+from pxd.models.gguf.projector import Projector
 from pxd.models.template_files import DEFAULT, JINJA, read_templates
 from pxd.planning.cost.tensors import VISION
 from pxd.planning.cost.vision import vision_cost
@@ -55,12 +57,22 @@ def is_vision_tensor(name: str) -> bool:
 def read_vision(directory: Path) -> Vision | None:
     """None for a text model. Needs no weights, only their index or headers. Blocks. Raises
     `ModelError`."""
+    if is_gguf(directory):
+        return _read_gguf_vision(directory) if (directory / MMPROJ).exists() else None
     config = ModelConfig.read(directory)
     vision = vision_of(config)
     if vision is None or vision.refusal:
         return vision
     refusal = _lacks_encoder(tensor_names(directory)) or _lacks_processor(directory)
     return msgspec.structs.replace(vision, refusal=refusal or _lacks_template(directory))
+
+
+def _read_gguf_vision(directory: Path) -> Vision:
+    """Only its refusal is set. `Projector` knows the rest."""
+    try:
+        return Vision(architecture=Projector(directory).name, refusal=_lacks_template(directory))
+    except ModelError as error:
+        return Vision(architecture="", refusal=str(error))
 
 
 def vision_of(config: ModelConfig) -> Vision | None:
@@ -89,6 +101,8 @@ def vision_of(config: ModelConfig) -> Vision | None:
 
 def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
     """The memory of an encoder that pxd can run. Raises `ModelError`."""
+    if is_gguf(directory):
+        return Projector(directory).cost()
     config, processor = ModelConfig.read(directory).raw, read_image_processor(directory) or {}
     try:
         return vision_cost(config, processor, _plain_bytes(directory), vision.deepstack_layers)

@@ -18,6 +18,7 @@ from pxd.wire import (
     Buffer,
     Generate,
     History,
+    ImageSpans,
     ModelVariant,
     NewBlocks,
     NewRequest,
@@ -86,6 +87,7 @@ class Pipeline:
         releases: Sequence[int] = (),
         histories: dict[int, History | None] | None = None,
         tasks: dict[int, Task] | None = None,
+        images: dict[int, ImageSpans] | None = None,
     ) -> tuple[Any, ...]:
         """Run rows of (request, position, tokens, num_samples); returns the sampled tokens."""
         tokens = np.array([token for row in rows for token in row[2]], "<i4")
@@ -105,6 +107,7 @@ class Pipeline:
                     (samplings or {}).get(r, GREEDY),
                     history=(histories or {}).get(r),
                     task=(tasks or {}).get(r, Generate()),
+                    images=(images or {}).get(r, ()),
                 )
                 for r in new
             ),

@@ -51,6 +51,8 @@ class Batch(NamedTuple):
     positions: Integers  # (tokens,)
     sequences: Integers  # (tokens,)
     outputs: NDArray[np.bool_]  # (tokens,): whose logits are wanted
+    rope: Integers | None = None  # (3, tokens): time, row and column; see `stage_header`'s `grids`
+    causal: bool = True
 
 
 class NoContext(MemoryError):
@@ -149,7 +151,11 @@ class LlamaContext:
         if is_embedded and (missing := self.model.input_size - inputs.shape[1]):
             inputs = np.pad(inputs, ((0, 0), (0, missing)))
         if is_embedded and self.model.has_mrope:
-            positions = np.concatenate([np.tile(positions, 3), np.zeros_like(positions)])
+            plain = np.zeros_like(positions), positions, positions
+            time, rows, columns = plain if batch.rope is None else batch.rope
+            positions = np.concatenate([positions, rows, columns, time])
+        if not self._options.pooling:
+            llama.llama_set_causal_attn(self.pointer, batch.causal)
         inputs = np.ascontiguousarray(inputs)
         one_each = np.ones(count, np.int32)
         pointers = batch.sequences.ctypes.data + 4 * np.arange(count, dtype=np.uintp)

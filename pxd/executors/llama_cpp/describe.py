@@ -9,11 +9,18 @@ from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.sizes import CPU_BATCH, measure_layers
 from pxd.executors.llama_cpp.split import EMBEDDING, LM_HEAD, find_splits, stage_header
-from pxd.executors.model_files import DEFAULT_CONTEXT, as_executor_error, describe_with, open_files
+from pxd.executors.llama_cpp.vision import why_no_images
+from pxd.executors.model_files import (
+    DEFAULT_CONTEXT,
+    as_executor_error,
+    describe_with,
+    open_files,
+    vision_to_run,
+)
 from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.models.gguf.directory import read_model
 from pxd.planning.model import Sharding
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 
 @as_executor_error()
@@ -46,6 +53,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         description,
         layer_bytes=layer_bytes,
         lm_head_bytes=lm_head_bytes,
+        why_no_images=why_no_images(path)[:MAX_REASON] if vision_to_run(path, variant) else "",
         sharding=Sharding(
             refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as its "
             "makers' safetensors for others"

@@ -3,7 +3,9 @@
 from functools import partial
 from pathlib import Path
 
+from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.cache_sizes import CacheSizes
+from pxd.executors.fast_paths import record_fast_path
 from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
@@ -11,11 +13,19 @@ from pxd.executors.llama_cpp.model import Embedding, LlamaModel, simulate, weigh
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.sizes import measure_layers, with_largest_batch
 from pxd.executors.llama_cpp.split import find_splits, output_name, stage_header
-from pxd.executors.model_files import as_executor_error, check_cuts, explained, read_files
-from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, Progress
+from pxd.executors.llama_cpp.vision import VisionEncoder
+from pxd.executors.model_files import (
+    as_executor_error,
+    check_cuts,
+    explained,
+    read_files,
+    vision_to_run,
+)
+from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits
 from pxd.executors.unusable_gpu import refuse_cpu
 from pxd.models.gguf.directory import WEIGHTS, read_model
+from pxd.models.gguf.projector import Projector
 
 UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "minimax-m3", "moshi", "qwen4exp")
 """The architectures whose sequences llama.cpp can only copy whole."""
@@ -31,10 +41,19 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         refuse_cpu("this build of llama.cpp finds no GPU")
     path, files = Path(spec.path), read_files(spec)
     header, layers, last = read_model(path), range(spec.start, spec.end), spec.end == files.layers
-    is_whole, stage = len(layers) == files.layers, header
+    projector = Projector(path) if vision_to_run(path, spec.variant) else None
+    encoder = None
+    if projector and spec.start == 0:
+        try:
+            encoder = VisionEncoder(path)
+        except ModelRefused as refusal:
+            record_fast_path(VISION_ENCODER, str(refusal))
+            projector = None
+    grids = projector is not None and projector.mrope
+    is_whole, stage = len(layers) == files.layers and not grids, header
     if not is_whole:
         check_cuts(files, find_splits(header)[0], spec.start, spec.end)
-        stage = stage_header(header, spec.start, spec.end)
+        stage = stage_header(header, spec.start, spec.end, grids=grids)
     options = ContextOptions(spec.variant.kv_bits, files.yarn, b"" if last else output_name(stage))
     simulated = simulate(stage, spec.host_layers)
     measured = measure_layers(simulated, options)
@@ -47,7 +66,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, files.context)
     # The rest of the working memory is for frames and sampling.
     budget = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
-    with_batch = partial(with_largest_batch, simulated, options, budget=budget)
+    image = projector.max_tokens if projector and projector.bidirectional else 0
+    with_batch = partial(with_largest_batch, simulated, options, budget=budget, min_batch=image)
     sequences, layout = min(max_requests, SEQUENCES_WITH_STATE) or SEQUENCES, None
     if header.architecture in UNDIVIDED:
         sequences = 1
@@ -56,5 +76,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         layout = llama.llama_print_system_info().decode() + str(bool(find_gpus()))
     context = LlamaContext(model, with_batch(ContextSize(CELL_PADDING, 1 + sequences)), options)
     cache = LlamaKVCache(context, sizes, (num_blocks, max_requests), with_batch, layout)
-    embedding = Embedding(header) if spec.start == 0 and not last else None
-    return LlamaRunner(cache, layers, last=last, embedding=embedding)
+    embedding = Embedding(header) if spec.start == 0 and not is_whole else None
+    return LlamaRunner(
+        cache, layers, last=last, embedding=embedding, projector=projector, encode_image=encoder
+    )

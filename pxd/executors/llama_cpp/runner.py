@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
+from itertools import groupby
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.llama_cpp.context import Batch, Floats
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import count_cores
@@ -15,10 +17,11 @@ from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.sizes import max_batch
 from pxd.executors.model_files import check_skip
 from pxd.executors.numpy_ops import NumpyOps
-from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.threads import ThreadCount, adapted
+from pxd.models.gguf.projector import Projector
 from pxd.weights.dtypes import to_float32
-from pxd.wire import Buffer, DType, Tensor
+from pxd.wire import Buffer, DType, Row, Tensor
 
 _DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}
 
@@ -28,19 +31,29 @@ class LlamaRunner:
     host, so a split model gives the tokens of the whole file."""
 
     def __init__(
-        self, kv_cache: LlamaKVCache, layers: range, *, last: bool, embedding: Embedding | None
+        self,
+        kv_cache: LlamaKVCache,
+        layers: range,
+        *,
+        last: bool,
+        embedding: Embedding | None,
+        projector: Projector | None,
+        encode_image: EncodeImage | None,
     ) -> None:
-        """The first stage of a split model needs the `embedding`."""
+        """A first stage from `stage_header` needs the `embedding`. With a `projector`, it takes
+        images."""
         self.kv_cache, self.ops = kv_cache, NumpyOps()
         self._layers, self._embedding = layers, embedding
         self._context, model = kv_cache.context, kv_cache.context.model
         self._threads = ThreadCount(count_cores()).half()
-        first = layers.start == 0
+        self._has_grids, first = projector is not None and projector.mrope, layers.start == 0
         self.config = RunnerConfig(
             first=first,
             last=last,
             vocab_size=(embedding or model).vocab_size,
             hidden_bytes=4 * model.hidden_size,
+            takes_images=projector is not None,
+            encode_image=encode_image,
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
             keep_draft_states=self._keep_draft_states,
         )
@@ -63,6 +76,10 @@ class LlamaRunner:
             for part, pooled_row in self._calls(batch):
                 given = inputs[part] if self._embedding is None else self._embedding(inputs[part])
                 call = Batch(given, positions[part], sequences[part], outputs[part])
+                if self._has_grids:
+                    call = call._replace(rope=np.tile(call.positions, (3, 1)))
+                if batch.images is not None:
+                    call = _with_images(call, part, batch.images)
                 if pooled_row is None:
                     results.append(context.decode(call))
                 else:
@@ -80,16 +97,18 @@ class LlamaRunner:
         """Divide a step's tokens among calls, each with the row that it pools, if any.
 
         Rows share a call if they fit. With state, only decodes do: llama.cpp would reorder others.
+        An image's tokens have calls of their own.
         """
         size, last = self._context.size, self.config.last
         start = end = num_outputs = 0
         requests: set[int] = set()
         is_open = False
-        for index, row in enumerate(batch.rows):
+        for index, row, is_image in _runs(batch):
             is_pooled = last and row.request in batch.pooled
             outputs = row.count if is_pooled else row.num_samples * last
             limit = size.outputs if outputs > size.outputs else size.batch
-            shares = not is_pooled and (row.count == 1 or not self._context.model.is_recurrent)
+            alone = is_pooled or is_image
+            shares = not alone and (row.count == 1 or not self._context.model.is_recurrent)
             fits = end - start + row.count <= size.batch and num_outputs + outputs <= size.outputs
             if not (is_open and shares and fits and row.request not in requests):
                 if end > start:
@@ -112,6 +131,36 @@ class LlamaRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()
+
+
+def _runs(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:
+    """The rows, cut where images begin and end: each with its index, and whether it is an image."""
+    if batch.images is None:
+        yield from ((index, row, False) for index, row in enumerate(batch.rows))
+        return
+    in_image = np.isin(np.arange(len(batch.positions)), batch.images.indices)
+    for index, row in enumerate(batch.rows):
+        start, end = batch.query_start_loc[index : index + 2]
+        left = row.count
+        for is_image, run in groupby(in_image[start:end].tolist()):
+            count = len(list(run))
+            position, left = row.position + row.count - left, left - count
+            samples = min(count, max(0, row.num_samples - left))
+            yield index, Row(row.request, position, count, samples), is_image
+
+
+def _with_images(call: Batch, part: slice, images: BatchImages) -> Batch:
+    """Change the call of the tokens `part`, of which all or none belong to an image."""
+    low, high = np.searchsorted(images.indices, (part.start, part.stop))
+    if images.rope_positions is not None:
+        call = call._replace(rope=images.rope_positions[:, part].astype(np.int32))
+    if high > low and images.embeddings is not None:
+        call = call._replace(inputs=np.concatenate(images.embeddings[:, low:high], axis=1))
+    if high > low and images.attention_ends is not None:
+        if images.attention_ends[part.start] != call.positions[-1]:
+            raise RuntimeError("the tokens of an image do not fit into one call of llama.cpp")
+        call = call._replace(causal=False)
+    return call
 
 
 def from_wire(tensor: Tensor, body: Buffer) -> NDArray[Any]:

@@ -77,7 +77,7 @@ def max_batch() -> int:
 
 
 def with_largest_batch(
-    model: LlamaModel, options: ContextOptions, size: ContextSize, budget: int
+    model: LlamaModel, options: ContextOptions, size: ContextSize, budget: int, min_batch: int = 0
 ) -> ContextSize:
     """Give `size` the largest batch whose buffers fit into `budget` bytes, or else the smallest.
     `model` is simulated."""
@@ -86,7 +86,8 @@ def with_largest_batch(
     batch = max_batch()
     while True:
         size = size._replace(batch=batch, outputs=min(outputs, batch))
-        if batch == MIN_BATCH or LlamaContext(model, size, options).compute_bytes <= budget:
+        is_smallest = batch // 2 < max(min_batch, MIN_BATCH)
+        if is_smallest or LlamaContext(model, size, options).compute_bytes <= budget:
             return size
         batch //= 2
 

@@ -65,7 +65,7 @@ def count_layers(header: GgufHeader) -> int:
 def find_splits(header: GgufHeader) -> tuple[tuple[int, ...], str]:
     """The layers before which the model may be cut and, if there are none, why. The layers between
     any two of these cuts are a stage that computes the same bits as in the whole file."""
-    if reason := _why_whole(header):
+    if reason := why_whole(header):
         return (), reason
     count, kinds = count_layers(header), _needed_layers(header)
     min_layers = 2 if header.architecture == "gemma4" else 1
@@ -92,10 +92,14 @@ def output_name(stage: GgufHeader) -> bytes:
     return f"{name}-{count_layers(stage) - 1}".encode()
 
 
-def stage_header(header: GgufHeader, start: int, end: int) -> GgufHeader:
+def stage_header(header: GgufHeader, start: int, end: int, *, grids: bool = False) -> GgufHeader:
     """The file of layers [start, end), which takes embeddings, also if it is the first stage.
 
     Only the last stage has the vocabulary: llama.cpp would keep logits for every row of the others.
+
+    llama.cpp addresses KV by the first of a token's four M-RoPE positions, the time, which all
+    tokens of an image share. With `grids`, it rotates by the fourth instead, so that the first can
+    be the token's index.
     """
     last = end == count_layers(header)
     width, vocab_size = _embedding_shape(header)
@@ -116,6 +120,10 @@ def stage_header(header: GgufHeader, start: int, end: int) -> GgufHeader:
         encoded[_TENSOR_NAMES] = encode_value(STRING, names)
     settings = _stage_settings(header, start, end)
     settings["vocab_size"] = UINT32, vocab_size if last else 1
+    settings["rope.section_order"] = (
+        STRING,
+        "zyxt" if grids else "tyxz",
+    )  # Tokens ignore the file's.
     for name, (kind, value) in settings.items():
         encoded[f"{header.architecture}.{name}"] = encode_value(kind, value)
 
@@ -132,7 +140,8 @@ def stage_header(header: GgufHeader, start: int, end: int) -> GgufHeader:
     return GgufHeader(Metadata(encoded), tensors)
 
 
-def _why_whole(header: GgufHeader) -> str:
+def why_whole(header: GgufHeader) -> str:
+    """Why no file from `stage_header` would be right; empty if they are."""
     arch = header.architecture
     if arch not in ARCHITECTURES:
         return f"no test has shown that stages of the architecture {arch[:100]!r} are exact"
@@ -213,7 +222,6 @@ def _stage_settings(header: GgufHeader, start: int, end: int) -> dict[str, tuple
     settings: dict[str, tuple[int, Any]] = {
         "block_count": (UINT32, end - start),
         "nextn_predict_layers": (UINT32, 0),
-        "rope.section_order": (STRING, "tyxz"),  # another applies to embeddings, but not to tokens
         _DENSE: (UINT32, max(0, min(_number(header, _DENSE), end) - start)),
     }
     for name in _SIZES:

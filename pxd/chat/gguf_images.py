@@ -1,0 +1,59 @@
+"""Scales images for the vision encoder of a GGUF model, and says which tokens stand for them."""
+
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+
+from PIL import Image
+
+from pxd.chat.image_files import decode_image, image_size
+from pxd.chat.image_tokens import ImageLayout
+from pxd.models.errors import ModelError
+from pxd.models.gguf.projector import Projector
+from pxd.models.image_inputs import ImageArray, ImageInputs
+
+_FILTERS = {"idefics3": Image.Resampling.LANCZOS, "gemma3": Image.Resampling.BILINEAR}
+
+
+class GgufImageProcessor:
+    """Has the methods of `ModelImageProcessor`, which explains them."""
+
+    def __init__(self, directory: Path, encode: Callable[[str], list[int]]) -> None:
+        self._projector, self._encode = Projector(directory), encode
+        text = self._projector.kind.token
+        self._token, *others = encode(text)
+        if others:
+            raise ModelError(f"the model has no token {text}; is the mmproj file another model's?")
+
+    def estimate(self, file: bytes) -> int:
+        projector = self._projector
+        return len(self._encode(projector.text(*projector.sizes(*image_size(file))[-1])))
+
+    def lay_out(self, file: bytes) -> ImageLayout:
+        projector = self._projector
+        width, height = projector.sizes(*decode_image(file).size)[-1]
+        text = projector.text(width, height)
+        return ImageLayout(
+            placeholder=projector.kind.placeholder,
+            expansion=zlib.compress(text.encode()),
+            token=self._token,
+            token_text=projector.kind.token,
+            count=len(self._span(text)),
+            rows=height // projector.side * projector.mrope,
+            columns=width // projector.side * projector.mrope,
+            bidirectional=projector.bidirectional,
+        )
+
+    def preprocess(self, file: bytes) -> ImageInputs:
+        """The only array is `pixels`, uint8 ``(height, width, 3)``."""
+        projector, image = self._projector, decode_image(file)
+        method = _FILTERS.get(projector.name, Image.Resampling.BICUBIC)
+        for width, height in projector.sizes(*image.size):
+            # In llama.cpp's order, which decides the rounding.
+            image = image.resize((width, image.height), method).resize((width, height), method)
+        pixels = ImageArray("uint8", (image.height, image.width, 3), image.tobytes())
+        return ImageInputs(tuple(self._span(projector.text(*image.size))), {"pixels": pixels})
+
+    def _span(self, text: str) -> list[int]:
+        tokens = self._encode(text)
+        return tokens[tokens.index(self._token) : len(tokens) - tokens[::-1].index(self._token)]

@@ -1,0 +1,102 @@
+"""Runs the vision encoder of an mmproj file, with llama.cpp's library mtmd."""
+
+import ctypes
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from llama_cpp import mtmd_cpp
+
+from pxd.executors.batch_images import ImageEmbeddings
+from pxd.executors.llama_cpp.library import count_cores, find_gpus, logged, on_log
+from pxd.executors.llama_cpp.model import Embedding, LlamaModel
+from pxd.executors.llama_cpp.split import why_whole
+from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.models.gguf.directory import MMPROJ, read_model
+from pxd.models.gguf.projector import Projector
+from pxd.models.image_inputs import ImageInputs
+
+mtmd: Any = mtmd_cpp
+mtmd.mtmd_log_set(on_log, None)
+
+_CANNOT_LOAD = "llama.cpp cannot load its mmproj file: "
+
+
+class _Usage(ctypes.Structure):
+    _fields_ = (("opaque", ctypes.c_uint64 * 32),)  # more than C++ needs for it
+
+
+def why_no_images(directory: Path) -> str:
+    """Simulate loading the encoder, and say why that fails; empty if it does not."""
+    if Projector(directory).mrope and (reason := why_whole(read_model(directory))):
+        return f"{reason}, so pxd cannot give it the positions of an image"
+    prototype = ctypes.CFUNCTYPE(_Usage, ctypes.c_char_p, mtmd.mtmd_context_params)
+    simulate = prototype(("_Z21mtmd_get_memory_usagePKc19mtmd_context_params", mtmd._libmtmd))
+    with logged() as messages:
+        simulate(bytes(directory / MMPROJ), _params(directory))
+    return _CANNOT_LOAD + messages.reason if messages.errors else ""
+
+
+def _params(directory: Path) -> Any:
+    params, projector = mtmd.mtmd_context_params_default(), Projector(directory)
+    params.use_gpu, params.n_threads, params.print_timings = bool(find_gpus()), count_cores(), False
+    if not projector.tiled:  # Images come scaled, and must stay as they are.
+        params.image_min_tokens, params.image_max_tokens = 1, projector.max_tokens
+    return params
+
+
+class VisionEncoder:
+    """An `EncodeImage`."""
+
+    def __init__(self, directory: Path) -> None:
+        """Raises `ModelRefused` and `ModelError`."""
+        header = read_model(directory)
+        # mtmd wants the vocabulary, which a stage lacks, and checks the width of the embeddings.
+        self._text, self._embedding = LlamaModel(header, simulate=True), Embedding(header)
+        with logged() as messages:
+            path = bytes(directory / MMPROJ)
+            self._pointer = mtmd.mtmd_init_from_file(path, self._text.pointer, _params(directory))
+        if not self._pointer:
+            raise ModelRefused(_CANNOT_LOAD + messages.reason)
+
+    def __del__(self) -> None:
+        if getattr(self, "_pointer", None):
+            mtmd.mtmd_free(self._pointer)
+
+    def __call__(self, inputs: ImageInputs) -> ImageEmbeddings:
+        tokens, hidden = np.array(inputs.tokens, np.int32), self._text.hidden_size
+        encoded, is_image = self._encode(inputs.arrays["pixels"].numpy()), tokens == tokens[0]
+        if len(encoded) != is_image.sum():
+            raise ExecutorError(
+                f"llama.cpp makes {len(encoded)} tokens of this image instead of {is_image.sum()}; "
+                "try another size"
+            )
+        embeddings = np.zeros((self._text.input_size // hidden, len(tokens), hidden), np.float32)
+        embeddings[:, is_image] = encoded.reshape(len(encoded), -1, hidden).swapaxes(0, 1)
+        embeddings[0, ~is_image] = self._embedding(tokens[~is_image])  # between the tiles
+        return embeddings
+
+    def _encode(self, pixels: np.ndarray) -> np.ndarray:
+        """Float32 ``(tokens, input size)`` of all tiles of uint8 ``(height, width, 3)``."""
+        height, width, _ = pixels.shape
+        data = pixels.ctypes.data_as(ctypes.POINTER(ctypes.c_uint8))
+        bitmap, chunks = mtmd.mtmd_bitmap_init(width, height, data), mtmd.mtmd_input_chunks_init()
+        try:
+            marker = mtmd.mtmd_default_marker()
+            text = mtmd.mtmd_input_text(marker, len(marker), False, True)
+            if mtmd.mtmd_tokenize(self._pointer, chunks, text, (ctypes.c_void_p * 1)(bitmap), 1):
+                raise ExecutorError("llama.cpp cannot prepare this image; try another size")
+            parts = []
+            for index in range(mtmd.mtmd_input_chunks_size(chunks)):
+                chunk = mtmd.mtmd_input_chunks_get(chunks, index)
+                if mtmd.mtmd_input_chunk_get_type(chunk) != mtmd.MTMD_INPUT_CHUNK_TYPE_IMAGE:
+                    continue
+                if mtmd.mtmd_encode_chunk(self._pointer, chunk):
+                    raise ExecutorError("the vision encoder failed; send a smaller image")
+                shape = mtmd.mtmd_input_chunk_get_n_tokens(chunk), self._text.input_size
+                output = mtmd.mtmd_get_output_embd(self._pointer)
+                parts.append(np.ctypeslib.as_array(output, shape).copy())
+            return np.concatenate(parts)
+        finally:
+            mtmd.mtmd_input_chunks_free(chunks)
+            mtmd.mtmd_bitmap_free(bitmap)

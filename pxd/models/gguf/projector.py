@@ -1,0 +1,150 @@
+"""Reads from the header of an mmproj file what its vision encoder makes of an image.
+
+The node that takes a request has neither the encoder's weights nor, perhaps, llama.cpp. So pxd
+chooses an image's size, as the model's makers do, and gives llama.cpp an image of that size.
+"""
+
+import math
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MMPROJ, read_model, typed
+from pxd.planning.cost.vision import ENCODED_IMAGES, MAX_IMAGE_TOKENS, MIN_CACHE_BYTES
+from pxd.planning.model import VisionCost
+from pxd.weights.gguf import read_header
+
+_Size = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
+_BASE_BYTES = 128 << 20
+"""Mostly for the copy of the vocabulary that llama.cpp wants with an encoder."""
+
+
+class Kind(NamedTuple):
+    architectures: tuple[str, ...]
+    """Of the language models that it fits."""
+    placeholder: str
+    """What the chat template writes for an image."""
+    token: str
+    """The token that embeddings replace."""
+    around: tuple[str, str] = ("", "")
+    merge: int = 1
+    """By default, the patches along the side of a token."""
+    tokens: tuple[int, int] = (8, MAX_IMAGE_TOKENS)
+    """The min and max for an image of any shape."""
+
+
+_QWEN = Kind(
+    ("qwen2vl", "qwen3vl", "qwen3vlmoe", "qwen35", "qwen35moe"),
+    "<|image_pad|>",
+    "<|image_pad|>",
+    merge=2,
+)
+_GEMMA4 = Kind(("gemma4",), "<|image|>", "<|image|>", ("<|image>", "<image|>"), 3, (70, 280))
+KINDS = {
+    "idefics3": Kind(("llama",), "<image>", "<image>"),
+    # Its files lack <image_soft_token>.
+    "gemma3": Kind(
+        ("gemma3",), "<start_of_image>", "<pad>", ("<start_of_image>", "<end_of_image>"), 4
+    ),
+    "gemma4v": _GEMMA4,
+    "gemma4uv": _GEMMA4,
+    "pixtral": Kind(
+        ("llama", "mistral3", "mistral4"), "[IMG]", "[IMG]", ("", "[IMG_END]"), 1, (8, 1024)
+    ),
+    **dict.fromkeys(("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger"), _QWEN),
+}
+"""By llama.cpp's projector type."""
+
+
+class Projector:
+    """The encoder in a model's directory. Raises `ModelError`, with a clause about "it", if pxd
+    cannot run it."""
+
+    def __init__(self, directory: Path) -> None:
+        self._header, text = read_header(directory / MMPROJ), read_model(directory)
+        name = typed(self._header, "clip.projector_type", str, "")
+        self.name = name or typed(self._header, "clip.vision.projector_type", str, "")
+        kind = KINDS.get(self.name)
+        if kind is None or text.architecture not in kind.architectures:
+            raise ModelError(
+                f"pxd cannot run the projector {self.name[:40]!r} of its mmproj file with "
+                f"{text.architecture[:40]}"
+            )
+        self.kind, self.mrope, self.tiled = kind, kind is _QWEN, self.name == "idefics3"
+        self._width = typed(text, ".embedding_length", _Size)
+        self.deepstack_layers = typed(text, ".n_deepstack_layers", _Size, 0)
+        is_small = self._width in (1536, 2560)  # Gemma 4 E2B and E4B
+        self.bidirectional = self.name == "gemma3" or (kind is _GEMMA4 and not is_small)
+        self._merge = (
+            self._size("projector.scale_factor") or self._size("spatial_merge_size") or kind.merge
+        )
+        self.side = self._size("patch_size") * self._merge
+        """The pixels along the side of a token."""
+        self.tile = self._size("image_size") if self.tiled or self.name == "gemma3" else self.side
+        """An image's sides are multiples of this."""
+        self._longest = self._size("preproc_image_size") or (4 * self.tile if self.tiled else 0)
+        longest = self._longest or self.tile
+        if not 0 < self.side <= self.tile <= longest <= min(128 * self.side, 4096):
+            raise ModelError("its mmproj file has impossible sizes; fetch it again")
+        pixels = typed(self._header, "clip.vision.image_min_pixels", int, 0) * self.mrope
+        self._min_tokens = min(max(pixels // self.side**2, kind.tokens[0]), MAX_IMAGE_TOKENS // 4)
+
+    def _size(self, name: str) -> int:
+        return int(typed(self._header, f"clip.vision.{name}", _Size, 0))
+
+    def sizes(self, width: int, height: int) -> list[tuple[int, int]]:
+        """The sizes in pixels to which an image is scaled, one after the other."""
+        tile, longer = self.tile, max(width, height)
+        if self.name == "gemma3":
+            return [(tile, tile)]
+        if self._longest:
+            edge = self._longest if self.tiled else min(self._longest, longer)
+            x, y = (max(1, each * edge // longer) for each in (width, height))
+            x, y = (x + x % 2, y + y % 2) if self.tiled else (x, y)
+            return [(x, y)] * self.tiled + [(x + -x % tile, y + -y % tile)]
+        nudge = 0 if self.mrope else 1e-6  # Only Qwen rounds halves to even numbers.
+        columns, rows = (max(1, round(each / tile + nudge)) for each in (width, height))
+        low, high = self._min_tokens, self.kind.tokens[1]
+        if not low <= columns * rows <= high:
+            limit, rounded = (low, math.ceil) if columns * rows < low else (high, math.floor)
+            scale = math.sqrt(limit / (width * height))
+            columns, rows = (min(max(1, rounded(each * scale)), high) for each in (width, height))
+        return [(columns * tile, rows * tile)]
+
+    def text(self, width: int, height: int) -> str:
+        """What stands in a prompt for an image that has been scaled to this size."""
+        token, (before, after) = self.kind.token, self.kind.around
+        if self.tiled:
+            fake, tile = "<fake_token_around_image>", token * (self.tile // self.side) ** 2
+            lines = (
+                "".join(f"{fake}<row_{y + 1}_col_{x + 1}>{tile}" for x in range(width // self.tile))
+                for y in range(height // self.tile)
+            )
+            return "\n".join(lines) + f"\n\n{fake}<global-img>{tile}{fake}"
+        columns, rows = width // self.side, height // self.side
+        breaks = rows - 1 if self.name == "pixtral" else 0  # The encoder makes them, too.
+        return before + token * (columns * rows + breaks) + after
+
+    @property
+    def max_tokens(self) -> int:
+        """The most that one pass of the encoder makes, without separators."""
+        edge = self.tile if self.tile > self.side else self._longest
+        return math.ceil(edge / self.side) ** 2 or self.kind.tokens[1]
+
+    def cost(self) -> VisionCost:
+        """llama.cpp computes in float32, and reuses the memory of each layer."""
+        patches = self.max_tokens * self._merge**2
+        values = 4 * self._size("embedding_length") + 2 * self._size("feed_forward_length")
+        values += 2 * patches if self.name == "qwen2.5vl_merger" else 0  # the mask of its windows
+        passes = math.ceil(self._longest / self.tile) ** 2 + 1 if self.tiled else 1
+        tokens = passes * self.max_tokens
+        pixels = 4 * 3 * 3 * tokens * self.side**2
+        embeddings = 4 * (1 + self.deepstack_layers) * tokens * self._width
+        cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
+        return VisionCost(
+            weight_bytes=sum(tensor.nbytes for tensor in self._header.tensors.values()),
+            working_bytes=_BASE_BYTES + 4 * patches * values + pixels + 2 * embeddings + cache,
+            cache_bytes=cache,
+        )
