@@ -10,11 +10,12 @@ from llama_cpp import mtmd_cpp
 from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.llama_cpp.library import count_cores, find_gpus, logged, on_log
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
-from pxd.executors.llama_cpp.split import why_whole
+from pxd.executors.llama_cpp.split import EMBEDDING, why_whole
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.models.gguf.directory import MMPROJ, read_model
 from pxd.models.gguf.projector import Projector
 from pxd.models.image_inputs import ImageInputs
+from pxd.weights.gguf import read_header
 
 mtmd: Any = mtmd_cpp
 mtmd.mtmd_log_set(on_log, None)
@@ -45,6 +46,16 @@ def _params(directory: Path) -> Any:
     return params
 
 
+def _read_row_break(directory: Path) -> np.ndarray | None:
+    """Pixtral's embedding between rows, float32 ``(1, hidden)``. llama.cpp adds it to uninitialised
+    memory times zero, which is NaN at times."""
+    header = read_header(directory / MMPROJ)
+    if (tensor := header.tensors.get("v.token_embd.img_break")) is None:
+        return None
+    table = {EMBEDDING: tensor._replace(shape=(tensor.shape[0], 1))}
+    return Embedding(header._replace(tensors=table))(np.zeros(1, np.int32))
+
+
 class VisionEncoder:
     """An `EncodeImage`."""
 
@@ -53,6 +64,7 @@ class VisionEncoder:
         header = read_model(directory)
         # mtmd wants the vocabulary, which a stage lacks, and checks the width of the embeddings.
         self._text, self._embedding = LlamaModel(header, simulate=True), Embedding(header)
+        self._side, self._row_break = Projector(directory).side, _read_row_break(directory)
         with logged() as messages:
             path = bytes(directory / MMPROJ)
             self._pointer = mtmd.mtmd_init_from_file(path, self._text.pointer, _params(directory))
@@ -65,7 +77,11 @@ class VisionEncoder:
 
     def __call__(self, inputs: ImageInputs) -> ImageEmbeddings:
         tokens, hidden = np.array(inputs.tokens, np.int32), self._text.hidden_size
-        encoded, is_image = self._encode(inputs.arrays["pixels"].numpy()), tokens == tokens[0]
+        pixels = inputs.arrays["pixels"].numpy()
+        encoded, is_image = self._encode(pixels), tokens == tokens[0]
+        if self._row_break is not None:
+            columns = pixels.shape[1] // self._side
+            encoded[columns :: columns + 1] = self._row_break
         if len(encoded) != is_image.sum():
             raise ExecutorError(
                 f"llama.cpp makes {len(encoded)} tokens of this image instead of {is_image.sum()}; "

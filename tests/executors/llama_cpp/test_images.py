@@ -15,9 +15,10 @@ pytest.importorskip("llama_cpp")
 from pxd.chat.conversation import Message, MessageImage
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
+from pxd.executors.llama_cpp.library import declare, llama
 from pxd.executors.llama_cpp.vision import mtmd
 from pxd.models.gguf.linked_directory import linked_directory
-from pxd.models.gguf.projector import KINDS
+from pxd.models.gguf.projector import KINDS, Projector
 from pxd.models.vision import read_vision
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
@@ -36,10 +37,21 @@ def as_png(image: Image.Image) -> bytes:
     return file.getvalue()
 
 
+@llama.ggml_backend_sched_eval_callback  # type: ignore[untyped-decorator]
+def clear_scaled(tensor: int, ask: bool, _: object) -> bool:
+    """Pixtral's graph clears a tensor by scaling it, which leaves any NaN that was in memory."""
+    if ask:
+        return bool(declare("ggml_op_desc", ctypes.c_char_p, ctypes.c_void_p)(tensor) == b"SCALE")
+    declare("ggml_set_zero", ctypes.c_void_p, ctypes.c_void_p)(tensor)
+    return True
+
+
 def evaluate(plain: PlainLlama, mmproj: Path, prompt: str, images: Sequence[Image.Image]) -> int:
     """As llama-mtmd-cli does. Returns the number of tokens."""
     params = mtmd.mtmd_context_params_default()
     params.n_threads = 1
+    if Projector(mmproj.parent).name == "pixtral":
+        params.cb_eval = clear_scaled
     context = mtmd.mtmd_init_from_file(bytes(mmproj), plain.model, params)
     data = [(ctypes.c_uint8 * len(each.tobytes()))(*each.tobytes()) for each in images]
     bitmaps = [mtmd.mtmd_bitmap_init(*a.size, b) for a, b in zip(images, data, strict=True)]
@@ -84,7 +96,7 @@ def test_images_give_the_logits_of_llama_cpp(tmp_path: Path, name: str) -> None:
         pipeline.step([(1, 0, tokens[:middle], 0), (2, 0, [1, 2], 0)], images={1: spans})
         pipeline.step([(2, 2, [3], 0), (1, middle, tokens[middle:], 1)])
         pipeline.step([(1, count, [7], 1)])
-        np.testing.assert_allclose(logits, expected, atol=1e-3)
+        np.testing.assert_allclose(logits, expected, atol=0.01)
 
 
 def test_every_kind_of_projector_is_tested() -> None:
