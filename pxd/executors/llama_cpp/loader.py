@@ -9,7 +9,13 @@ from pxd.executors.fast_paths import record_fast_path
 from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
-from pxd.executors.llama_cpp.model import Embedding, LlamaModel, simulate, weight_bytes
+from pxd.executors.llama_cpp.model import (
+    Embedding,
+    LlamaModel,
+    simulate,
+    weight_bytes,
+    with_long_rope,
+)
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.sizes import measure_layers, with_largest_batch
 from pxd.executors.llama_cpp.split import find_splits, output_name, stage_header
@@ -54,13 +60,14 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     if not is_whole:
         check_cuts(files, find_splits(header)[0], spec.start, spec.end)
         stage = stage_header(header, spec.start, spec.end, grids=grids)
+    stage = with_long_rope(stage)
     options = ContextOptions(spec.variant.kv_bits, files.yarn, b"" if last else output_name(stage))
     simulated = simulate(stage, spec.host_layers)
     measured = measure_layers(simulated, options)
     sizes = CacheSizes(sum(measured.token), 2 * sum(measured.state), simulated.hidden_size)
     on_device = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
     check_fits(on_device, free_memory(), ADVICE)
-    source = sorted(path.glob(WEIGHTS)) if is_whole else stage
+    source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     model = LlamaModel(source, host_layers=spec.host_layers, progress=progress)
     free = free_memory() - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, files.context)

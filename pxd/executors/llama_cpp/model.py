@@ -99,14 +99,32 @@ def weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
 def simulate(header: GgufHeader, host_layers: int = 0) -> LlamaModel:
     """Check a header, and load neither its weights nor its tokenizer. Contexts of the result
     allocate nothing, and can say what they would take. Raises `ModelRefused`."""
+    return LlamaModel(without_tokenizer(header), host_layers=host_layers, simulate=True)
+
+
+def without_tokenizer(header: GgufHeader) -> GgufHeader:
+    """The header of one file that has only the size of the vocabulary."""
     metadata = header.metadata
     encoded = {key: value for key, value in metadata.encoded.items() if "split." not in key}
     if size := metadata.array_length("tokenizer.ggml.tokens"):
         encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
         encoded[f"{header.architecture}.vocab_size"] = encode_value(UINT32, size)
         encoded = {k: v for k, v in encoded.items() if not _is_vocabulary(k, metadata)}
-    small = header._replace(metadata=Metadata(encoded))
-    return LlamaModel(small, host_layers=host_layers, simulate=True)
+    return header._replace(metadata=Metadata(encoded))
+
+
+def with_long_rope(header: GgufHeader) -> GgufHeader:
+    """Have LongRoPE always use its long factors, as llama.cpp does with the model's full context.
+    It chooses by a context's size, and ours grows during a request. Returns `header` itself for
+    other models."""
+    long = {
+        name.replace("_long", "_short"): tensor
+        for name, tensor in header.tensors.items()
+        if "rope_factors_long" in name
+    }
+    return (
+        without_tokenizer(header._replace(tensors={**header.tensors, **long})) if long else header
+    )
 
 
 def _is_vocabulary(key: str, metadata: Metadata) -> bool:

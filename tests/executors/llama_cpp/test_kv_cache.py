@@ -188,3 +188,11 @@ def test_sequences_that_cannot_be_cut_run_one_at_a_time(
         assert not output.cached
         reference.check(prompt, output)
     assert max(len(step.rows) for step in pipeline.steps) == 1
+
+
+def test_rope_factors_do_not_change_when_the_context_grows(tmp_path: Path) -> None:
+    file = tiny_gguf("phi3", LAYERS, tmp_path, {"rope.scaling.original_context_length": 300})
+    path, prompt = directory_of(file, tmp_path), message(0, 100)
+    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND)
+    pipeline.start()
+    Reference(path).check(prompt, *pipeline.run([prompt], 20))
