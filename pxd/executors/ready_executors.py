@@ -175,6 +175,10 @@ class ReadyExecutors:
             try:
                 with trio.move_on_after(DESCRIBE_TIMEOUT_S):
                     description = await executor.describe(path, self._offload_directory, variant)
+            except ExecutorDied as error:
+                if executor.crashed:
+                    raise ModelRefused(f"its files crash {KINDS[kind].title}: {error}") from error
+                raise
             finally:
                 is_reusable = kind == self._kind and not KINDS[kind].for_one_model
                 if description is None or not is_reusable or self._is_crowded:

@@ -10,6 +10,7 @@ reaped.
 
 import logging
 import math
+import signal
 import socket
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -459,6 +460,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             if self._hang:
                 self._child.kill()
                 return
+
+    @property
+    def crashed(self) -> bool:
+        """Whether the process has ended by a fault of its own, such as a failed assertion."""
+        return self._child.signal in (signal.SIGABRT, signal.SIGSEGV, signal.SIGFPE)
 
     @property
     def hung(self) -> bool:

@@ -4,6 +4,7 @@
 """
 
 import ctypes
+import faulthandler
 import logging
 import os
 import sys
@@ -12,13 +13,10 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from pxd import hardware
-
-# Otherwise a failed assertion starts a debugger, which delays the recovery.
-os.environ.setdefault("GGML_NO_BACKTRACE", "1")
-
 import psutil
 from llama_cpp import llama_cpp
+
+from pxd import hardware
 
 log = logging.getLogger("pxd.executors")
 
@@ -159,5 +157,16 @@ def on_log(level: int, data: bytes, _: object) -> None:
         log.error("llama.cpp: %s", text)
 
 
+_AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+
+
+@_AbortCallback
+def _on_abort(message: bytes) -> None:
+    """The process ends after this, and its last output says why. ggml would start a debugger."""
+    log.error("llama.cpp aborts: %s", message.decode(errors="replace").rpartition("/src/")[2])
+    faulthandler.disable()
+
+
+declare("ggml_set_abort_callback", _P, _AbortCallback)(_on_abort)
 llama.llama_log_set(on_log, None)
 llama.llama_backend_init()

@@ -1,0 +1,79 @@
+"""What the loader makes of options, and of files that are wrong."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import trio
+
+pytest.importorskip("llama_cpp")
+
+from pxd.cluster.records import Device
+from pxd.executors.llama_cpp.library import logged
+from pxd.executors.llama_cpp.model import _load, weight_bytes
+from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.executors.ready_executors import ReadyExecutors
+from pxd.executors.worker_process import open_executor
+from pxd.weights.gguf import read_header
+from pxd.wire import ModelVariant
+from tests.executors.llama_cpp.plain import PlainLlama, load_stages
+from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.executors.pipeline import new_engine
+from tests.models.gguf_files import directory_of
+
+TOKENS = list(range(40, 90))
+
+
+@pytest.mark.parametrize("family", ["qwen3", "qwen3moe", "qwen35moe"])
+def test_a_longer_context_is_yarn_as_in_a_file_that_states_it(tmp_path: Path, family: str) -> None:
+    context = 262_144 if family == "qwen35moe" else 32_768
+    yarn = {"type": "yarn", "factor": 2.0, "original_context_length": context}
+    plain = {"context_length": context}
+    stated = plain | {f"rope.scaling.{key}": value for key, value in yarn.items()}
+    file, scaled = (
+        tiny_gguf(family, 8, tmp_path / str(len(each)), each) for each in (plain, stated)
+    )
+    pipeline, logits = load_stages(file, 8, [4], ModelVariant(scaled_context=2 * context))
+    pipeline.step([(1, 0, TOKENS, 1)])
+    np.testing.assert_array_equal(logits, [PlainLlama(scaled).decode(TOKENS)])
+    assert not np.array_equal(logits, [PlainLlama(file).decode(TOKENS)])
+
+
+def test_only_the_routed_experts_of_a_stages_first_layers_go_to_the_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, moved = tiny_gguf("qwen35moe", 16, tmp_path), set()
+
+    def load(source: Any, params: Any) -> Any:
+        with logged() as messages:
+            pointer = _load(source, params)
+        moved.update(line.split()[1] for line in messages.lines if "overridden to" in line)
+        return pointer
+
+    monkeypatch.setattr("pxd.executors.llama_cpp.model._load", load)
+    spec = LoadSpec(path=str(directory_of(file, tmp_path)), start=4, end=16, host_layers=2)
+    new_engine("llama.cpp").load(spec, lambda _: None)
+    parts = ("up", "gate", "down")
+    assert moved == {f"blk.{n}.ffn_{part}_exps.weight" for n in (0, 1) for part in parts}
+    header = read_header(file)
+    saved = weight_bytes(header, 0, on_gpu=True) - weight_bytes(header, 2, on_gpu=True)
+    assert saved == sum(header.tensors[name].nbytes for name in moved)
+
+
+@pytest.mark.parametrize(
+    ("settings", "fault"),
+    [
+        ({"feed_forward_length": 64}, "ffn_gate.weight' has wrong shape"),
+        ({"expert_count": 2, "expert_used_count": 3}, "llama.cpp aborts: .*n_expert_used"),
+    ],
+    ids=["refused", "aborted"],
+)
+async def test_a_file_that_llama_cpp_cannot_load_gets_an_error_that_names_the_fault(
+    tmp_path: Path, nursery: trio.Nursery, settings: dict[str, int], fault: str
+) -> None:
+    path = directory_of(tiny_gguf("llama", 2, tmp_path, settings), tmp_path)
+    devices = [Device(executors=("llama.cpp",))]
+    executors = ReadyExecutors(devices, lambda kind, _: open_executor(kind), tmp_path, nursery)
+    with pytest.raises(ExecutorError, match=fault):
+        await executors.describe(path)
