@@ -19,6 +19,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 preloaded.install()
 
+# With thousands of tasks, the collector would take a sixth of the time.
+gc.set_threshold(20_000)
+
 # On busy cores, MLX's threads would interrupt each other at every operation.
 if hasattr(os, "SCHED_BATCH") and os.sched_getscheduler(0) == os.SCHED_OTHER:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

@@ -20,7 +20,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
-from importlib import import_module
+from importlib import import_module, reload
 from pathlib import Path
 from typing import Any
 
@@ -40,8 +40,8 @@ FORKED = {
 """The server for a command, by what follows its `-m`."""
 
 DAEMON = [sys.executable, "-m", "tests.preloaded_daemon"]
-"""Like `python -m pxd`. The daemon itself starts cold, but with a copy of the server for MLX as its
-child: it can only adopt its descendants."""
+"""Like `python -m pxd`. A daemon gets a copy of its server as a child, for its workers: it can only
+adopt its descendants. Behind another program, such as `ip netns exec`, it starts cold itself."""
 
 COLD = {"START_COLD": "1"}
 """In the environment of a command, or of pytest, it makes all that they start begin cold."""
@@ -49,13 +49,16 @@ COLD = {"START_COLD": "1"}
 _PRELOADED = {
     "mlx": ("pxd.chat.chat_worker", "mlx_lm.models.llama", "mlx_lm.models.qwen3"),
     "torch": ("transformers.models.llama.modeling_llama",),
+    "daemon": ("mlx_lm.models.qwen3", "pxd.chat.chat_worker", "pxd.cli.main", "pxd.node"),
 }
 
 SERVER = "PXD_TEST_SERVER"
 """Tells a daemon the descriptor of its server."""
 
 _HARMLESS = ("PXD_", "PYTEST_", "HF_DEACTIVATE_", "TORCHINDUCTOR_", "TRANSFORMERS_NO_ADVISORY_")
-"""Variables that no import reads, and those that libraries set in the process of the tests."""
+_HARMLESS += ("CUDA_VISIBLE_", "HIP_VISIBLE_", "GGML_", "HF_HOME", "HF_HUB_CACHE")
+"""Variables that no import reads, those of the hub, whose constants are made anew, and those that
+libraries set in the process of the tests."""
 _SET_CHILD_SUBREAPER = 36  # from linux/prctl.h
 _MAX_REQUEST = 1 << 17
 _ROOM_FOR_COMMAND = "-" * 4096
@@ -95,8 +98,8 @@ def install(server: socket.socket | None = None) -> None:
 
 
 def _server_for(command: list[str]) -> str | None:
-    if DAEMON[-1] in command:
-        return "mlx"
+    if command[:3] == DAEMON or (DAEMON[-1] in command and "start" in command):
+        return "daemon"
     if command[0] != sys.executable or "-m" not in command[:-1]:
         return None
     module, *arguments = command[command.index("-m") + 1 :]
@@ -134,11 +137,11 @@ def _preload(kind: str) -> None:
     from pxd.executors.backends import Backend
 
     gc.disable()
-    if kind == "mlx":
+    if kind != "torch":
         without_torch()
     index_transformers()
     for part in ("loader:load_runner", "describe:describe"):
-        Backend(kind)._load(part)
+        Backend("torch" if kind == "torch" else "mlx")._load(part)
     for module in ("pxd.executors.worker", "pxd.chat.tokenizer", *_PRELOADED[kind]):
         import_module(module)
     gc.freeze()
@@ -190,18 +193,26 @@ def _move_into(
     for descriptor, number in zip(moved, numbers, strict=True):
         os.dup2(descriptor, number)
         os.close(descriptor)
+    # The old objects remember whether their files could seek.
+    sys.stdout = os.fdopen(1, "w", closefd=False)
+    sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     os.environ.clear()
     os.environ.update(environment)
+    reload(sys.modules["huggingface_hub.constants"])
     os.chdir(directory)
 
 
 def _run(command: list[str]) -> None:
     # A daemon that is about to restart runs its own command, too.
-    while DAEMON[-1] in command:
+    while DAEMON[-1] in command and "start" in command:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():
             ours.set_inheritable(True)
-            os.execvpe(command[0], command, os.environ | {SERVER: str(ours.fileno())})
+            os.environ[SERVER] = str(ours.detach())
+            if command[0] != sys.executable:
+                os.execvp(command[0], command)
+            theirs.close()
+            break
         ours.close()
         command = _serve(theirs)
     module, *arguments = command[command.index("-m") + 1 :]

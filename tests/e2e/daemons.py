@@ -72,7 +72,8 @@ class Daemon:
         shared = ("--no-mdns", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0")
         self._command = self._pxd("start", "--name", name, *(() if machine else shared), *options)
         if join:
-            self._command += ["--join", join]
+            # With `--join` it would start anew, to hide the ticket.
+            self._environment["PXD_JOIN"] = join
         self.data_dir.mkdir(parents=True)
         (self.data_dir / "descriptions").symlink_to(self._descriptions.name)
         if Daemon._hardware:
@@ -84,8 +85,7 @@ class Daemon:
         self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", "demo")))
 
     def _pxd(self, *arguments: str) -> list[str]:
-        program = preloaded.DAEMON if arguments[0] == "start" else [sys.executable, "-m", "pxd"]
-        command = [*program, *arguments, "--data-dir", str(self.data_dir)]
+        command = [*preloaded.DAEMON, *arguments, "--data-dir", str(self.data_dir)]
         return self.machine.command(*command) if self.machine else command
 
     def _http(self, function: Callable[..., httpx.Response], path: str, **more: Any) -> Any:
@@ -110,9 +110,7 @@ class Daemon:
 
     def join(self, ticket: str) -> None:
         """Start again with another ticket than before."""
-        if "--join" in self._command:
-            del self._command[self._command.index("--join") :]
-        self._command += ["--join", ticket]
+        self._environment["PXD_JOIN"] = ticket
         self.start()
 
     def keep_port(self) -> None:

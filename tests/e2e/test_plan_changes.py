@@ -13,7 +13,7 @@ import pytest
 from scripts.benchmarks.processes import wait_ended
 from tests.tiny_models import make_tiny_model
 
-from .daemons import DEADLINE_S, Daemon, Status, all_hold, cluster, pipelines, wait_for
+from .daemons import DEADLINE_S, PAUSE_S, Daemon, Status, all_hold, cluster, pipelines, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
@@ -30,13 +30,16 @@ def control(daemon: Daemon, *arguments: str) -> Any:
 
 
 class Load:
-    """Clients that stream greedy answers without a pause, one at each of some nodes.
+    """Clients that stream greedy answers, one at each of some nodes.
 
-    They name no model. An answer is right if one of `right` by question.
+    They name no model. An answer is right if one of `right` by question. With `pause_s` between
+    answers, they leave the cores to a node that starts.
     """
 
-    def __init__(self, daemons: Sequence[Daemon], right: dict[str, set[str]]) -> None:
-        self.right = right
+    def __init__(
+        self, daemons: Sequence[Daemon], right: dict[str, set[str]], pause_s: float = 0
+    ) -> None:
+        self.right, self._pause_s = right, pause_s
         self.wrong: list[str] = []
         self.answers = 0
         self._over = threading.Event()
@@ -46,7 +49,7 @@ class Load:
         ]
 
     def _ask_on(self, url: str, number: int) -> None:
-        while not self._over.is_set():
+        while not self._over.wait(self._pause_s):
             question = QUESTIONS[number % len(QUESTIONS)]
             number += 1
             try:
@@ -192,7 +195,7 @@ def test_who_leaves_under_load_costs_no_answer(
         assert sorted(node["name"] for node in daemon.status()["nodes"]) == sorted(NAMES)
     asked = stayers[0]
     (leaver.data_dir / "config.toml").write_text('log-level = "debug"')
-    with Load([asked], right) as load:
+    with Load([asked], right, PAUSE_S) as load:
         assert f"{leaver.name} is back" in asked.pxd("restart", leaver.name).stdout
         load.wait_more(1)
     assert leaver.url, "it is the same process"
@@ -248,7 +251,8 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         moved = [daemon.log.count(MOVED) for daemon in daemons]
         carl = Daemon(tmp_path, "carl", join=anna.ticket())
         try:
-            with Load([ben], {question: {other[question]} for question in QUESTIONS}) as load:
+            same = {question: {other[question]} for question in QUESTIONS}
+            with Load([ben], same, PAUSE_S) as load:
                 for daemon in (*daemons, carl):
                     daemon.wait_status(all_hold(3), "it serves, too")
                 load.wait_more(4)
