@@ -15,7 +15,6 @@ from pxd import identity, startup
 from pxd.api.app import create_app
 from pxd.api.server import serve as serve_http
 from pxd.api.sharing import Sharing
-from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.doctor.doctor import Doctor
@@ -163,7 +162,6 @@ class Node:
             converter,
             self.access.set_revision,
             nursery,
-            quantizes=any(KINDS[kind].reads_mlx_weights for kind in first.executors),
         )
         specs, tokenizers = self._model_manager.specs, self._model_manager.tokenizers
         self.data_plane = DataPlane(

@@ -21,7 +21,6 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     models that it can. See `pxd/executors/executor_per_model.py`."""
     uses_cpu_beside_gpus: bool = False  # whether it is fast enough there to do so unasked
     needs_torch: bool = True
-    reads_mlx_weights: bool = True  # whether it can run the quantised copies that MLX makes
     for_one_model: bool = False  # whether a process that has described a model can run no other
     skips_layers: bool = True  # whether it supports `Engine.skip_to`
     gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
@@ -52,7 +51,6 @@ KINDS = {
         title="SGLang",
         preferred_on=("cuda",),
         for_one_model=True,
-        reads_mlx_weights=False,
         skips_layers=False,
         # An estimate: up to 512 MiB as the workspace of attention, 200 MiB of tables for a context
         # of 262,144, and the CUDA graphs.
@@ -65,7 +63,6 @@ KINDS = {
         needs_torch=False,
         # To describe a model is to try its tokenizer, whose libraries a stage should not hold.
         for_one_model=True,
-        reads_mlx_weights=False,
         skips_layers=False,
         offloads_experts=True,
     ),

@@ -127,13 +127,11 @@ def _with_common_cuts(cost: ModelCost, other: ModelCost) -> ModelCost:
     common = {*cost.splits} & {*other.splits} if alike else set()
     if cost.layers == other.layers:
         cost = with_larger_sizes(cost, other)
-    separable = cost.separable_experts and other.separable_experts
     refused = {each.executor: each for each in (*other.refusals, *cost.refusals)}
     shardings = dict((*other.shardings, *cost.shardings))
     return replace(
         cost,
         shardings=tuple((kind, shardings[kind]) for kind in ("", *KINDS) if kind in shardings),
         splits=tuple(sorted(common)),
-        separable_experts=separable,
         refusals=tuple(sorted(refused[kind] for kind in refused.keys() & KINDS)),
     )

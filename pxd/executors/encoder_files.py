@@ -56,7 +56,6 @@ def describe_encoder(
         kv_bytes_per_token=cost.kv_bytes_per_token,
         splits=(),
         fingerprint=model_files.fingerprint,
-        separable_experts=False,
         unsupported="an encoder runs whole on one machine",
     )
 

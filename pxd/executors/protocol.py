@@ -126,7 +126,6 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     splits: tuple[int, ...]  # layers before which a pipeline may be cut
     fingerprint: str
     state_bytes: tuple[int, ...] = ()  # of each layer, for a request of any length; empty if none
-    separable_experts: bool = True  # False if no routed experts could be put on a GPU's host
     unsupported: Reason = ""  # why the model cannot be served in stages; empty if it can
     gguf: bool = False  # the daemon sets it
     refusals: Refusals = ()  # of the node's other executors

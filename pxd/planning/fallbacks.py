@@ -26,7 +26,7 @@ def with_fallbacks(inputs: PlanInputs) -> PlanInputs:
     if not hosts:
         return inputs
     options = [inputs]
-    if any(inputs.model.experts) and inputs.model.separable_experts:
+    if any(inputs.model.experts):
         guests = [offer.host for offer in offers]
         offloading = (
             _with_host(offer, hosts[offer.host], guests.count(offer.host), inputs.model)

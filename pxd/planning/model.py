@@ -202,8 +202,6 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     activation_bytes: Annotated[int, msgspec.Meta(ge=1, le=16)] = 2
     context: Size = 0
     expansion: Expansion = 1.0
-    separable_experts: bool = True
-    """Whether the routed experts can run apart from the rest of their layers."""
     gguf: bool = False
     """Whether its files are GGUF, which only llama.cpp runs. Else they are safetensors."""
     refusals: Refusals = ()

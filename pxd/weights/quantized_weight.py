@@ -119,21 +119,5 @@ def unpack(stream: Array, bits: int) -> Array:
         if shift + bits > 8:
             code |= stream[..., byte + 1 :: width] << 8 - shift
         codes.append(code & (1 << bits) - 1)
-    return _interleave(codes)
-
-
-def pack(codes: Array, bits: int) -> Array:
-    """Turn uint8 ``(..., n)`` into uint8 ``(..., n * bits / 8)``; the inverse of `unpack`."""
-    count = math.lcm(8, bits) // bits
-    stream: list[Array] = [0] * (count * bits // 8)
-    for index in range(count):
-        code, (byte, shift) = codes[..., index::count], divmod(index * bits, 8)
-        stream[byte] |= code << shift
-        if shift + bits > 8:
-            stream[byte + 1] |= code >> 8 - shift
-    return _interleave(stream)
-
-
-def _interleave(parts: list[Array]) -> Array:
-    *rows, size = parts[0].shape
-    return namespace(parts[0]).stack(parts, axis=-1).reshape(*rows, size * len(parts))
+    *rows, size = codes[0].shape
+    return namespace(stream).stack(codes, axis=-1).reshape(*rows, size * len(codes))

@@ -11,9 +11,12 @@ from pathlib import Path
 
 import httpx
 import msgspec
+import numpy as np
 import psutil
 import trio
+from safetensors.numpy import save_file
 
+from pxd.models import adapter_files
 from pxd.models.chunks import DIGEST_BYTES, ChunkedFile
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.weights.safetensors import read_header
@@ -25,7 +28,7 @@ from scripts.fault_injection.questions import SHORT, SHORT_TOKENS, Completion, Q
 from scripts.fault_injection.served_model import BUNDLED, ServedModel
 from scripts.fault_injection.testbed import on_loopback
 
-COPY = f"{BUNDLED}-8bit"
+COPY = "adapted"
 WITHIN_S = 150.0
 WEIGHTS = "model.safetensors"
 LONG = "Be kind and answer in few words. " * 8
@@ -84,6 +87,17 @@ def _flip_in_file(file: Path, offset: int) -> None:
         os.pwrite(opened.fileno(), bytes([os.pread(opened.fileno(), 1, offset)[0] ^ 1]), offset)
 
 
+def _write_adapter(directory: Path) -> None:
+    """A LoRA of rank 1 for the demo model, in mlx-lm's format."""
+    directory.mkdir()
+    (directory / adapter_files.CONFIG).write_text('{"lora_parameters": {"rank": 1, "scale": 1}}')
+    module = "model.layers.0.mlp.up_proj"
+    rows, columns = read_header(DEMO_DIRECTORY / WEIGHTS)[f"{module}.weight"].shape
+    shapes = {f"{module}.lora_a": (columns, 1), f"{module}.lora_b": (1, rows)}
+    tensors = {name: np.full(shape, 0.03, np.float32) for name, shape in shapes.items()}
+    save_file(tensors, directory / adapter_files.MLX)
+
+
 async def flip_bits(root: Path, executor: str) -> list[Flip]:
     """Raises `BenchError` if there is no cluster to begin with."""
     root.mkdir()
@@ -114,7 +128,8 @@ class _Flips:
         if Path("/proc/self/mem").exists():
             flips.append(await self._try("an executor's memory", "health-check", self._memory))
         # Only of a copy does each node have its own files.
-        await self._healthy.command("models", "use", "--only", BUNDLED, "--quantize", "8")
+        _write_adapter(adapter := self._healthy.env.data_dir.parent / COPY)
+        await self._healthy.command("models", "use", "--only", BUNDLED, "--adapter", str(adapter))
         await self._serve(COPY)
         for name in (WEIGHTS, "tokenizer.json", f".pxd/{WEIGHTS}.chunks"):
             flips.append(await self._try(name, "model-file", partial(self._model_file, name)))

@@ -133,10 +133,9 @@ def test_the_host_is_used_only_if_the_model_does_not_fit_otherwise() -> None:
     assert {"gpu", "host"} >= nodes(plan(gpu, HOST))[0] >= {"host"}
 
 
-def test_routed_experts_move_for_a_useful_context_if_they_can() -> None:
+def test_routed_experts_move_for_a_useful_context() -> None:
     tight = replace(node("gpu", 8.25), host="host")
     assert plan(tight, HOST, model=MIXTURE).context == BASE_CONTEXT
-    assert plan(tight, HOST, model=replace(MIXTURE, separable_experts=False)).context == 4096
 
 
 def test_routed_experts_move_to_the_host_before_whole_layers_do() -> None:

@@ -14,7 +14,7 @@ from pxd.planning.cost.formats import WeightSizes  # noqa: E402
 from pxd.planning.cost.tensors import StoredTensor, count_parameters  # noqa: E402
 from pxd.weights.errors import ModelError  # noqa: E402
 from pxd.weights.quant_config import hub_config, mlx_config  # noqa: E402
-from pxd.weights.quantized_weight import MLX_BITS, pack, unpack  # noqa: E402
+from pxd.weights.quantized_weight import MLX_BITS, unpack  # noqa: E402
 from pxd.weights.reader import find_quantized  # noqa: E402
 from pxd.weights.stored_weight import StoredWeight  # noqa: E402
 from tests.executors.stored_formats import FORMATS, Format, packed  # noqa: E402
@@ -49,7 +49,6 @@ def find(tensors: dict[str, Any], form: Format) -> dict[str, StoredWeight]:
 def test_codes_are_one_stream_of_bits(bits: int) -> None:
     codes = torch.randint(1 << bits, (3, 64), dtype=torch.uint8)
     stream = packed(codes, bits).numpy().view(np.uint8)
-    assert np.array_equal(pack(codes.numpy(), bits), stream)
     assert np.array_equal(unpack(stream, bits), codes.numpy())
 
 

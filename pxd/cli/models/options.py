@@ -26,8 +26,8 @@ Quantize = Annotated[
     typer.Option(
         "--quantize",
         metavar="BITS",
-        help="Quantise to 2, 3, 4, 5, 6 or 8 bits per weight, with MLX on this node. The copy "
-        "is named NAME-BITSbit.",
+        help="Quantise to 2, 3, 4, 5, 6 or 8 bits per weight, for a cluster that runs MLX. The "
+        "copy is named NAME-BITSbit. Other clusters take a GGUF file instead.",
     ),
 ]
 Adapter = Annotated[

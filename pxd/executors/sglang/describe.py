@@ -65,7 +65,6 @@ def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
     return msgspec.structs.replace(
         description,
         layer_bytes=layer_bytes,
-        separable_experts=False,
         sharding=_sharding(config, quantization, model_files),
     )
 

@@ -112,7 +112,7 @@ def merge(
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
             "the model's weights are quantised, which would blur the adapter: use the original "
-            "model, with `--quantize` if the result is to be small"
+            "model; on MLX, `--quantize` makes the result small"
         )
     peft = "peft_type" in config
     changes = (_read_peft if peft else _read_mlx)(config, adapter)

@@ -74,7 +74,6 @@ def encoder_cost(config: Mapping[str, Any], parameters: int, context: int) -> Mo
         lm_head_flops=2 * embedding,  # The size of the tokenizer's tables is derived from it.
         hidden_size=hidden,
         context=context,
-        separable_experts=False,
         encoder=encoder_task(config),
     )
 

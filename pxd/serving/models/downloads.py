@@ -18,7 +18,7 @@ from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.name_resolution import known_sources, named
 from pxd.serving.models.peers.fetch_chunks import Progress
-from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe
+from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe, check_wanted
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.specs import ModelSpecs
 from pxd.views.status_types import AddedView
@@ -37,7 +37,7 @@ SetRevision = Callable[[str, Revision], Awaitable[None]]
 
 
 class Downloads:
-    """Keeps the models that users added. `quantize` is None on nodes that can serve no copy."""
+    """Keeps the models that users added."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Downloads:
         specs: ModelSpecs,
         library: ModelLibrary,
         inventory: Inventory,
-        quantize: Quantize | None,
+        quantize: Quantize,
         set_revision: SetRevision,
     ) -> None:
         self._set_revision = set_revision
@@ -91,6 +91,8 @@ class Downloads:
         explains `wanted`, and `located` explains `hub_only`."""
         notes: list[str] = []
         try:
+            if bits is not None:
+                check_wanted(self._cluster, asked, bits)
             source = await self._models.located(asked, hub_only=hub_only, notes=notes)
             async with named(self._cluster, source, wanted) as name:
                 recipe = QuantRecipe(name, bits) if bits is not None else None

@@ -43,8 +43,6 @@ class ModelManager:
         converter: Converter,
         set_revision: SetRevision,
         nursery: trio.Nursery,
-        *,
-        quantizes: bool,
     ) -> None:
         self._cluster, self._set_revision = cluster, set_revision
         self._library = library = ModelLibrary(
@@ -58,9 +56,14 @@ class ModelManager:
         self.models = ModelSource(cluster, library, self._fetcher, converter, self._check)
         self.specs = ModelSpecs(cluster, self.models, describe)
         self.tokenizers = Tokenizers(cluster, self.models, library, nursery)
-        quantize = converter.quantize if quantizes else None
         self.downloads = Downloads(
-            cluster, self.models, self.specs, library, self._inventory, quantize, set_revision
+            cluster,
+            self.models,
+            self.specs,
+            library,
+            self._inventory,
+            converter.quantize,
+            set_revision,
         )
 
     async def _check(self, name: str, revision: Revision) -> None:

@@ -10,6 +10,7 @@ import trio
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import (
     called,
+    is_gguf_source,
     is_same_source,
     may_mean,
     name_for,
@@ -138,3 +139,12 @@ def _files_digests(cluster: Cluster, name: str) -> set[str]:
     records = cluster.live_records()
     held = {model.fingerprint for each in records for model in each.models if model.name == name}
     return (held | {planned.spec.files_digest if planned else ""}) - {""}
+
+
+def means_gguf(cluster: Cluster, asked: str) -> bool:
+    """Whether a name or source is that of a GGUF model, as far as that shows without any file."""
+    name = called(asked, known_sources(cluster))
+    return any(
+        is_gguf_source(source) or ("gguf" in source.lower() and not os.path.isabs(source))
+        for source in (cluster.sources_of(name) if name else (asked,))
+    )

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import trio
 
+from pxd.control.inputs import present_nodes
+from pxd.models.catalogue import catalogue, entry_called
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files
 from pxd.models.disk_space import disk_error
@@ -15,12 +17,47 @@ from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import read_label
+from pxd.serving.cluster import Cluster
+from pxd.serving.models.name_resolution import means_gguf
 from pxd.serving.models.new_copy import new_copy
 from pxd.serving.models.peers.fetch_chunks import Progress
 from pxd.serving.models.source import ModelSource
 
 _ELSEWHERE = "hf_quant_config.json"
 """Some tools store the quantisation here instead of in config.json."""
+_GGUF_TYPES = {2: "Q2_K", 3: "Q3_K_M", 4: "Q4_K_M", 5: "Q5_K_M", 6: "Q6_K", 8: "Q8_0"}
+_NOT_FOR_GGUF = (
+    "--quantize does not take a GGUF model: pull another of its files with `pxd pull "
+    "OWNER/REPO-GGUF:TYPE`, or make one with llama.cpp's `llama-quantize`"
+)
+
+
+def check_wanted(cluster: Cluster, asked: str, bits: int) -> None:
+    """Raises `ModelError` if a copy of the model `asked` would be of no use. Only MLX keeps such
+    weights small."""
+    if means_gguf(cluster, asked):
+        raise ModelError(_NOT_FOR_GGUF)
+    for node in present_nodes(cluster.members):
+        if "mlx" not in node.devices[0].executors:
+            kind = _GGUF_TYPES[bits]
+            known = _gguf_of(asked, bits)
+            raise ModelError(
+                f"--quantize makes weights for MLX, which {node.name} does not run. Take a GGUF "
+                f"file instead: `pxd pull {known or f'OWNER/REPO-GGUF:{kind}'}`, or make one with "
+                f"llama.cpp's `convert_hf_to_gguf.py` and `llama-quantize IN.gguf OUT.gguf {kind}`"
+            )
+
+
+def _gguf_of(asked: str, bits: int) -> str:
+    """The GGUF file with `bits` bits of a model in the catalogue; else empty."""
+    by_id = {each.id.lower(): entry for entry in catalogue() for each in entry.repositories}
+    entry = entry_called(asked) or by_id.get(asked.lower())
+    if entry is None or not entry.gguf:
+        return ""
+    if bits == 4:
+        return entry.gguf[0].id
+    listed = (each.id for each in entry.gguf if f"Q{bits}_" in each.id.partition(":")[2])
+    return next(listed, f"{entry.gguf[0].id.partition(':')[0]}:{_GGUF_TYPES[bits]}")
 
 
 def check_unquantized(name: str, directory: Path) -> None:
@@ -30,6 +67,8 @@ def check_unquantized(name: str, directory: Path) -> None:
         raise ModelError(
             f"{name} is a GGUF file: pull one with fewer bits, or make one with `llama-quantize`"
         )
+    if is_gguf(directory):
+        raise ModelError(_NOT_FOR_GGUF)
     if task_of(directory):
         raise ModelError(f"{name} is an encoder, which runs in float32: leave out --quantize")
     quantization = ModelConfig.read(directory).quantization
@@ -59,27 +98,16 @@ class QuantRecipe(NamedTuple):
 
 
 class Quantizer:
-    """`quantize` is None on nodes that could not serve a copy."""
+    """Makes quantised copies in the model store."""
 
-    def __init__(
-        self, models: ModelSource, library: ModelLibrary, quantize: Quantize | None
-    ) -> None:
+    def __init__(self, models: ModelSource, library: ModelLibrary, quantize: Quantize) -> None:
         self._models = models
         self._library = library
         self._quantize = quantize
 
     async def check(self, recipe: QuantRecipe) -> None:
         """Check that a described model can be quantised as the recipe says. Raises `ModelError`."""
-        self._backend()
         await trio.to_thread.run_sync(self._check, recipe)
-
-    def _backend(self) -> Quantize:
-        if self._quantize is None:
-            raise ModelError(
-                "this node's executor cannot serve MLX's quantisation: `pxd start --executor mlx`, "
-                "or use another node"
-            )
-        return self._quantize
 
     def _check(self, recipe: QuantRecipe) -> None:
         directory = self._library.find(recipe.source)
@@ -94,7 +122,6 @@ class Quantizer:
         if await self._is_here(recipe.name) or await self._fetch_from_peers(recipe.name, progress):
             await trio.to_thread.run_sync(self._check_source, recipe)
             return
-        quantize = self._backend()
         source = await self._models.verified(recipe.source, "", 0, None, progress)
         await trio.to_thread.run_sync(check_unquantized, recipe.source, source)
         made_of = (await trio.to_thread.run_sync(describe_files, source)).fingerprint
@@ -103,7 +130,7 @@ class Quantizer:
         store = self._library.store
         try:
             async with new_copy(store, recipe.name, made_of) as target:
-                await quantize(source, target, recipe.bits, lambda done: progress(done, text))
+                await self._quantize(source, target, recipe.bits, lambda done: progress(done, text))
         except OSError as error:
             raise disk_error(recipe.name, error) from error
         log.info("%s is quantised", recipe.name)

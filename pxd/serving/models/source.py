@@ -45,7 +45,7 @@ from pxd.models.vision import read_image_processor, vision_of
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
 from pxd.serving.models.converter import Converter
-from pxd.serving.models.name_resolution import known_sources
+from pxd.serving.models.name_resolution import known_sources, means_gguf
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.settings import DEMO_MODEL
@@ -174,7 +174,11 @@ class ModelSource:
         does a file that pxd cannot run, and `notes` gets a sentence about it."""
         model, adapter = split_adapter(asked)
         if adapter:
-            return with_adapter(await self.located(model, notes=notes), adapter)
+            if not means_gguf(self._cluster, model):  # which may be a long download
+                model = await self.located(model, notes=notes)
+            if means_gguf(self._cluster, model):
+                raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
+            return with_adapter(model, adapter)
         known = called(asked, known_sources(self._cluster))
         if os.path.isabs(asked) or (known and not may_be_gguf(asked)):
             return asked
@@ -246,8 +250,6 @@ class ModelSource:
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
             return None
-        if any(map(is_gguf_source, self._cluster.sources_of(model))):
-            raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
         store = self._library.store
         with self.working_on(name) as step:
             if self._fetcher.holders(name) and await in_thread(store.find, name) is None:

@@ -157,7 +157,6 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
         "kv_bytes_per_token": description.kv_bytes_per_token,
         "state_bytes": description.state_bytes,
         "splits": description.splits,
-        "separable_experts": description.separable_experts,
         "gguf": description.gguf,
         "refusals": description.refusals,
         "shardings": description.shardings or (("", description.sharding),),

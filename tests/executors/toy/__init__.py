@@ -3,4 +3,4 @@ and that the contract tests need nothing else."""
 
 from pxd.cluster.executor_kinds import ExecutorKind
 
-KIND = ExecutorKind(package=__name__, title="the toy", needs_torch=False, reads_mlx_weights=False)
+KIND = ExecutorKind(package=__name__, title="the toy", needs_torch=False)

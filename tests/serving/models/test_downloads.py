@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import name_for
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.records import StageReport
+from pxd.cluster.records import Device, StageReport
 from pxd.identity import NodeState
 from pxd.models.describe import describe_files
 from pxd.models.errors import ConversionError, ModelError
@@ -342,10 +342,27 @@ async def test_what_cannot_be_quantised(clock: MockClock, tmp_path: Path) -> Non
     node.view.local_sources[COPY] = str(write_random(tmp_path / "another", layers=1))
     with pytest.raises(ChoiceError, match="this node already has another source-4bit"):
         await node.added.add(str(node.source), 4)
-    other = Node(tmp_path / "other")
-    with pytest.raises(ChoiceError, match="executor cannot serve MLX's quantisation"):
-        await other.added.add("acme/other", 4)
-    assert (node.states(), node.saved, other.saved) == ({}, ((), {}), ((), {}))
+    assert (node.states(), node.saved) == ({}, ((), {}))
+
+
+@pytest.mark.parametrize(
+    ("asked", "bits", "advice"),
+    [
+        ("Qwen/Qwen3-8B", 4, r"which a does not run.*`pxd pull \S+/Qwen3-8B-GGUF:Q4_K_M`"),
+        ("qwen3:8b", 8, r"`pxd pull \S+/Qwen3-8B-GGUF:Q8_0`"),
+        ("acme/other", 3, "OWNER/REPO-GGUF:Q3_K_M.*llama-quantize"),
+        ("acme/other-GGUF:Q8_0", 4, "--quantize does not take a GGUF model"),
+        ("/models/other.gguf", 4, "--quantize does not take a GGUF model"),
+    ],
+)
+async def test_without_mlx_a_gguf_file_is_advised(
+    tmp_path: Path, asked: str, bits: int, advice: str
+) -> None:
+    node = Making(tmp_path)
+    node.described.update(devices=(Device(executors=("torch",)),))
+    with pytest.raises(ChoiceError, match=advice):
+        await node.added.add(asked, bits)
+    assert not node.states()
 
 
 async def test_pulling_again_updates_once_the_new_revision_is_here(

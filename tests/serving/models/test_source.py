@@ -503,6 +503,12 @@ async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(
     assert source.library.store.find("sql") is not None
 
 
+async def test_a_gguf_model_takes_no_adapter(nursery: trio.Nursery, tmp_path: Path) -> None:
+    models = Source(nursery, tmp_path, FakeFetcher(None)).models
+    with pytest.raises(ModelError, match="--adapter needs the model's safetensors"):
+        await models.located(with_adapter("acme/other-GGUF:Q4_K_M", str(tmp_path)))
+
+
 async def test_a_copy_with_an_adapter_outlives_its_original(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
