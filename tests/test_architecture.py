@@ -3,6 +3,7 @@
 import ast
 import sys
 from collections.abc import Iterator, Mapping
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -57,9 +58,18 @@ IMPURE_STDLIB = {
 TENSOR_LIBRARIES = {"mlx", "mlx_lm", "torch", "sglang"}
 
 
+@cache
+def nodes_of(source: str) -> list[ast.AST]:
+    return [*ast.walk(ast.parse(source))]
+
+
+def teardown_module() -> None:
+    nodes_of.cache_clear()
+
+
 def imported(source: str, module: str) -> Iterator[str]:
     """Full names of everything a module imports, also inside functions and conditions."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -221,7 +231,7 @@ MUTATORS = ("update", "setdefault", "pop", "append", "insert")
 def patches_in(source: str) -> list[str]:
     """Where a module changes the modules or classes of a library. Changing an object that a library
     has made, such as a model, is no patch."""
-    nodes = [*ast.walk(ast.parse(source))]
+    nodes = nodes_of(source)
     libraries = {
         (alias.asname or alias.name).split(".")[0]
         for node in nodes
@@ -246,7 +256,7 @@ def patches_in(source: str) -> list[str]:
             libraries |= {target.id for target in targets if isinstance(target, ast.Name)}
         elif isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
             changed.append(node)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("setattr", "delattr"):
+        elif isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("setattr", "delattr"):
             changed.append(node.args[0])
         elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") in MUTATORS:
             owner = node.func.value
@@ -286,8 +296,9 @@ def test_a_patch_is_found(source: str) -> None:
 @pytest.mark.parametrize("place", ["node.py", "serving", "control"])
 def test_no_class_grows_beyond_what_a_reader_keeps_in_mind(place: str) -> None:
     paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
-    trees = (ast.parse(path.read_text()) for path in paths)
-    for each in (n for tree in trees for n in ast.walk(tree) if isinstance(n, ast.ClassDef)):
+    for each in (
+        n for path in paths for n in nodes_of(path.read_text()) if isinstance(n, ast.ClassDef)
+    ):
         fields = {ast.unparse(line.target) for line in each.body if isinstance(line, ast.AnnAssign)}
         stored = (n for n in ast.walk(each) if isinstance(n, ast.Attribute))
         stored = (n for n in stored if isinstance(n.ctx, ast.Store))
@@ -298,7 +309,7 @@ def test_no_class_grows_beyond_what_a_reader_keeps_in_mind(place: str) -> None:
 
 def test_every_private_method_is_called() -> None:
     """One that is not has usually overridden a method that is gone, and now has no effect."""
-    nodes = [node for path in MODULES for node in ast.walk(ast.parse(path.read_text()))]
+    nodes = [node for path in MODULES for node in nodes_of(path.read_text())]
     classes = (node for node in nodes if isinstance(node, ast.ClassDef))
     methods = {getattr(line, "name", "") for each in classes for line in each.body}
     used = {getattr(node, "attr", None) or getattr(node, "id", None) for node in nodes}

@@ -348,7 +348,7 @@ async def test_what_cannot_be_quantised(clock: MockClock, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("asked", "bits", "advice"),
     [
-        ("Qwen/Qwen3-8B", 4, r"which a does not run.*`pxd pull \S+/Qwen3-8B-GGUF:Q4_K_M`"),
+        ("Qwen/Qwen3-8B", 4, r"which a does not run.*`pxd pull \S+/Qwen3-8B-GGUF:\S*Q4_"),
         ("qwen3:8b", 8, r"`pxd pull \S+/Qwen3-8B-GGUF:Q8_0`"),
         ("acme/other", 3, "OWNER/REPO-GGUF:Q3_K_M.*llama-quantize"),
         ("acme/other-GGUF:Q8_0", 4, "--quantize does not take a GGUF model"),

@@ -47,7 +47,7 @@ async def test_failing_steps_restart_only_an_executor_that_fails_its_check(
 async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.serving.data_plane.REPORT_EVERY_S", 10.0)  # It takes over an hour.
+    monkeypatch.setattr("pxd.serving.data_plane.REPORT_EVERY_S", 4.0)  # It takes over an hour.
     async with ServingCluster(*NAMES).running() as cluster:
         node, member = cluster.nodes["b"], cluster.members["b"]
         await cluster.ready(cluster.publish(*NAMES))
