@@ -5,12 +5,17 @@ import os
 import subprocess
 import sys
 import time
+from functools import cache
 from pathlib import Path
 
+from typer import testing
 from typer.testing import CliRunner, Result
 
 from pxd.cli.main import app
 from tests.api.fakes import DEADLINE_S, TOKEN
+
+# It would build all commands from their signatures at every call.
+testing._get_command = cache(testing._get_command)
 
 
 def pxd(*arguments: str, stdin: str | None = None) -> Result:
