@@ -9,7 +9,6 @@ from rich.console import Console
 from trio.testing import MockClock
 
 from pxd.cli.plan_inputs import in_bytes, query_from_file
-from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import flaw
@@ -215,12 +214,11 @@ async def test_a_node_that_is_too_small_for_any_stage_says_so(clock: MockClock) 
     assert "more than the 0.0010 GiB that it offers; raise its `--memory`" in views[1].problem
 
 
-def test_a_small_gpu_serves_a_large_mixture_with_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(KINDS, "mlx", replace(KINDS["mlx"], offloads_experts=True))
+def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
     [entry] = [each for each in catalogue() if each.name == "qwen3.6:35b"]
-    devices = tuple(replace(each, executors=("mlx",)) for each in box(7, cpu=24))
+    devices = tuple(replace(each, executors=("llama.cpp",)) for each in box(7, cpu=32))
     members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}
-    inputs = inputs_of("m", entry.cost(entry.repositories[0]), members)
+    inputs = inputs_of("m", entry.cost(entry.gguf[0]), members)
     model = ModelPlan(name="m", spec=ModelSpec(cost=inputs.model, context=inputs.model.context))
     [made] = plan_beside([PlanRequest(model, Basis(inputs=inputs))], Reservations())
     [[stage]] = [pipeline.stages for pipeline in made.pipelines]

@@ -78,6 +78,7 @@ def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("name", "kind", "sizes"),
     [
+        ("qwen3.6:27b", "cuda", [24]),
         ("gpt-oss:20b", "cuda", [24]),
         ("gpt-oss:20b", "metal", [16, 16]),
     ],
@@ -85,7 +86,7 @@ def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatc
 def test_usual_machines_have_an_agents_context(name: str, kind: str, sizes: list[int]) -> None:
     members = {}
     for node, gib in zip("ab", sizes, strict=False):
-        executor, memory = "sglang" if kind == "cuda" else "mlx", gib * GIB
+        executor, memory = "llama.cpp" if kind == "cuda" else "mlx", gib * GIB
         # macOS lets the GPU of such a Mac use two thirds.
         offer = memory - GPU_MARGIN if kind == "cuda" else 2 * memory // 3
         device = Device(kind=kind, executors=(executor,), overhead=GIB, offer=offer)
