@@ -6,10 +6,15 @@ one pass, as in GPipe (https://arxiv.org/abs/1811.06965).
 """
 
 import math
-from statistics import linear_regression
+from collections import deque
+from statistics import median_low
 
 MAX_STEP_S = 5.0
 """How long a step may occupy all stages together. A new request waits for about so long."""
+MIN_FIXED_SHARE = 0.02
+"""Once `a` is so little of a step, a larger one is not worth that wait."""
+TRIAL_GROWTH, MIN_RATIO = 2, 1.5
+"""`a` is found from two successive steps, one of them so much larger: a token's cost drifts."""
 
 
 class ChunkSizer:
@@ -17,31 +22,29 @@ class ChunkSizer:
 
     def __init__(self, stages: int) -> None:
         self._stages = stages
-        self._steps: dict[int, tuple[float, float]] = {}  # the latest of each size, the newest last
-        self._last_s = 0.0
+        self._work, self._seconds = 0, 0.0  # of the latest step, on one stage
+        self._fixed: deque[float] = deque(maxlen=5)  # estimates of a / b
 
     def add(self, work: int, seconds: float, *, was_idle: bool) -> None:
         """Note that a step came back `seconds` after the one before, or after it was sent if the
         pipeline `was_idle`."""
         # A step that is longer than the one before falls behind it at every stage.
-        overlap = 0.0 if was_idle else (self._stages - 1) * self._last_s
-        self._last_s = min(seconds, (seconds + overlap) / self._stages)
-        if seconds > 0:
-            self._steps.pop(work.bit_length(), None)
-            self._steps[work.bit_length()] = work, self._last_s
+        overlap = 0.0 if was_idle else (self._stages - 1) * self._seconds
+        seconds = min(seconds, (seconds + overlap) / self._stages)
+        if self._work and max(work, self._work) >= MIN_RATIO * min(work, self._work):
+            slope = (seconds - self._seconds) / (work - self._work)
+            self._fixed.append(max(seconds / slope - work, 0.0) if slope > 0 else math.inf)
+        self._work, self._seconds = work, seconds
 
     def best(self, total: float) -> float:
         """The work for each step of prompts that have so much in `total`; 0 if not known yet."""
-        if not self._steps:
+        if not self._seconds:
             return 0.0
-        stages, (*_, (work, seconds)) = self._stages, self._steps.values()
         # Time grows at most in proportion, so this is safe, and rises with each larger step.
-        limit = MAX_STEP_S / stages * work / seconds
-        if stages == 1:
-            return limit
-        fixed = min(self._steps.values())[0]  # `a` as work: a guess, until a line can be fitted
-        if len(self._steps) > 1:
-            slope, intercept = linear_regression(*zip(*self._steps.values(), strict=True))
-            fixed = max(intercept, 0.0) / slope if slope > 0 else math.inf
-        # It minimises (total / chunk + stages - 1) * (fixed + chunk).
-        return min(limit, math.sqrt(total * fixed / (stages - 1)))
+        limit = MAX_STEP_S / self._stages * self._work / self._seconds
+        if not self._fixed:
+            return min(limit, TRIAL_GROWTH * self._work)
+        fixed, bubbles = median_low(self._fixed), self._stages - 1
+        limit = min(limit, fixed / MIN_FIXED_SHARE)
+        # This minimises (total / chunk + bubbles) * (fixed + chunk).
+        return min(limit, math.sqrt(total * fixed / bubbles)) if bubbles else limit

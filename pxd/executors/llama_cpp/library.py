@@ -160,7 +160,7 @@ def on_log(level: int, data: bytes, _: object) -> None:
 _AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
 
 
-@_AbortCallback
+@_AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
     """The process ends after this, and its last output says why. ggml would start a debugger."""
     log.error("llama.cpp aborts: %s", message.decode(errors="replace").rpartition("/src/")[2])

@@ -62,7 +62,7 @@ def step_limits(
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
     if prefill_work and not shared:
-        work = timings.chunk_sizer.best(prefill_work) or FIRST_PREFILL
+        work = max(work, timings.chunk_sizer.best(prefill_work))
     return StepLimits(
         work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.

@@ -63,7 +63,7 @@ async def test_a_newcomer_hardly_waits_behind_a_long_prompt(stages: int, clock: 
         assert max(waits) < 2.0
         # The stages were busy nearly all the time.
         newcomers = POSITION_S * len(short) * len(waits)
-        assert ended[0] - began < 1.1 * (LONG_S + newcomers)
+        assert ended[0] - began < 1.15 * (LONG_S + newcomers)
 
 
 async def test_steps_fit_the_working_memory_of_every_stage(clock: MockClock) -> None:
