@@ -178,6 +178,7 @@ class Node:
         self._loops = (
             Leader(self.network, cluster, specs, self.plans).run,
             SelfTest(cluster, self.data_plane, tokenizers).run,
+            partial(self._model_manager.scrub, self.data_plane.stages.files_damaged),
             DraftModelChooser(cluster, specs, self.data_plane.stages).run,
         )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)

@@ -8,12 +8,14 @@ import threading
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator
+from contextlib import contextmanager
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 from pxd.models.containment import SIDE_DIRECTORY as SIDE_DIRECTORY
 from pxd.models.containment import is_linked
+from pxd.models.stamps import FileStamp, VerifiedMark, file_stamp
 from pxd.settings import GGUF
 from pxd.weights import gguf, safetensors
 
@@ -23,6 +25,8 @@ CHUNK_BYTES = 256 << 10
 DIGEST_BYTES = 32
 
 _UNKNOWN = bytes(DIGEST_BYTES)
+_writing = threading.Lock()
+"""One for all, as several objects may stand for the same file."""
 
 
 class MissingData(Exception):
@@ -65,7 +69,8 @@ class ChunkedFile:
 
     Every tensor is cut separately, so a stage needs no byte of other stages' tensors. A journal
     holds the digest of each chunk, or zeros if it is unknown. In a directory that pxd fills, a
-    chunk with an unknown digest is missing.
+    chunk with an unknown digest is missing. A mark beside the journal says that the file matched
+    all known digests; only what this class writes keeps it valid.
 
     Methods block. They raise `ModelError` for a damaged file, and OSError.
     """
@@ -84,7 +89,7 @@ class ChunkedFile:
         self._offsets.append(self.size)
         self._filled = is_filled(path)
         self._journal = digests / _key(path) if digests and not self._filled else journal_path(path)
-        self._writing = threading.Lock()
+        self._mark = VerifiedMark(self._journal.with_name(f"{self._journal.name}.verified"))
         known = self._journal.read_bytes() if self._journal.is_file() else b""
         # A journal of a different length belongs to another file.
         self._has_journal = len(known) == self.count * DIGEST_BYTES
@@ -92,11 +97,41 @@ class ChunkedFile:
 
     def has(self, number: int) -> bool:
         """Whether a chunk is here."""
-        return not self._filled or self._knows(number)
+        return not self._filled or self.knows(number)
 
-    def _knows(self, number: int) -> bool:
+    def knows(self, number: int) -> bool:
+        """Whether a chunk has a digest."""
         offset = number * DIGEST_BYTES
         return self._digests[offset : offset + DIGEST_BYTES] != _UNKNOWN
+
+    def is_verified(self, since: float = 0.0) -> bool:
+        """Whether the file is unchanged since it matched all known digests, after `since`, in
+        seconds of the epoch."""
+        with _writing:
+            return self._is_verified(since)
+
+    def _is_verified(self, since: float = 0.0) -> bool:
+        return not self._has_journal or self._mark.holds(*self._stamps(), since=since)
+
+    def mark_verified(self) -> None:
+        """Note that all known chunks have been verified, unless the file has changed meanwhile."""
+        with _writing:
+            if self._has_journal and file_stamp(self.path.stat()) == file_stamp(self._stat):
+                self._mark.set(*self._stamps())
+
+    def _stamps(self) -> tuple[FileStamp, FileStamp]:
+        # Digests of somebody else's file are those of what it was when it was opened.
+        stat = self.path.stat() if self._filled else self._stat
+        return file_stamp(stat), file_stamp(self._journal.stat())
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Write to the file or its journal meanwhile. A verified file stays so."""
+        with _writing:
+            was_verified = self._is_verified()
+            yield
+            if was_verified and self._has_journal:
+                self._mark.set(*self._stamps())
 
     def held(self) -> Iterator[tuple[int, int]]:
         """The chunks that are here, in runs of (first, count)."""
@@ -161,7 +196,7 @@ class ChunkedFile:
         return known
 
     def _digest(self, number: int) -> bytes:
-        if self._knows(number):
+        if self.knows(number):
             return bytes(self._digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES])
         return digest_of(self.read(*self.span(number, 1)))
 
@@ -170,7 +205,7 @@ class ChunkedFile:
         directory that pxd fills, they are missing from now on. Unknown digests are stored. Raises
         `MissingData`."""
         damaged = []
-        for number in filter(self._knows, range(first, first + count)):
+        for number in filter(self.knows, range(first, first + count)):
             try:
                 data = self.read(*self.span(number, 1))
             except OSError as error:
@@ -187,7 +222,7 @@ class ChunkedFile:
         """Like `read`, but raises `DamagedChunk` if a whole chunk among the bytes is damaged."""
         data = self.read(offset, size)
         end = bisect_right(self._offsets, offset + size) - 1
-        for number in filter(self._knows, range(bisect_left(self._offsets, offset), end)):
+        for number in filter(self.knows, range(bisect_left(self._offsets, offset), end)):
             begin, length = self.span(number, 1)
             if self._is_damaged(number, data[begin - offset : begin - offset + length]):
                 raise DamagedChunk(f"{self.tensor_of(number)} in {self.path.name}")
@@ -196,16 +231,20 @@ class ChunkedFile:
     def _is_damaged(self, number: int, data: bytes) -> bool:
         """Compare a chunk with its known digest. One that pxd can fetch again is forgotten."""
         damaged = digest_of(data) != self._digest(number)
-        if damaged and self._filled:
-            self._record(number, _UNKNOWN)
+        if damaged:
+            self._mark.clear()
+            if self._filled:
+                self._record(number, _UNKNOWN)
         return damaged
 
     def write(self, first: int, data: memoryview, digests: bytes) -> None:
-        """Write chunks starting with `first`, then note that they are here. Thread-safe."""
+        """Write verified chunks starting with `first`, then note that they are here.
+        Thread-safe."""
         with self.path.open("r+b") as file:
-            file.seek(self._offsets[first])
-            file.write(data)
-            file.flush()
+            with self._changing():
+                file.seek(self._offsets[first])
+                file.write(data)
+                file.flush()
             # After a power cut, no journal may list data that never reached the disk.
             os.fsync(file.fileno())
         self._record(first, digests)
@@ -213,7 +252,7 @@ class ChunkedFile:
     def _record(self, first: int, digests: bytes) -> None:
         """Store the digests of chunks starting with `first`."""
         offset = first * DIGEST_BYTES
-        with self._writing:
+        with self._changing():
             self._digests[offset : offset + len(digests)] = digests
             if not self._has_journal:
                 self._journal.parent.mkdir(parents=True, exist_ok=True)

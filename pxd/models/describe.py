@@ -20,6 +20,7 @@ from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import MMPROJ, is_gguf, read_model, weight_files
 from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.rope_scaling import Yarn
+from pxd.models.stamps import cached_by_files
 from pxd.models.weight_digests import tensor_digests
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.tensors import (
@@ -186,6 +187,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         return frozenset(wanted)
 
 
+@cached_by_files
 def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
     """Describe the model in `directory`. Raises `ModelError`, also if somebody copied only part of
     the weights, unless the description is only `to_plan`."""

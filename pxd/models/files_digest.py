@@ -6,12 +6,14 @@ from pathlib import Path
 from pxd.models.describe import INDEX_NAME, describe_files, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.manifest import metadata_files, read_label
+from pxd.models.stamps import cached_by_files
 
 HEX_DIGITS = 32
 MAX_FILE_BYTES = 256 << 20
 """Larger metadata files are left out."""
 
 
+@cached_by_files
 def digest_files(directory: Path) -> str:
     """Shortened SHA-256 of everything that affects the output. For files from the hub or other
     nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""

@@ -4,17 +4,22 @@
 - The hub's cache names each file by its digest.
 - Of any other directory nothing is known at first. The digests of its weights are stored when they
   are first read, and count for as long as a file keeps its size and modification time.
+
+Weights that have matched are read again only if their file's stamp changes, and by `scrub_weights`.
 """
 
 import errno
 import hashlib
+import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -22,9 +27,13 @@ from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_o
 from pxd.models.containment import is_linked
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ChecksumError, ModelError
+from pxd.models.gguf.directory import is_gguf, weight_files
 from pxd.models.manifest import metadata_files
+from pxd.models.stamps import FileStamp, VerifiedMark, cached_by_files, file_stamp
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
+
+log = logging.getLogger("pxd.models")
 
 HEADER_DIGESTS = f"{SIDE_DIRECTORY}/heads"
 """In a copy: how many bytes at the start of each file are not in chunks, and their digest."""
@@ -40,6 +49,7 @@ Read = Callable[[int], None]
 """Called with the number of bytes just read."""
 
 
+@cached_by_files
 def damaged_metadata(directory: Path) -> list[str]:
     """Names of the small files, and of a copy's headers, that are not as they were fetched."""
     if revision_of(directory):
@@ -108,8 +118,9 @@ def verify_weights(
     progress: Callable[[float], None],
     vision: bool = False,
 ) -> str:
-    """Check what `ModelFiles.tensors_for` names, in the hub's cache by whole files. Returns what is
-    damaged; empty if nothing is. In a copy and in the hub's cache, that is missing from now on.
+    """Check the files with what `ModelFiles.tensors_for` names, unless they have matched before and
+    are unchanged. Returns what is damaged; empty if nothing is. In a copy and in the hub's cache,
+    that is missing from now on.
 
     `digests` is as for `ChunkedFile`. `progress` gets the fraction done, from any thread; if
     it raises, the check stops. Raises `ModelError`, also for damage that no fetching repairs.
@@ -117,17 +128,96 @@ def verify_weights(
     model_files = describe_files(directory)
     tensors = model_files.tensors_for(start, end, vision=vision)
     paths = sorted({directory / model_files.shards[tensor] for tensor in tensors})
-    lock, done, total = threading.Lock(), 0, 1
+    with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
+        return _Check(digests, progress, pool.map).run(paths, tensors)
 
-    def read(size: int) -> None:
-        nonlocal done
-        with lock:
-            done += size
-            progress(min(done / total, 1.0))
 
-    def blob(path: Path) -> str:
-        if not is_damaged_blob(path, read):
+def scrub_weights(
+    directory: Path, digests: Path, since: float, progress: Callable[[float], None]
+) -> str:
+    """Like `verify_weights`, in this thread, for all weights here that have a digest and have not
+    been read after `since`, in seconds of the epoch."""
+    model_files = describe_files(directory)
+    names = sorted({*model_files.shards.values()} - {*model_files.missing})
+    paths = [directory / name for name in names]
+    return _Check(digests, progress, map, since).run(paths, frozenset()) if paths else ""
+
+
+class MappedFiles:
+    """The GGUF files in a directory. An executor maps them, so it computes with whatever is written
+    into them later."""
+
+    def __init__(self, directory: Path) -> None:
+        self.paths = weight_files(directory) if is_gguf(directory) else []
+        self._stamps = {path: _stamp_of(path) for path in self.paths}
+
+    def were_overwritten(self) -> bool:
+        """Whether anybody but pxd has changed one since the last call. A file that was deleted or
+        replaced by another stays as it was for those who have mapped it."""
+        before, self._stamps = self._stamps, {path: _stamp_of(path) for path in self.paths}
+        for path, now in self._stamps.items():
+            if (old := before[path]) and now and now != old and now[0] == old[0]:
+                with suppress(ModelError, OSError):  # It is unreadable now.
+                    if is_filled(path) and ChunkedFile(path).is_verified():
+                        continue
+                return True
+        return False
+
+
+def _stamp_of(path: Path) -> FileStamp | None:
+    try:
+        return file_stamp(path.stat())
+    except OSError:
+        return None
+
+
+class _Check:
+    """Reads the files of one directory that need it. `each` works like `map`."""
+
+    def __init__(
+        self,
+        digests: Path,
+        progress: Callable[[float], None],
+        each: Callable[[Callable[[Any], str], Iterable[Any]], Iterable[str]],
+        since: float = 0.0,
+    ) -> None:
+        self._digests, self._progress, self._each, self._since = digests, progress, each, since
+        self._lock, self._done, self._total = threading.Lock(), 0, 1
+
+    def run(self, paths: list[Path], tensors: frozenset[str]) -> str:
+        """Those of `tensors` that have no digests get them."""
+        directory = paths[0].parent
+        try:
+            if (revision_of(directory) or is_linked(paths[0])) and all(map(_blob_of, paths)):
+                return self._blobs(paths)
+            return self._chunks(paths, tensors)
+        except (OSError, MissingData) as error:
+            raise ModelError(f"{directory} cannot be checked: {error}") from error
+
+    def _read(self, size: int) -> None:
+        with self._lock:
+            self._done += size
+            self._progress(min(self._done / self._total, 1.0))
+
+    def _mark_of(self, path: Path) -> VerifiedMark:
+        key = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
+        return VerifiedMark(self._digests / f"{key}.verified")
+
+    def _blobs(self, paths: list[Path]) -> str:
+        due = [
+            path
+            for path in paths
+            if not self._mark_of(path).holds(file_stamp(path.stat()), since=self._since)
+        ]
+        self._total += sum(path.stat().st_size for path in due)
+        return ", ".join(filter(None, self._each(self._blob, due)))
+
+    def _blob(self, path: Path) -> str:
+        mark, stamp = self._mark_of(path), file_stamp(path.stat())
+        if not is_damaged_blob(path, self._read):
+            _remember(path, lambda: mark.set(stamp))
             return ""
+        mark.clear()
         if is_linked(path):
             raise ChecksumError(
                 f"{path.resolve()} does not match its digest: delete it, and pull the model again"
@@ -135,34 +225,42 @@ def verify_weights(
         discard_blob(path)
         return f"{path.name} in the hub's cache"
 
-    def chunks(run: tuple[ChunkedFile, int, int]) -> str:
+    def _chunks(self, paths: list[Path], tensors: frozenset[str]) -> str:
+        files = [ChunkedFile(path, self._digests) for path in paths]
+        due = [file for file in files if not file.is_verified(self._since)]
+        runs = [run for file in files for run in _runs(file, tensors, with_known=file in due)]
+        self._total += sum(file.span(first, count)[1] for file, first, count in runs)
+        damaged = list(filter(None, self._each(self._run, runs)))
+        if damaged and not is_filled(paths[0]):
+            where = paths[0].resolve() if is_linked(paths[0]) else paths[0].parent
+            raise ChecksumError(
+                f"{damaged[0]} has changed, though not the file's modification time: restore it "
+                f"in {where}, or `touch` it if that was meant"
+            )
+        for file in due:
+            _remember(file.path, file.mark_verified)
+        return damaged[0] if damaged else ""
+
+    def _run(self, run: tuple[ChunkedFile, int, int]) -> str:
         file, first, count = run
         damaged = file.verify(first, count)
-        read(file.span(first, count)[1])
+        self._read(file.span(first, count)[1])
         return f"{file.tensor_of(damaged[0])} in {file.path.name}" if damaged else ""
 
+
+def _remember(path: Path, mark: Callable[[], None]) -> None:
     try:
-        with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
-            if (revision_of(directory) or is_linked(paths[0])) and all(map(_blob_of, paths)):
-                total += sum(path.stat().st_size for path in paths)
-                return ", ".join(filter(None, pool.map(blob, paths)))
-            runs = [run for path in paths for run in _runs(ChunkedFile(path, digests), tensors)]
-            total += sum(file.span(first, count)[1] for file, first, count in runs)
-            found = list(filter(None, pool.map(chunks, runs)))
-    except (OSError, MissingData) as error:
-        raise ModelError(f"{directory} cannot be checked: {error}") from error
-    if found and not is_filled(paths[0]):
-        where = paths[0].resolve() if is_linked(paths[0]) else directory
-        raise ChecksumError(
-            f"{found[0]} has changed, though not the file's modification time: restore it in "
-            f"{where}, or `touch` it if that was meant"
-        )
-    return found[0] if found else ""
+        mark()
+    except OSError as error:  # A node with a full disk still serves.
+        log.info("%s is read again at the next load: %s", path.name, error)
 
 
-def _runs(file: ChunkedFile, tensors: frozenset[str]) -> Iterator[tuple[ChunkedFile, int, int]]:
-    """The chunks of `tensors` as (file, first, count)."""
-    numbers = (chunk.number for chunk in file.chunks_of(tensors))
+def _runs(
+    file: ChunkedFile, tensors: frozenset[str], *, with_known: bool
+) -> Iterator[tuple[ChunkedFile, int, int]]:
+    """As (file, first, count): the chunks of `tensors` without a digest, and those with one."""
+    wanted = {chunk.number for chunk in file.chunks_of(tensors)}
+    numbers = (n for n in range(file.count) if (with_known if file.knows(n) else n in wanted))
     for _, run in groupby(enumerate(numbers), lambda p: (p[1] - p[0], p[0] // CHUNKS_AT_A_TIME)):
         pairs = list(run)
         yield file, pairs[0][1], len(pairs)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from pxd.models.chunks import tensor_spans
 from pxd.models.errors import ModelError
+from pxd.models.stamps import FileStamp, file_stamp
 
 WHOLE_BYTES = 64 << 20
 SAMPLES = 512
@@ -21,23 +22,18 @@ PAGE_BYTES = 4096
 _AT_ONCE = 1 << 20
 _DIGEST_BYTES = 16
 
-Stamp = tuple[int, int, int, int]
-
 
 def tensor_digests(path: Path) -> Mapping[str, bytes]:
     """A digest for each tensor of a weights file; computed again only if the file has changed.
     Blocks. Raises `ModelError`."""
     try:
-        stat = path.stat()
-        # The modification time can be set back, but not the inode's change time.
-        stamp = stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
-        return _tensor_digests(path, stamp)
+        return _tensor_digests(path, file_stamp(path.stat()))
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
 
 
 @lru_cache(maxsize=1024)
-def _tensor_digests(path: Path, stamp: Stamp) -> Mapping[str, bytes]:
+def _tensor_digests(path: Path, stamp: FileStamp) -> Mapping[str, bytes]:
     spans = tensor_spans(path).items()
     with path.open("rb", buffering=0) as file:
         return {name: _digest(file.fileno(), *span, stamp[1]) for name, span in spans}

@@ -1,18 +1,20 @@
 """Flipped bits in a copy, in the hub's cache and in somebody's own directory."""
 
 import hashlib
+import os
 from pathlib import Path
 
 import pytest
 
 from pxd.models.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_path
+from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError
 from pxd.models.files_to_send import SharedFiles
-from pxd.models.integrity import HEADER_DIGESTS, damaged_metadata, verify_weights
+from pxd.models.integrity import HEADER_DIGESTS, MappedFiles, damaged_metadata, verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import LABEL
 from scripts.fault_injection.bit_flips import tensor_in
-from tests.models.files import flip, write_random
+from tests.models.files import flip, keep_part, write_random
 
 UP = "model.layers.1.mlp.weight"
 
@@ -39,7 +41,6 @@ def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: ModelLi
     copy = library.store.find("copy")
     assert copy is not None
     file = flip_weight(copy)
-    assert not verify(copy, 2)
     assert verify(copy) == f"{UP} in {file.name}"
     assert library.find_layers("copy", "", 0, 1) == copy
     assert library.find_layers("copy", "", 1, 2) is None
@@ -91,3 +92,35 @@ def test_own_weights_may_change_but_not_behind_the_file_systems_back(tmp_path: P
         verify(own)
     file.touch()
     assert not verify(own)
+
+
+def test_weights_are_read_when_they_are_new_or_changed(
+    library: ModelLibrary, tmp_path: Path
+) -> None:
+    def reads(directory: Path, start: int = 0, end: int | None = None) -> bool:
+        progress: list[float] = []
+        assert not verify_weights(directory, start, end, library.digests, progress.append)
+        return bool(progress)
+
+    source, adopted = write_random(tmp_path / "source"), library.store.find("copy")
+    assert [reads(source, 0, 2), reads(source, 0, 2)] == [True, False]
+    assert [reads(source), reads(source)] == [True, False]
+    assert adopted is not None
+    assert not reads(adopted)
+    fetched = keep_part("fetched", source, tmp_path, describe_files(source).tensors_for(0, 2))
+    assert not reads(fetched, 0, 2)
+    # What pxd writes next does not hide what somebody else wrote.
+    file = ChunkedFile(flip_weight(fetched, secretly=True))
+    file.write(0, memoryview(file.read(*file.span(0, 1))), file.digests(0, 1))
+    assert UP in verify(fetched, 0, 2)
+
+
+def test_a_mapped_file_may_be_replaced_but_not_overwritten(tmp_path: Path) -> None:
+    (file := tmp_path / "model.gguf").write_bytes(b"one")
+    mapped = MappedFiles(tmp_path)
+    assert not mapped.were_overwritten()
+    os.truncate(file, 2)
+    assert mapped.were_overwritten()
+    (other := tmp_path / "other").write_bytes(b"other")
+    other.replace(file)
+    assert not mapped.were_overwritten()

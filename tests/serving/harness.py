@@ -41,6 +41,7 @@ from pxd.executors.worker_messages import Checked, ImageEncoded
 from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageArray, ImageInputs
+from pxd.models.integrity import MappedFiles
 from pxd.models.pooling import EmbeddingConfig
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
@@ -228,6 +229,9 @@ class FakeModels:
         return Path("/models") / name
 
     verified = directory
+
+    async def mapped_files(self, directory: Path) -> MappedFiles:
+        return MappedFiles(directory)
 
 
 _Submitted = tuple[Step, Buffer, Callable[[StepResult], None]]

@@ -216,6 +216,15 @@ async def test_the_next_request_after_an_executor_death_waits_for_the_restart(
         assert (await ask(cluster.nodes["a"], "again"))[0] == expected("again", 20, 3)
 
 
+async def test_a_stage_with_damaged_files_loads_again(clock: MockClock) -> None:
+    async with ServingCluster(*NAMES).running() as cluster:
+        plan, node = cluster.publish(*NAMES), cluster.nodes["b"]
+        await cluster.ready(plan)
+        node.stages.files_damaged(plan.models[0].name)
+        await cluster.until(lambda: len(node.executors) == 2)
+        assert (await ask(cluster.nodes["a"], "again"))[0] == expected("again", 20, 3)
+
+
 async def test_a_stage_says_why_it_restarts_while_it_checks_its_weights(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

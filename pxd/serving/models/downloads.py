@@ -1,6 +1,7 @@
 """Downloads the models that users add to this node, even if the cluster does not serve them."""
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -12,7 +13,7 @@ from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import DRAFT_PREFIX
 from pxd.cluster.records import MAX_MODELS
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.errors import ConversionError, ModelError
+from pxd.models.errors import ChecksumError, ConversionError, ModelError
 from pxd.models.library import Deleted, ModelLibrary
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.inventory import Inventory
@@ -216,6 +217,8 @@ class Downloads:
         except (ModelError, OSError) as error:
             log.error("%s cannot be fetched: %s", name, error)
             self._show(name, state="failed", reason=str(error))
+            if isinstance(error, ChecksumError):
+                return math.inf  # Each try would read all of it, and only its user can repair it.
             return QUANTIZE_AGAIN_S if isinstance(error, ConversionError) else RETRY_S
         self._show(name, state="here", progress=1.0, reason="")
         return 0.0
@@ -226,7 +229,7 @@ class Downloads:
         while (
             wanted := self._pulling.get(name, cluster.model_settings.revision_of(name))
         ) != fetched:
-            await self._models.directory(
+            await self._models.verified(
                 name, wanted.fingerprint, 0, None, progress, commit=wanted.commit
             )
             fetched = wanted

@@ -18,6 +18,7 @@ from pxd.serving.models.downloads import Downloads, SetRevision
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.serving.models.peers.serve_files import FileServer
+from pxd.serving.models.scrubber import Scrubber
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.specs import ModelSpecs
 from pxd.serving.models.tokenizers import Tokenizers
@@ -84,6 +85,10 @@ class ModelManager:
             nursery.start_soon(self.downloads.run)
             nursery.start_soon(self.tokenizers.run)
             nursery.start_soon(publish_downloads, self._cluster)
+
+    async def scrub(self, on_damage: Callable[[str], None]) -> None:
+        """Run a `Scrubber` until cancelled."""
+        await Scrubber(self._cluster, self._library, self.models, on_damage).run()
 
     async def check_options(
         self, name: str, options: ModelOptions, revision: Revision | None = None

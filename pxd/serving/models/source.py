@@ -36,7 +36,7 @@ from pxd.models.errors import (
     NoSuchModel,
 )
 from pxd.models.gguf.linked_directory import why_unusable
-from pxd.models.integrity import verify_weights
+from pxd.models.integrity import MappedFiles, verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
@@ -445,13 +445,16 @@ class ModelSource:
         progress: FetchProgress,
         *,
         hub: bool = True,
+        commit: str = "",
     ) -> Path:
-        """Like `directory`, but reads the weights and compares them with their digests. What is
-        damaged is fetched again."""
+        """Like `directory`, but compares the weights with their digests, if their files are new or
+        have changed. What is damaged is fetched again."""
         library, vision = self._library, self._needs_vision(name, end)
         # The hub's cache may be damaged, and then a copy from other nodes, too.
         for _ in range(MAX_REPAIRS + 1):
-            found = await self.directory(name, fingerprint, start, end, progress, hub=hub)
+            found = await self.directory(
+                name, fingerprint, start, end, progress, hub=hub, commit=commit
+            )
             try:
                 with _from_threads(name, progress, "checking the weights") as report:
                     damaged = await in_thread(
@@ -465,6 +468,10 @@ class ModelSource:
                 return found
             library.damaged(name, damaged)
         raise ModelError(f"{damaged} is damaged again and again: test this node's disk and memory")
+
+    async def mapped_files(self, directory: Path) -> MappedFiles:
+        """Those of a directory, as they are now."""
+        return await in_thread(MappedFiles, directory)
 
     async def _elsewhere(
         self,

@@ -74,6 +74,12 @@ class StageHost(StageContext):
             if stage.assignment.pipeline.id == pipeline and stage.assignment.is_first:
                 stage.reporter.publish_test(passed=passed, warning=warning)
 
+    def files_damaged(self, model: str) -> None:
+        """Load the stages of a model again, as their weights may be wrong."""
+        for stage in self._stages.values():
+            if stage.assignment.model.name == model and stage.supervisor.executor is not None:
+                stage.supervisor.reload("as its files were damaged", corrupt=True)
+
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
         it about once a second."""

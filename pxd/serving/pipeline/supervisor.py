@@ -30,7 +30,9 @@ from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.integrity import MappedFiles
 from pxd.planning.working_memory import working_bytes_on
+from pxd.serving.models.source import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
@@ -50,6 +52,7 @@ FAILED_CHECK = "its executor failed a health check: "
 CHECK_EVERY_S, CHECK_AFTER_FAILURE_S = 60.0, 1.0
 """The time between two health checks of a stage that is in use, and of one whose steps fail."""
 SHRINK_POLL_S = 0.1
+WATCH_FILES_S = 1.0
 
 
 class Workload(Protocol):
@@ -85,6 +88,8 @@ class Supervisor:
         self._has_loaded = False
         self._serving = trio.CancelScope()
         self._must_reload = ""  # why, for people
+        self._was_corrupt = False
+        self._in_use = trio.Event()
         self._budget_changed = trio.Event()
         self._memory_changed = False
         self._checked_at = self._check_after = math.inf
@@ -111,9 +116,10 @@ class Supervisor:
             self.assignment = msgspec.structs.replace(self.assignment, stage=stage)
             self._budget_changed.set()
 
-    def reload(self, why: str) -> None:
-        """Load the layers into a new process, though nothing has failed here."""
-        self._must_reload = why
+    def reload(self, why: str, *, corrupt: bool = False) -> None:
+        """Load the layers into a new process, though the old one has not failed. If `corrupt`, its
+        results may have been wrong."""
+        self._must_reload, self._was_corrupt = why, corrupt
         self._serving.cancel()
 
     def step_begins(self, *, has_tokens: bool) -> None:
@@ -121,6 +127,7 @@ class Supervisor:
         self._memory_changed = True
         if has_tokens:
             self.used_at = trio.current_time()
+            self._in_use.set()
             self._check_after = min(self._check_after, CHECK_EVERY_S)
             self.check_if_due()
 
@@ -228,6 +235,7 @@ class Supervisor:
 
     async def _load_and_serve(self, workload: Workload) -> None:
         fetched = await self._fetch()
+        mapped = await self._host.models.mapped_files(fetched)
         selection = self._select_executor()
         try:
             opened = self._host.open_executor(
@@ -236,14 +244,15 @@ class Supervisor:
             async with opened as executor:
                 try:
                     info = await self._load(executor, selection, fetched)
-                    await self._serve(executor, selection, info, workload)
+                    await self._serve(executor, selection, info, workload, mapped)
                 finally:
                     self.executor = None
                     self._hangs += executor.hung
         finally:
             self.within_budget.set()
         self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
-        await workload.abort_steps("not-ready", f"it loads again, {self._must_reload}")
+        why = f"it loads again, {self._must_reload}"
+        await workload.abort_steps("not-ready", why, corrupt=self._was_corrupt)
 
     async def _fetch(self) -> Path:
         """Return a directory with the stage's files, which match their digests."""
@@ -335,13 +344,20 @@ class Supervisor:
         return info
 
     async def _serve(
-        self, executor: WorkerExecutor, selection: Selection, info: StageInfo, workload: Workload
+        self,
+        executor: WorkerExecutor,
+        selection: Selection,
+        info: StageInfo,
+        workload: Workload,
+        mapped: MappedFiles,
     ) -> None:
         """Serve until the executor dies, which raises `ExecutorDied`. Returns after `reload`."""
         async with trio.open_nursery() as nursery:
             self._serving = nursery.cancel_scope
             workload.start(nursery, executor)
             nursery.start_soon(self._watch_memory, executor)
+            if mapped.paths:
+                nursery.start_soon(self._watch_files, mapped)
             nursery.start_soon(self._follow_budget, executor, info.clipped)
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
@@ -384,6 +400,16 @@ class Supervisor:
                 max_requests=size.max_requests,
             )
             self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes)
+
+    async def _watch_files(self, mapped: MappedFiles) -> None:
+        """Check the files at the first step after a pause, and then once a second."""
+        while True:
+            self._in_use = trio.Event()
+            await self._in_use.wait()
+            if await in_thread(mapped.were_overwritten):
+                log.warning("the files of stage %s were changed while it ran", self.assignment)
+                self.reload("as its files were changed", corrupt=True)
+            await trio.sleep(WATCH_FILES_S)
 
     async def _watch_memory(self, executor: WorkerExecutor) -> None:
         """Report the executor's KV memory whenever steps may have changed it."""
