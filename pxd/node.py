@@ -200,6 +200,7 @@ class Node:
                 served_models,
                 self.loader.unload,
                 self.access.set_revision,
+                settings.files.kv_offload,
             ),
             Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready),
             FormerMembers(cluster, self.access, settings.files.former_members),

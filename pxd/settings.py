@@ -28,6 +28,8 @@ GGUF = ".gguf"
 """The suffix of llama.cpp's model files."""
 DEFAULT_LEAVE_TIMEOUT_S = 20.0
 MAX_KEEP_ALIVE_S = 1e9
+DEFAULT_KV_OFFLOAD = 8
+"""GiB. 30,000 tokens take about 4 with a model of 8B parameters, and 1 with a hybrid one."""
 
 SERVICE_DATA_DIR = Path("/var/lib/pxd")
 """The data directory of the service that root installs. Only root can read it."""
@@ -251,16 +253,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = None
     kv_offload: Annotated[
-        float | None,
+        float,
         Option(
-            "Offload up to this much of each stage's KV cache to disk, where it survives "
-            "restarts; with a discrete GPU, to host memory.",
+            "Keep the KV cache of recent conversations in this much disk space, for all models "
+            "together, so that they go on quickly after an unload. 0 writes none and deletes it.",
             "SIZE",
             parse=parse_size,
-            min=0.001,
+            default=f"{DEFAULT_KV_OFFLOAD}G",
+            min=0,
             max=1e6,
         ),
-    ] = None
+    ] = DEFAULT_KV_OFFLOAD
     request_timeout: Annotated[
         float,
         Option(
@@ -370,7 +373,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kv_offload_bytes(self) -> int:
-        return int((self.kv_offload or 0) * (1 << 30))
+        return int(self.kv_offload * (1 << 30))
 
     @property
     def files(self) -> "DataFiles":

@@ -442,6 +442,9 @@ class BlockCopy(msgspec.Struct, frozen=True, array_like=True):
     blocks: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)]
     slots: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)]
     hashes: Annotated[tuple[BlockHash, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)] = ()
+    is_refresh: bool = False
+    """The slots should have these blocks already, and a stage only marks them as used. Otherwise it
+    writes even a block that it has, which may come from a faulty stage before it."""
 
 
 MAX_EVICTED = MAX_MOVES = 65536

@@ -56,6 +56,10 @@ def stage_report(record: NodeRecord, pipeline: str, device: int) -> StageReport 
     return next(reports, None)
 
 
+def has_leaving_node(pipeline: PipelinePlan, members: Members) -> bool:
+    return any(node and node.record.leaving for node in map(members.get, pipeline.nodes))
+
+
 def head_report(pipeline: PipelinePlan, members: Members, prefix: str = "") -> StageReport | None:
     """The report of the pipeline's first stage or, with `DRAFT_PREFIX`, of its draft model."""
     head, device = members.get(pipeline.head), pipeline.stages[0].device

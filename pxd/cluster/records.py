@@ -180,6 +180,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0: requests wait in the pipeline's scheduler for lack of capacity."""
     stalled: bool = False
     """Stage 0: a step of the pipeline is taking far longer than earlier ones."""
+    offloading: bool = False
+    """Stage 0: the KV of recent requests has yet to be written to disk."""
     kv: KvUsage | None = None
     """Stage 0, while the pipeline takes requests: the pipeline's KV blocks."""
     kv_held: Count = 0

@@ -16,7 +16,7 @@ import msgspec
 
 from pxd.cluster.causes import MAX_NAMED, Cause
 from pxd.cluster.model_status import model_status
-from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
+from pxd.cluster.pipeline_status import Members, has_leaving_node, head_report, pipeline_status
 from pxd.cluster.plan_memory import Reservations, as_reserved, reservations_of, usable_bytes
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.control.inputs import quarantined_for
@@ -34,6 +34,8 @@ REPLACED_GRACE_S = 60.0
 OWNER_GRACE_S = 5.0
 """The same with a model on demand while a pinned one waits for its memory. Otherwise they have all
 the time that they need."""
+OFFLOAD_S, OFFLOAD_WAITED_S = 20.0, 2.0
+"""How long a stopped model may go on offloading its KV; the second if another one is waited for."""
 DISUSE_S = 600.0
 """How long an unneeded stage stays loaded while nothing else needs its memory."""
 
@@ -83,11 +85,11 @@ def _still_needed(
         return
     # A node that leaves need not wait for a still newer pipeline, such as one with groups.
     has_stand_in = model.state != "outgoing" and any(
-        pipeline_status(each, members).ready and not _is_leaving(each, members)
+        pipeline_status(each, members).ready and not has_leaving_node(each, members)
         for each in candidates
     )
     for pipeline in candidates:
-        is_leaving = _is_leaving(pipeline, members)
+        is_leaving = has_leaving_node(pipeline, members)
         if is_replaced(model, members) or (has_stand_in and is_leaving):
             report, grace = head_report(pipeline, members), LEAVE_GRACE_S if is_leaving else GRACE_S
             if (report and report.requests == 0) or timers.has_lasted(pipeline.id, grace):
@@ -96,13 +98,22 @@ def _still_needed(
 
 
 def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool) -> bool:
-    """Rule 4: only requests that are running hold a model that takes no new ones."""
+    """Rule 4: only requests that are running hold a model that takes no new ones, and then
+    for a moment the offloading of its KV."""
     grace = (OWNER_GRACE_S if owner_waits else math.inf) if old.on_demand else REPLACED_GRACE_S
     stopped, plan = ("stopped", old.name), snapshot.plan
     live = (member for member in snapshot.members.values() if member.live)
     is_known = old.state == "stopped" and all(plan and m.record.plan == plan.epoch for m in live)
     is_known |= timers.has_lasted(stopped, PROPAGATION_S)
-    return timers.has_lasted(stopped, grace) or (is_known and not snapshot.use(old.name).running)
+    if timers.has_lasted(stopped, grace):
+        return True
+    if not is_known or snapshot.use(old.name).running:
+        return False
+    heads = (head_report(pipeline, snapshot.members) for pipeline in old.all_pipelines)
+    is_waited = owner_waits or any(use.waiting for use in snapshot.uses.values())
+    limit = OFFLOAD_WAITED_S if is_waited else OFFLOAD_S
+    is_offloading = any(head and head.offloading for head in heads)
+    return not is_offloading or timers.has_lasted(("offloading", old.name), limit)
 
 
 def _as_reserved(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
@@ -190,10 +201,6 @@ def is_replaced(model: ModelPlan, members: Members) -> bool:
     return any(state.ready for state in states) and all(
         state.ready or state.has_failed for state in states
     )
-
-
-def _is_leaving(pipeline: PipelinePlan, members: Members) -> bool:
-    return any(node and node.record.leaving for node in map(members.get, pipeline.nodes))
 
 
 def _candidates(model: ModelPlan, old: ModelPlan, members: Members) -> Iterable[PipelinePlan]:

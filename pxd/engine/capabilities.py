@@ -29,6 +29,8 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Whether positions, such as draft tokens, can be removed from the end of the KV cache."""
     offload_slots: Annotated[Count, min] = 0
     """How many blocks it can offload. Offloading needs the prefix cache."""
+    slot_bytes: Annotated[Count, max] = 0
+    """The size of an offloaded block on a stage."""
     state_blocks: Annotated[Count, max] = 0
     """How many blocks a `pxd.wire.StateCheckpoint` fills. Live state takes none: there is memory
     for `max_requests` states, snapshots for draft tokens included."""

@@ -14,7 +14,7 @@ from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
 from pxd.engine.kv_offload import LoadPart, OffloadManager
 from pxd.engine.requests import Sequence
-from pxd.engine.scheduler_config import SchedulerConfig
+from pxd.engine.scheduler_config import SchedulerConfig, Stores
 from pxd.engine.state_checkpoints import (
     checkpoint_hashes,
     first_message_end,
@@ -23,11 +23,17 @@ from pxd.engine.state_checkpoints import (
 )
 from pxd.wire import MAX_CONTEXT, MAX_EVICTED, MAX_MOVES, Embed, ImageSpan, StateCheckpoint
 
-MAX_LOADING_BLOCKS = 256
-"""The max blocks loaded at a time; a stage may hold each of them in memory twice."""
+MAX_COPY_BYTES = 128 << 20
+"""How much is loaded or stored at a time; a stage may hold it in the host's memory twice."""
 
-IDLE_STORE_BLOCKS = 16
-"""How many blocks an idle pipeline offloads per step; a new request waits for that step."""
+IDLE_STORE_BYTES = 32 << 20
+"""How much an idle pipeline offloads per step; a new request waits for that step."""
+
+MAX_STEP_BLOCKS = 256
+"""Small blocks cost time by their number."""
+
+STORED_CHECKPOINTS = 2
+"""So many of a conversation's last checkpoints are offloaded, beside that of its system prompt."""
 
 MAX_PADDING_SHARE = 0.25
 """Cached prefixes give up at most this share of the pool for the padding of batches."""
@@ -227,7 +233,6 @@ class KVCacheManager:
             hashes = sequence.hashes.of(sequence.tokens, full)
             for index in range(first, full):
                 self._register(sequence.blocks[index], hashes[index])
-            self.offload.computed(hashes[first:])
             self._stop_computing(sequence, hashes[first:])
             sequence.num_committed_blocks = full
         if sequence.restore_from and not sequence.restore_at:
@@ -237,7 +242,6 @@ class KVCacheManager:
             hashes = checkpoint_hashes(self._prefix_hashes(sequence)[full - 1], len(blocks))
             for block, block_hash in zip(blocks, hashes, strict=True):
                 self._register(block, block_hash)
-            self.offload.computed(hashes)
             self.pool.drop(blocks)
 
     def _register(self, block: int, block_hash: BlockHash) -> None:
@@ -254,6 +258,8 @@ class KVCacheManager:
 
     def free(self, sequence: Sequence) -> None:
         """Free a sequence's blocks. Committed ones stay cached until they are evicted."""
+        if self.offload.slots.capacity and not isinstance(sequence.request.task, Embed):
+            self.offload.used(self._needed_to_continue(sequence))
         uncommitted = self._prefix_hashes(sequence)[sequence.num_committed_blocks :]
         self._stop_computing(sequence, uncommitted)
         self._to_load.pop(sequence.number, None)
@@ -266,14 +272,39 @@ class KVCacheManager:
         sequence.restore_from, sequence.saving, sequence.save_at = [], {}, []
         sequence.restore_at, sequence.must_load_checkpoint = 0, False
 
-    def begin_step(self, step: PlannedStep, running: Collection[Sequence]) -> None:
-        """Offload the blocks that will be evicted next. Call it before allocating any."""
-        blank = self._padding(running)
+    def _needed_to_continue(self, sequence: Sequence) -> list[BlockHash]:
+        """The hashes of the blocks that a conversation's next turn will look for, by position."""
+        hashes = sequence.hashes.of(sequence.tokens, sequence.num_committed_blocks)
+        if not (size := self._capabilities.state_blocks):
+            return hashes
+        pools = self.pool, self.offload.slots
+        saved = [
+            position
+            for position, prefix in enumerate(hashes, 1)
+            if any(self._checkpoint_in(pool, prefix) for pool in pools)
+        ]
+        system = first_message_end(sequence.tokens, sequence.request.message_ends)
+        needed, start = [], 0
+        for position in saved:
+            if position == system or position in saved[-STORED_CHECKPOINTS:]:
+                needed += (*hashes[start:position], *checkpoint_hashes(hashes[position - 1], size))
+                start = position
+        return needed
+
+    def _blocks_in(self, nbytes: int) -> int:
+        return min(max(1, nbytes // (self._capabilities.slot_bytes or 1)), MAX_STEP_BLOCKS)
+
+    def begin_step(self, step: PlannedStep, running: Collection[Sequence], stores: Stores) -> None:
+        """Offload blocks that will be evicted next. Call it before allocating any."""
+        blank, may_store = self._padding(running), stores != "nothing"
         for _, block_hash in self.pool.next_evicted(blank):
-            if self.offload.slots.capacity and not self.offload.find([block_hash]):
+            if may_store and self.offload.stores_before_eviction(block_hash):
                 break
             self.pool.evict(block_hash)
-        step.store = self.offload.store(blocks_for(self._config.step_tokens), blank)
+        if may_store:
+            ahead = blocks_for(self._config.step_tokens)
+            limit = min(ahead, self._blocks_in(MAX_COPY_BYTES))
+            step.store = self.offload.store(limit, ahead + blank)
         self._exhausted = False
 
     def _padding(self, running: Collection[Sequence]) -> int:
@@ -297,7 +328,7 @@ class KVCacheManager:
 
         Returns those that can no longer reach their checkpoint, which must be preempted.
         """
-        budget = MAX_LOADING_BLOCKS - self.offload.num_loading()
+        budget = self._blocks_in(MAX_COPY_BYTES) - self.offload.num_loading()
         parts, stranded = [], []
         for sequence in list(self._to_load.values()):
             if budget <= 0:
@@ -337,7 +368,7 @@ class KVCacheManager:
             step.store = step.store or self.offload.resend("store")
             step.load = step.load or self.offload.resend("load")
         if idle and step.is_empty:
-            step.store = self.offload.store_ahead(IDLE_STORE_BLOCKS)
+            step.store = self.offload.store_ahead(self._blocks_in(IDLE_STORE_BYTES))
 
     def step_lost(self, step: PlannedStep) -> list[int]:
         """Handle a step that a stage may have missed; returns the requests waiting for its load."""

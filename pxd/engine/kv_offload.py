@@ -1,10 +1,12 @@
-"""KV offloading: decides which blocks to move to slower storage instead of evicting them.
+"""KV offloading: decides which blocks to copy to disk, where they outlive sessions and processes.
 
 The head decides, and each stage copies its own layers' part of a block. Slots have the same numbers
 on every stage. A copy is one event, done when all stages have reported it; its blocks and slots are
-held until then. A block is stored when it is about to be evicted, or earlier if the pipeline has
-nothing else to do: slots outlive sessions, and blocks on the device do not. Modelled on vLLM's
-simple CPU offload scheduler.
+held until then. Modelled on vLLM's simple CPU offload scheduler.
+
+The blocks of ended requests are stored while the pipeline is idle, the latest request's first. A
+busy one stores only blocks that are about to be evicted, and that several requests have used, as
+with vLLM's `store_threshold`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -44,7 +46,7 @@ class _Event:
 class OffloadManager:
     """Manages `slots` slots on each of `stages` stages, for the blocks of `device`.
 
-    A slot that a stage failed to write or read is never used again. With no slots, nothing is done.
+    With no slots, nothing is done.
     """
 
     def __init__(self, device: BlockPool, *, slots: int = 0, stages: int = 1) -> None:
@@ -53,15 +55,15 @@ class OffloadManager:
         self._stages = range(stages)
         # What each stage's slots held when the session began; all report before anything is stored.
         self._found: dict[int, Mapping[int, BlockHash]] = {}
-        # Blocks that were computed and not stored since, oldest first.
-        self._unstored_hashes: dict[BlockHash, None] = {}
+        # The blocks that were used since the last idle time, in the order of eviction from slots.
+        self._recent: dict[BlockHash, None] = {}
+        # Those of them that wait for a slot, and whether they were used again meanwhile.
+        self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
-        # Blocks that were offered for storing since their last use. If storing failed, or a small
-        # store has evicted them again, offering them once more would never end.
-        self._offered: set[BlockHash] = set()
+        self.num_written = 0
+        """How many blocks have got a slot. Whoever accounts for them resets it."""
         self._events: dict[int, _Event] = {}
         self._lost: list[_Event] = []
-        self._retired: set[int] = set()
         self._next_event = 0
 
     @property
@@ -75,9 +77,9 @@ class OffloadManager:
         return next(iter(self._events), None)
 
     @property
-    def retired(self) -> int:
-        """The number of failed slots, which are never used again. `slots` counts them as used."""
-        return len(self._retired)
+    def is_pending(self) -> bool:
+        """Whether `store_ahead` has work left, or a copy is in flight."""
+        return bool(self._recent or self._events)
 
     @property
     def restoring(self) -> bool:
@@ -103,12 +105,18 @@ class OffloadManager:
                 }
             )
 
-    def computed(self, hashes: Iterable[BlockHash]) -> None:
-        """Note that the device has new blocks, for `store_ahead` to store."""
-        if self.slots.capacity:
-            self._unstored_hashes.update(dict.fromkeys(hashes))
-            while len(self._unstored_hashes) > self.slots.capacity:
-                del self._unstored_hashes[next(iter(self._unstored_hashes))]
+    def used(self, hashes: Sequence[BlockHash]) -> None:
+        """Note the blocks of a request that has ended, each before those that need it."""
+        hashes = hashes[: self.slots.capacity]
+        self.touch(hashes)
+        for block_hash in reversed(hashes):
+            self._recent.pop(block_hash, None)
+            self._recent[block_hash] = None
+            if self.slots.block_of(block_hash) is None:
+                self._unstored[block_hash] = self._unstored.pop(block_hash, None) is not None
+        for block_hash in [*islice(self._recent, max(0, len(self._recent) - self.slots.capacity))]:
+            del self._recent[block_hash]
+            self._unstored.pop(block_hash, None)
 
     def touch(self, hashes: Iterable[BlockHash]) -> None:
         """Mark blocks as just used, so that others go first when slots run out."""
@@ -119,34 +127,66 @@ class OffloadManager:
         """The slots of the longest prefix of `hashes` that can be loaded."""
         return self.slots.find(hashes)
 
-    def store(self, limit: int, blank: int = 0) -> BlockCopy | None:
-        """Choose blocks to store with the next step; call it before allocating any.
+    def store(self, limit: int, allocated: int) -> BlockCopy | None:
+        """Choose blocks to store with the next step, among those that allocating so many would
+        evict; call it before allocating any. At most `limit` are being stored at a time."""
+        near = (block_hash for _, block_hash in self._device.next_evicted(allocated))
+        wanted = filter(self.stores_before_eviction, near)
+        return self._store(wanted, limit - len(self._storing), leaving=True)
 
-        At most `limit` blocks are being stored at a time, chosen from those that will be evicted
-        next, if so many blocks are to stay `blank`.
-        """
-        window = limit - len(self._storing)
-        if window <= 0:
-            return None
-        return self._store(self._candidates(window + blank), window, leaving=True)
+    def stores_before_eviction(self, block_hash: BlockHash) -> bool:
+        return self._unstored.get(block_hash, False)
 
     def store_ahead(self, limit: int) -> BlockCopy | None:
-        """Choose up to `limit` new blocks to store with a step that computes nothing."""
-        return self._store(self._unstored(), limit, leaving=False)
+        """Choose up to `limit` blocks to store with a step that computes nothing.
 
-    def _store(
-        self, candidates: Iterable[tuple[BlockHash, int]], limit: int, *, leaving: bool
+        When all have a slot, they are refreshed, in the order of eviction. Stages then only
+        note the time of use, by which they divide a disk among models, and replace lost files.
+        """
+        if self._events or self.restoring:
+            return None
+        if copy := self._store([*reversed(self._unstored)], limit, leaving=False):
+            return copy
+        self._unstored.clear()
+        chosen: list[tuple[int, int, BlockHash]] = []
+        while self._recent and len(chosen) < limit:
+            block_hash = next(iter(self._recent))
+            del self._recent[block_hash]
+            block, slot = self._device.block_of(block_hash), self.slots.block_of(block_hash)
+            if block is not None and slot is not None:
+                self.slots.hold(slot)
+                chosen.append((block, slot, block_hash))
+        # Slots are dropped from the last to the first.
+        return self._send_store(chosen[::-1], is_refresh=True)
+
+    def _store(self, hashes: Iterable[BlockHash], limit: int, *, leaving: bool) -> BlockCopy | None:
+        chosen: list[tuple[int, int, BlockHash]] = []
+        for block_hash in () if self.restoring else hashes:
+            if len(chosen) >= limit or not self.slots.free:
+                break
+            del self._unstored[block_hash]
+            block = self._device.block_of(block_hash)
+            is_stored = block_hash in self._storing or self.slots.block_of(block_hash) is not None
+            if block is not None and not is_stored:
+                chosen.append((block, self.slots.allocate(1)[0], block_hash))
+        self.num_written += len(chosen)
+        return self._send_store(chosen, leaving=leaving)
+
+    def _send_store(
+        self,
+        chosen: Sequence[tuple[int, int, BlockHash]],
+        *,
+        leaving: bool = False,
+        is_refresh: bool = False,
     ) -> BlockCopy | None:
-        capacity = 0 if self.restoring else min(limit, self.slots.free)
-        chosen = dict(islice(candidates, max(capacity, 0)))
+        """`chosen` has blocks, each with its held slot and its hash."""
         if not chosen:
             return None
-        blocks, hashes = tuple(chosen.values()), tuple(chosen)
-        slots = tuple(self.slots.allocate(len(blocks)))
+        blocks, slots, hashes = zip(*chosen, strict=True)
         for block in blocks:
             self._device.hold(block)
         self._storing.update(hashes)
-        return self._send(_Event(BlockCopy(0, blocks, slots, hashes), leaving=leaving))
+        return self._send(_Event(BlockCopy(0, blocks, slots, hashes, is_refresh), leaving=leaving))
 
     def load(self, parts: Sequence[LoadPart]) -> BlockCopy:
         """Fill held blocks from slots that `find` has returned."""
@@ -217,23 +257,6 @@ class OffloadManager:
         self._next_event += 1
         return entry.copy
 
-    def _candidates(self, window: int) -> Iterator[tuple[BlockHash, int]]:
-        near = {block_hash: block for block, block_hash in self._device.next_evicted(window)}
-        self._offered.intersection_update({*near, *self._storing})
-        for block_hash, block in near.items():
-            if block_hash not in self._offered and self.slots.block_of(block_hash) is None:
-                self._offered.add(block_hash)
-                yield block_hash, block
-
-    def _unstored(self) -> Iterator[tuple[BlockHash, int]]:
-        while self._unstored_hashes:
-            block_hash = next(iter(self._unstored_hashes))
-            del self._unstored_hashes[block_hash]
-            block = self._device.block_of(block_hash)
-            stored = block_hash in self._storing or self.slots.block_of(block_hash) is not None
-            if block is not None and not stored:
-                yield block_hash, block
-
     def _stored(self, entry: _Event) -> None:
         for slot, block_hash in zip(entry.copy.slots, entry.copy.hashes, strict=True):
             self._storing.discard(block_hash)
@@ -244,12 +267,6 @@ class OffloadManager:
         self._device.drop(entry.copy.blocks, soon=entry.leaving)
 
     def _release_slots(self, entry: _Event) -> None:
-        """Drop the event's slots; failed ones stay held forever."""
-        fine = []
-        for slot in entry.copy.slots:
-            if slot in entry.failed and slot not in self._retired:
-                self.slots.forget(slot)
-                self._retired.add(slot)
-            else:
-                fine.append(slot)
-        self.slots.drop(fine)
+        for slot in entry.failed:
+            self.slots.forget(slot)
+        self.slots.drop(entry.copy.slots)

@@ -200,13 +200,16 @@ class Scheduler:
             return None
         step = PlannedStep(self._num_steps, cache_limits=self._cache_limits)
         step.max_tokens = self.pressure.max_tokens
-        self.kv_cache.begin_step(step, self._running.values())
-        self._admit()
+        self.kv_cache.begin_step(step, self._running.values(), limits.stores)
+        # The stages answer a session's first step with the blocks that they have offloaded.
+        if not (self._force_step and self.kv_cache.offload.restoring):
+            self._admit()
         for sequence in self.kv_cache.start_loads(step):
             self._preempt(sequence)
             self._force_step = True  # or `schedule` might never run again to readmit it
         self._fill(step, limits, max_in_flight)
-        self.kv_cache.end_step(step, idle=not (self._running or self._in_flight))
+        is_idle = limits.stores == "all" and not (self._running or self._in_flight)
+        self.kv_cache.end_step(step, idle=is_idle)
         if step.is_empty and not self._releases and not self._force_step:
             return None
         return self._send(step)

@@ -1,6 +1,7 @@
 """Defines what a scheduler is given: `SchedulerConfig` once, and `StepLimits` for each step."""
 
 import math
+from typing import Literal
 
 import msgspec
 
@@ -11,6 +12,9 @@ from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_SAMPLES
 
 MAX_STEP_TOKENS = 4096
+
+Stores = Literal["nothing", "evicted", "all"]
+"""Which blocks KV offloading may write now."""
 
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,3 +61,4 @@ class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
     draft_model: DraftModel | None = None
     speculation: SpeculationPolicy | None = None
     """Decides how many draft tokens pay. Without it, all of prompt lookup are verified."""
+    stores: Stores = "all"

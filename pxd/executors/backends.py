@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device
-from pxd.executors.kv_offload_storage import Report
+from pxd.executors.kv_offload_thread import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import without_compiler
 from pxd.patches import with_torch

@@ -16,7 +16,7 @@ from pxd.engine.blocks import whole_blocks
 from pxd.engine.capabilities import Capabilities
 from pxd.engine.sampling import Pooler
 from pxd.executors.encoder_files import Floats, describe_encoder, read_dense
-from pxd.executors.kv_offload_storage import SlotFile
+from pxd.executors.kv_offload_files import SlotFiles
 from pxd.executors.model_files import explained, read_files
 from pxd.executors.probe import PROBE_TOKENS
 from pxd.executors.protocol import (
@@ -180,7 +180,7 @@ class EncoderEngine:
         return MemoryReport(requests=0)
 
     @property
-    def offload_file(self) -> SlotFile | None:
+    def offload_files(self) -> SlotFiles | None:
         return None
 
     def skip_to(self, layer: int) -> None:

@@ -18,7 +18,8 @@ from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.cache_budget import CacheBudget
 from pxd.executors.fast_paths import take_fast_paths
 from pxd.executors.kv_offload import KVOffloader, open_offloader
-from pxd.executors.kv_offload_storage import Report, SlotFile
+from pxd.executors.kv_offload_files import SlotFiles
+from pxd.executors.kv_offload_thread import Report
 from pxd.executors.probe import probe_step, prompt_step
 from pxd.executors.protocol import (
     CacheSize,
@@ -100,11 +101,12 @@ class Engine:
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
             )
         self._budget = CacheBudget(runner.kv_cache, spec.kv_bytes, spec.min_working_bytes)
-        cache = runner.kv_cache.spec
+        cache, files = runner.kv_cache.spec, self.offload_files
         capabilities = replace(
             cache.capabilities,
             state_blocks=cache.state_blocks,
-            offload_slots=self._offloader.slots if self._offloader is not None else 0,
+            offload_slots=files.slots if files else 0,
+            slot_bytes=files.slot_bytes if files else 0,
             takes_images=runner.config.takes_images,
         )
         return StageInfo(
@@ -238,8 +240,8 @@ class Engine:
             runner.kv_cache.clear()
 
     @property
-    def offload_file(self) -> SlotFile | None:
-        return self._offloader.file if self._offloader is not None else None
+    def offload_files(self) -> SlotFiles | None:
+        return self._offloader.files if self._offloader is not None else None
 
     def _loaded(self) -> ModelRunner:
         if self.runner is None:

@@ -68,11 +68,11 @@ class HealthCheck:
     def run(self) -> Checked:
         """Run the probe. After a fault, no later process finds the KV that this one offloaded."""
         self.fault = self.fault or self._find_fault()
-        if (file := self._engine.offload_file) is None:
+        if (files := self._engine.offload_files) is None:
             return Checked(self.fault)
         if self.fault:
-            file.delete()
-        reported, self._damage_reported = self._damage_reported, file.damaged
+            files.delete()
+        reported, self._damage_reported = self._damage_reported, files.damaged
         return Checked(self.fault, self._damage_reported - reported)
 
     def _find_fault(self) -> str:

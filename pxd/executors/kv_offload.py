@@ -1,4 +1,4 @@
-"""KV offloading: copies a stage's blocks to disk or host memory and back, as the head decides.
+"""KV offloading: copies a stage's blocks to disk and back, as the head decides.
 
 A copy starts with the step that requests it. A store reads its blocks at once; loaded bytes are
 written to the cache before the first step after they arrive.
@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pxd
-from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.kv_offload_storage import CopyThread, Report, SlotFile, SlotLoad
+from pxd.executors.kv_offload_files import SlotFiles
+from pxd.executors.kv_offload_thread import CopyThread, Report, SlotLoad
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import CannotOffload, KVCache
@@ -19,9 +19,6 @@ from pxd.executors.state_checkpoints import StateCheckpoints
 from pxd.wire import BlockCopy, CopyDone, Step
 
 log = logging.getLogger("pxd.executors")
-
-HOST_RESERVE = 256 << 20
-"""Bytes of the host's memory that offloaded blocks leave free."""
 
 
 def open_offloader(
@@ -37,61 +34,49 @@ def open_offloader(
     """
     try:
         block = cache.block_format()
-        size = spec.offload_bytes
-        if block.in_device_memory:
-            size = min(size, max(0, hardware.memory_available() - HOST_RESERVE))
-        slots = size // block.nbytes if block.nbytes else 0
-        if not slots:
-            raise CannotOffload(f"{size} bytes are too few for one block")
-        if size < spec.offload_bytes:
-            log.warning("KV offloading gets only %d bytes: the host has no more free memory", size)
-        if block.in_device_memory:
-            file = SlotFile.in_memory(slots, block.nbytes)
-        else:
-            model = spec.variant.identify(spec.fingerprint)
-            key = f"{pxd.__version__} {model} {spec.start} {spec.end} {block.layout}"
-            key += f" {spec.shard}" if spec.shard else ""
-            file = SlotFile.on_disk(Path(spec.offload_directory), key, slots, block.nbytes)
+        (name, device), model = spec.offload_owner, spec.variant.identify(spec.fingerprint)
+        key = f"{pxd.__version__} {model} {spec.start} {spec.end} {spec.shard} {device}"
+        root = Path(spec.offload_directory)
+        files = SlotFiles(root, name, f"{key} {block.layout}", block.nbytes, spec.offload_bytes)
+        if not (files.slots and block.nbytes):
+            raise CannotOffload("there is too little space for one block")
     except (CannotOffload, OSError) as error:
-        log.warning("no KV offloading: %s", error)
+        log.info("no KV offloading: %s", error)
         return None
-    return KVOffloader(slots, block.nbytes, cache, checkpoints, file, report, requests)
+    return KVOffloader(cache, checkpoints, files, report, requests)
 
 
 class KVOffloader:
-    """Copies blocks between a `KVCache` and `slots` slots. Call it only in the engine's thread."""
+    """Copies blocks between a `KVCache` and `files`. Call it only in the engine's thread."""
 
     def __init__(
         self,
-        slots: int,
-        slot_bytes: int,
         cache: KVCache,
         checkpoints: StateCheckpoints,
-        file: SlotFile,
+        files: SlotFiles,
         report: Report,
         requests: Mapping[int, RequestState],
     ) -> None:
-        self.slots = slots
-        self._slot_bytes = slot_bytes
         self._cache = cache
         self._checkpoints = checkpoints
-        self.file = file
-        self._thread = CopyThread(file, report)
+        self.files = files
+        self._thread = CopyThread(files, report)
         self._requests = requests
 
     def store(self, step: Step, copy: BlockCopy) -> None:
         """Read blocks now, and start to write them to their slots."""
-        found, failed = [], []
-        blocks = self._cache.read(copy.blocks)
-        for block, slot, block_hash, kv in zip(
-            copy.blocks, copy.slots, copy.hashes, blocks, strict=True
-        ):
+        contents, failed, files = [], [], self.files
+        # In reverse, since the first blocks of a copy are to be kept the longest.
+        given = reversed([*zip(copy.blocks, copy.slots, copy.hashes, strict=True)])
+        new = [each for each in given if not (copy.is_refresh and files.touch(*each[1:]))]
+        blocks = self._cache.read([block for block, *_ in new])
+        for (block, slot, block_hash), kv in zip(new, blocks, strict=True):
             data = self._checkpoints.read(block) if kv is None else kv
-            if data is not None and slot < self.slots:
-                found.append((slot, block_hash, data if len(data) else bytes(self._slot_bytes)))
+            if data is not None and slot < files.slots:
+                contents.append((slot, block_hash, data if len(data) else bytes(files.slot_bytes)))
             else:
                 failed.append(slot)
-        self._thread.store(_report_of(step, copy, failed), found)
+        self._thread.store(_report_of(step, copy, sorted(failed)), contents)
 
     def load(self, step: Step, copy: BlockCopy) -> None:
         """Start to read slots for the requests that own the blocks."""
@@ -109,7 +94,7 @@ class KVOffloader:
             request, index = for_state.get(block, owner)
             if block in for_state:
                 loads_state.add(request)
-            if request is None or slot >= self.slots:
+            if request is None or slot >= self.files.slots:
                 failed.append(slot)
             else:
                 by_request.setdefault(request, []).append((index, slot))

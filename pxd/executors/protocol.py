@@ -60,9 +60,9 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     host_layers: int = 0  # how many of the first layers keep their routed experts on the host
     working_bytes: int = 0  # for one step, beside weights and KV; 0 sets no limit
     memory_limit: int = 0  # for the device's allocator, where it has one; 0 sets none
-    offload_bytes: int = 0  # for KV offloading; 0 turns it off
-    # For the offloading file; unused if the device has its own memory, as the host's is used then.
+    offload_bytes: int = 0  # for the KV offloading of all stages in the directory; 0 turns it off
     offload_directory: str = ""
+    offload_owner: tuple[str, int] = ("", 0)  # the model's name, and the stage's device
     shard: Shard | None = None  # None unless the stage is a group
     collective: CollectiveKind = "tls"  # for that TP group's all-reduces
 

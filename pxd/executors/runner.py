@@ -133,7 +133,6 @@ class BlockFormat(NamedTuple):
 
     nbytes: int
     layout: str  # everything that the meaning of the bytes depends on
-    in_device_memory: bool  # the cache takes none of the host's memory, which can then hold copies
 
 
 class CannotOffload(Exception):

@@ -90,7 +90,7 @@ def _ttft_s(nodes: Cluster, tokens: int, seed: str) -> float:
 def _wait_stored(scratch: Path) -> None:
     taken, since = -1, time.monotonic()
     while time.monotonic() < since + STORED_S:
-        now = sum(file.stat().st_blocks for file in scratch.rglob("kv-offload/*"))
+        now = sum(file.stat().st_blocks for file in scratch.rglob("kv-offload/*/*"))
         if now != taken:
             taken, since = now, time.monotonic()
         time.sleep(0.2)

@@ -201,16 +201,17 @@ class _Flips:
         return lambda: not any(map(psutil.Process.is_running, hit))
 
     async def _kv_file(self) -> Repaired:
-        [file] = (self._victim.env.data_dir / "kv-offload").iterdir()
+        root = self._victim.env.data_dir / "kv-offload"
 
-        async def has_entry() -> bool:
-            return any(file.read_bytes()[:64])
+        async def is_stored() -> bool:
+            return any(root.glob("*/0-" + "?" * 64))
 
-        await until(has_entry, "a block is offloaded", WITHIN_S)
+        await until(is_stored, "a block is offloaded", WITHIN_S)
+        file = next(root.glob("*/0-" + "?" * 64))
         _flip_in_file(file, 0)
-        damaged = file.read_bytes()[:64]
+        damaged = file.read_bytes()
         self._reload()
-        return lambda: file.read_bytes()[:64] != damaged
+        return lambda: not file.exists() or file.read_bytes() != damaged
 
     async def _model_file(self, name: str) -> Repaired:
         [file] = self._victim.env.data_dir.glob(f"cache/models/*/{name}")

@@ -16,7 +16,7 @@ from pxd.engine.sampling import SamplingState
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
-from pxd.executors.kv_offload_storage import Report
+from pxd.executors.kv_offload_thread import Report
 from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.protocol import (
     CacheSize,
@@ -49,7 +49,7 @@ class Request:
 
 
 class ScriptedEngine:
-    runner = offload_file = None
+    runner = offload_files = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         model = Path(spec.path)

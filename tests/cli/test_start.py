@@ -210,7 +210,7 @@ def test_an_interrupt_before_the_daemon_is_up(node: FakeNode) -> None:
         ("--http", "84700", "not HOST:PORT"),
         ("--http", "127.0.0.1:x", "not HOST:PORT"),
         ("--listen", "[::1]:70000", "not HOST:PORT"),
-        ("--kv-offload", "0", "not between"),
+        ("--kv-offload", "2e6", "not between"),
         ("--kv-offload", "inf", "not a size"),
         ("--request-timeout", "0", "not between"),
         ("--leave-timeout", "-1", "not a length of time"),

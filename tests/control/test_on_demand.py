@@ -20,7 +20,7 @@ from pxd.cluster.records import HeldModel, StageReport
 from pxd.control import plan_requests, residency
 from pxd.control.moves import IDLE_S as MOVE_S
 from pxd.control.moves import basis_for
-from pxd.control.rollout import OWNER_GRACE_S
+from pxd.control.rollout import OFFLOAD_S, OFFLOAD_WAITED_S, OWNER_GRACE_S
 from pxd.models.errors import ModelError
 from pxd.planning.result import Basis
 from pxd.serving.context import context_limits
@@ -81,6 +81,7 @@ class Household(Leader):
         settings = Settings(data_dir=Path(), name="", keep_alive=IDLE_S)
         self.loaders = {name: ModelLoader(each, settings) for name, each in self.views.items()}
         self.loads, self.answering = Counter[str](), Counter[str]()
+        self.offloading: set[str] = set()
         self._began: dict[tuple[str, str], float] = {}
 
     def told(self) -> None:
@@ -121,6 +122,7 @@ class Household(Leader):
                         end=stage.end,
                         state=end if done else "loading",
                         requests=self.answering[each.name],
+                        offloading=each.name in self.offloading,
                         reason="its weights are NaN" * (done and end == "failed"),
                     )
                     stages[stage.node].append(report)
@@ -236,6 +238,26 @@ async def test_a_model_leaves_when_its_time_is_over(
             await house.loaders["a"].unload("red")
         await trio.sleep(3)
         assert house.loaded() == set()
+
+
+async def test_a_model_may_offload_its_kv_and_comes_back_as_the_same_pipeline(
+    clock: MockClock,
+) -> None:
+    """Its blocks are found only by that pipeline."""
+    async with Household().running() as house:
+        house.offloading = {"red"}
+        await house.request("red")
+        [before] = house.model("red").pipelines
+        assert len(before.stages) > 1
+        await house.loaders["a"].unload("red")
+        await trio.sleep(OFFLOAD_S - 1)
+        assert house.loaded() == {"red"}
+        await trio.sleep(2)
+        assert house.loaded() == set()
+        for name in ("red", "green", "red"):
+            waited = await house.request(name, 60, at="c", tokens=400)
+            assert waited < LOAD_S + OFFLOAD_WAITED_S + 1
+        assert [line.id for line in house.model("red").pipelines] == [before.id]
 
 
 async def test_unloading_waits_for_an_answer_at_another_node_however_long(clock: MockClock) -> None:

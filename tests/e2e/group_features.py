@@ -237,7 +237,6 @@ def resized_cache(client: Client) -> Any:
 def offloaded_prefix(client: Client) -> Any:
     prompt = text(25, 400)
     first = client.complete(prompt)
-    client.complete(prompt[:5])  # Between them, the pipeline was idle and has stored its blocks.
     client.restart()
     second = client.complete(prompt)
     assert cached(second) >= 320, f"only {cached(second)} tokens have outlived the restart"

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import StepLimits, Stores
 from pxd.wire import BlockCopy, SampledToken
 from tests.engine.configs import scheduler_config
 
@@ -180,9 +181,10 @@ class Offloading:
             self.scheduler.kv_cache.offload.found(stage, {})
         self.answers: dict[int, list[int]] = {}
         self.steps: list[PlannedStep] = []
+        self.allowed: Stores = "all"
 
     def step(self) -> PlannedStep | None:
-        step = self.scheduler.schedule()
+        step = self.scheduler.schedule(StepLimits(stores=self.allowed))
         if step is not None:
             self.steps.append(step)
             for result in self.scheduler.step_done(step.number, self.stages.run(step)):
@@ -217,7 +219,7 @@ class Offloading:
 
     @property
     def stores(self) -> list[BlockCopy]:
-        return [step.store for step in self.steps if step.store is not None]
+        return [step.store for step in self.steps if step.store and not step.store.is_refresh]
 
     @property
     def loads(self) -> list[BlockCopy]:

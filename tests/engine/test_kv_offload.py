@@ -6,6 +6,7 @@ import pytest
 
 import pxd.engine.kv_cache
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.scheduler_config import Stores
 from tests.engine.offload_stages import Offloading
 from tests.engine.pipeline import answer, request
 
@@ -35,8 +36,7 @@ def evict_everything(system: Offloading, number: int) -> None:
 def is_at_rest(system: Offloading) -> bool:
     """Nobody holds anything, and nothing is missing."""
     assert not system.scheduler.requests
-    free = system.offload.slots.free + system.offload.retired
-    return system.pool.used == 0 and free == system.offload.slots.capacity
+    return system.pool.used == system.offload.slots.used == 0
 
 
 def names(system: Offloading, tokens: list[int]) -> list[bytes]:
@@ -83,10 +83,48 @@ def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
 
 
 def test_a_request_need_not_wait_until_all_new_blocks_are_stored(stages: int) -> None:
-    system = Offloading(stages, blocks=256)
+    system = Offloading(stages, blocks=256, slot_bytes=2 << 20)
     ask(system, 0, prompt(1, 40))
+    system.run()
+    assert len(system.stores) == 1, "blocks must not pile up in memory while the disk is slow"
     system.settle()
     assert [len(store.blocks) for store in system.stores] == [16, 16, 8]
+
+
+def test_the_latest_conversation_is_stored_first_and_kept_longest(stages: int) -> None:
+    system = Offloading(stages, slots=5)
+    system.allowed = "evicted"
+    for number in (1, 2):
+        ask(system, number, prompt(number, 3))
+        system.settle()
+    system.allowed = "all"
+    system.settle()
+    earlier, latest = names(system, prompt(1, 3)), names(system, prompt(2, 3))
+    assert [store.hashes for store in system.stores] == [(*latest, *earlier[:2])]
+    assert [each for _, each in system.offload.slots.next_evicted(2)] == [earlier[1], earlier[0]]
+    assert not system.offload.is_pending
+
+
+@pytest.mark.parametrize(("uses", "allowed"), [(1, "evicted"), (2, "evicted"), (2, "nothing")])
+def test_a_busy_pipeline_stores_only_what_was_used_again(uses: int, allowed: Stores) -> None:
+    system = Offloading(1, blocks=7)
+    system.allowed = allowed
+    for number in range(uses):
+        ask(system, number, prompt(1, 2))
+        system.settle()
+    evict_everything(system, 9)
+    stored = {each for store in system.stores for each in store.hashes}
+    assert stored == (
+        {*names(system, prompt(1, 2))} if (uses, allowed) == (2, "evicted") else set()
+    )
+
+
+def test_no_request_begins_before_the_stages_were_asked_what_they_have() -> None:
+    system = Offloading(1, reports=False)
+    system.scheduler.announce_session()
+    ask(system, 0, prompt(1, 2))
+    assert system.step()
+    assert system.scheduler.queued == [0]
 
 
 def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
@@ -122,10 +160,7 @@ def test_an_offloaded_block_takes_no_second_slot(stages: int) -> None:
     )
     for number in (2, 3):
         ask(system, number, prompt(1, 2))
-        while (step := system.step()) is not None or system.offload.copying:
-            assert step is None or step.store is None
-            if step is None:
-                system.finish()
+        system.settle()
         assert (system.offload.slots.free, system.offload.slots.cached) == (free, cached)
     assert len(system.stores) == stores
     assert len(system.loads) == 1, "the second one found them on the device"
@@ -235,7 +270,7 @@ def test_a_load_fills_exactly_what_follows_the_local_hit(
 
 
 def test_a_long_hit_is_loaded_in_parts(stages: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pxd.engine.kv_cache, "MAX_LOADING_BLOCKS", 3)
+    monkeypatch.setattr(pxd.engine.kv_cache, "MAX_STEP_BLOCKS", 3)
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
     system.settle()
@@ -266,7 +301,10 @@ def test_slots_being_loaded_from_are_given_to_nobody(stages: int) -> None:
     ask(system, 1, prompt(1, 3, tail=4))
     system.run()
     assert system.offload.slots.free == 1
-    ask(system, 2, prompt(2, 3))
+    for number in (2, 3):
+        ask(system, number, prompt(2, 3))
+        system.run()
+    ask(system, 4, [5] * 8 * BLOCK_TOKENS)
     system.run()
     assert [len(copy.slots) for copy in system.stores] == [3, 1]
     assert set(system.stores[1].slots).isdisjoint(system.loads[0].slots)
@@ -311,9 +349,7 @@ def test_a_store_that_fails_on_one_stage_is_offloaded_on_none(stages: int) -> No
     system.finish(broken=[by_block[middle]])
     assert system.pool.used == 0
     assert len(system.offload.find(names(system, prompt(1, 3)))) == 1
-    assert (system.offload.slots.free, system.offload.retired) == (7, 1)
     system.settle()
-    assert by_block[middle] not in system.stores[-1].slots or len(system.stores) == 1
     assert is_at_rest(system)
 
 
@@ -326,8 +362,7 @@ def test_when_every_store_fails_it_is_given_up(stages: int) -> None:
         while system.offload.copying:
             system.finish(broken=range(8))
             system.run()
-    assert system.offload.retired == 8
-    assert sum(len(copy.slots) for copy in system.stores) == 8
+    assert sum(len(copy.slots) for copy in system.stores) == 12 * 3
     assert is_at_rest(system)
 
 
@@ -338,7 +373,6 @@ def test_who_waits_for_a_load_that_fails_is_computed_again(stages: int) -> None:
     system.run()
     system.finish(broken=[slots[1]])
     assert system.offload.find(names(system, prompt(1, 4))) == slots[:1]
-    assert system.offload.retired == 1
     system.settle()
     assert system.answers[2] == answer(prompt(1, 4, tail=8), 2)
     assert [len(copy.slots) for copy in system.loads] == [4, 1]
@@ -360,7 +394,6 @@ def test_copies_of_a_step_that_not_all_stages_saw_are_sent_again(stages: int, re
     ask(system, 3, [1] * 10)
     system.settle()
     assert system.answers[3] == answer([1] * 10, 1)
-    assert system.offload.retired == 0
     assert is_at_rest(system)
     ask(system, 4, prompt(1, 4, tail=8))
     system.settle()
@@ -423,7 +456,6 @@ def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
     if stages > 1:
         assert system.pool.used == 2
     system.settle()
-    assert system.offload.retired == 0
     assert is_at_rest(system)
 
 
@@ -432,8 +464,7 @@ def test_a_lone_request_waits_for_a_copy_instead_of_being_preempted(
 ) -> None:
     system = Offloading(stages, blocks=5, step_tokens=8192)
     ask(system, 0, prompt(1, 2))
-    while 0 in system.scheduler.requests:
-        system.step()
+    system.run()
     ask(system, 1, [4] * 100, new=5 * BLOCK_TOKENS - 100)
     system.run()
     assert system.offload.copying

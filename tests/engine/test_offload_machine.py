@@ -90,7 +90,7 @@ class OffloadMachine(SchedulerMachine):
             slots = self.offload.slots
             assert slots.free + slots.used == slots.capacity
             if not self.offload.copying:
-                assert slots.used == self.offload.retired
+                assert slots.used == 0
 
     def something_happens(self) -> bool:
         for number, stage in enumerate(self.pipeline.all):

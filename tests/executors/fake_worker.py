@@ -19,7 +19,7 @@ from pxd.engine.capabilities import Capabilities
 from pxd.executors import worker
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
-from pxd.executors.kv_offload_storage import Report
+from pxd.executors.kv_offload_thread import Report
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -38,7 +38,7 @@ from pxd.wire import Buffer, CopyDone, Step, Tensor
 
 
 class FakeEngine:
-    runner = offload_file = None
+    runner = offload_files = None
 
     def __init__(self, report: Report) -> None:
         self.report = report

@@ -5,19 +5,17 @@ of its request; the token that follows is that sum, modulo the vocabulary.
 """
 
 import queue
-import sys
 import threading
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Scheduler
 from pxd.executors.engine import Engine
-from pxd.executors.kv_offload import HOST_RESERVE
 from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
@@ -60,12 +58,12 @@ class Slots(PagedKVCache):
 
 
 class OffloadableSlots(Slots):
-    """Its blocks can be offloaded to the host's memory."""
+    """Its blocks can be offloaded."""
 
     block_bytes = 4 * BLOCK_TOKENS
 
     def block_format(self) -> BlockFormat:
-        return BlockFormat(self.block_bytes, "", in_device_memory=True)
+        return BlockFormat(self.block_bytes, "")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[bytes]:
         return [self.slots[block].tobytes() for block in blocks]
@@ -111,14 +109,15 @@ class Driven:
     """An engine with its stage, and steps for it. No copy follows a report before `may_go_on`."""
 
     def __init__(
-        self, last: bool = True, make: type[Slots] = Slots, offload_bytes: int = 0
+        self, last: bool = True, make: type[Slots] = Slots, offload: Path | None = None
     ) -> None:
         self.runner = AddingRunner(last, make())
         self.copied: queue.SimpleQueue[CopyDone | OffloadedBlocks] = queue.SimpleQueue()
         self.may_go_on = threading.Event()
         self.may_go_on.set()
         self.engine = Engine(lambda *_: self.runner, self.report)
-        spec = LoadSpec(path="", start=0, end=1, offload_bytes=offload_bytes)
+        offloading: Any = {"offload_bytes": 1 << 20, "offload_directory": str(offload)}
+        spec = LoadSpec(path="", start=0, end=1, **(offloading if offload else {}))
         self.info = self.engine.load(spec, lambda _: None)
 
     def report(self, word: CopyDone | OffloadedBlocks) -> None:
@@ -297,13 +296,8 @@ def test_nothing_is_loaded_twice() -> None:
         driven.engine.load(LoadSpec(path="", start=0, end=1), lambda _: None)
 
 
-in_memory = pytest.mark.skipif(sys.platform != "linux", reason="memory as a file is Linux's")
-
-
-@in_memory
-def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
-    driven = Driven(make=OffloadableSlots, offload_bytes=1 << 20)
-    assert driven.info.capabilities.offload_slots == (1 << 20) // OffloadableSlots.block_bytes
+def test_a_block_goes_to_disk_and_comes_back(tmp_path: Path) -> None:
+    driven = Driven(make=OffloadableSlots, offload=tmp_path)
     driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0))
     # The second block is not full.
     driven.step([], store=BlockCopy(7, (4, 0), (2, 3), (bytes(32),) * 2))
@@ -317,9 +311,8 @@ def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
     assert driven.step([(3, 64, [4], 1)], **begun) == (68 % VOCABULARY,)
 
 
-@in_memory
-def test_a_load_that_is_sent_twice_is_written_once() -> None:
-    driven = Driven(make=OffloadableSlots, offload_bytes=1 << 20)
+def test_a_load_that_is_sent_twice_is_written_once(tmp_path: Path) -> None:
+    driven = Driven(make=OffloadableSlots, offload=tmp_path)
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
     driven.step([], store=BlockCopy(0, (4,), (0,), (bytes(32),)))
@@ -330,19 +323,8 @@ def test_a_load_that_is_sent_twice_is_written_once() -> None:
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
 
 
-@in_memory
-def test_offloading_takes_no_more_than_the_memory_that_is_free(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    room = 3 * OffloadableSlots.block_bytes + 1
-    monkeypatch.setattr(hardware, "memory_available", lambda: HOST_RESERVE + room)
-    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.capabilities.offload_slots == 3
-    monkeypatch.setattr(hardware, "memory_available", lambda: HOST_RESERVE - 1)
-    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.capabilities.offload_slots == 0
-
-
-def test_a_cache_without_a_block_format_is_not_offloaded() -> None:
-    driven = Driven(offload_bytes=1 << 20)
+def test_a_cache_without_a_block_format_is_not_offloaded(tmp_path: Path) -> None:
+    driven = Driven(offload=tmp_path)
     assert driven.info.capabilities.offload_slots == 0
     error = driven.refused([], store=BlockCopy(0, (0,), (0,)))
     assert "no KV offloading" in error.reason

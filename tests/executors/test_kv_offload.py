@@ -1,6 +1,5 @@
 """KV offloading with real engines and a real file: outputs stay what they are without it."""
 
-import errno
 import os
 import random
 from collections import deque
@@ -16,7 +15,7 @@ from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
-from pxd.executors.kv_offload_storage import SlotFile
+from pxd.executors.kv_offload_files import SlotFiles
 from pxd.executors.protocol import LoadSpec, StepRejected
 from pxd.wire import (
     BlockCopy,
@@ -152,7 +151,6 @@ def test_everybody_gets_what_it_would_get_alone(
     served.settle()
     assert served.answers == alone
     assert served.loads > 0
-    assert served.scheduler.kv_cache.offload.retired == 0
 
 
 def tokens_of(rng: random.Random, count: int) -> list[int]:
@@ -183,8 +181,7 @@ def test_a_hit_is_loaded_from_a_file_that_only_this_user_can_read(
     first, second = served_twice(served)
     assert first == second
     assert served.loads == 3
-    [file] = (tmp_path / "kv").iterdir()
-    assert file.stat().st_mode & 0o777 == 0o600
+    assert {file.stat().st_mode & 0o777 for file in tmp_path.glob("kv/*/*")} == {0o600}
 
 
 @each_kind
@@ -203,85 +200,43 @@ def test_a_stage_that_skips_layers_can_offload(model: Path, tmp_path: Path, kind
     assert served.loads == 3
 
 
-@pytest.mark.parametrize("damage", ["cut off", "changed"])
+@pytest.mark.parametrize("damage", ["cut off", "changed", "deleted"])
 def test_what_cannot_be_read_is_computed_again(model: Path, tmp_path: Path, damage: str) -> None:
     def harm() -> None:
-        [file] = tmp_path.iterdir()
-        size = file.stat().st_size
-        os.truncate(file, 0)
-        if damage == "changed":
-            os.truncate(file, size)
+        for file in tmp_path.glob("*/*"):
+            size = file.stat().st_size
+            os.truncate(file, 0)
+            if damage == "changed":
+                os.truncate(file, size)
+            elif damage == "deleted":
+                file.unlink()
 
     served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
     first, second = served_twice(served, harm)
     assert first == second
     assert served.loads == 3
-    assert served.scheduler.kv_cache.offload.retired == 1
-    assert served.scheduler.kv_cache.offload.slots.cached > 0
+    assert sum(bool(file.read_bytes().strip(b"\0")) for file in tmp_path.glob("*/*")) == 3
 
 
-def test_a_full_disk_is_no_end(
-    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def full(*_: object) -> int:
-        raise OSError(errno.ENOSPC, "the disk is full")
-
-    monkeypatch.setattr(os, "pwrite", full)
-    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
-    first, second = served_twice(served)
-    assert first == second
-    assert served.loads == 0
-    assert served.scheduler.kv_cache.offload.retired > 0
-
-
-def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path) -> None:
-    def write(key: str, slots: int) -> SlotFile:
-        file = SlotFile.on_disk(tmp_path, key, 8, 1 << 16)
-        for slot in range(slots):
-            file.write(slot, NAMES[1], bytes([slot]) * (1 << 16))
-        return file
-
-    for key in ("a", "b", "c"):
-        write(key, 5)
-    used = write("d", 2)
-    assert len(list(tmp_path.iterdir())) == 2
-    # Whoever comes second gets a file that nobody else sees.
-    assert write("d", 0).blocks == {}
-    del used
-    again = write("d", 0)
-    assert again.blocks == dict.fromkeys(range(2), NAMES[1])
-    assert again.read(1) == bytes([1]) * (1 << 16)
+def test_another_variant_of_a_model_has_other_files(model: Path, tmp_path: Path) -> None:
+    for variant in (ModelVariant(), ModelVariant(scaled_context=256)):
+        offloading: Any = {"offload_bytes": 1 << 24, "offload_directory": str(tmp_path)}
+        served = Served(Engines(model, (), "mlx", variant=variant, **offloading), kv_tokens=256)
+        served.settle()
+        while served.scheduler.kv_cache.offload.restoring:
+            served.take_reports(wait=True)
+        served.scheduler.add(EngineRequest(number=0, tokens=[1] * 70, max_new=1, sampling=GREEDY))
+        served.settle()
+        assert served.loads == 0
+    assert len([*tmp_path.glob("*/*")]) == 2
 
 
-def test_another_variant_of_a_model_has_another_file(model: Path, tmp_path: Path) -> None:
-    for name, variant in (("a", ModelVariant()), ("b", ModelVariant(scaled_context=256))):
-        directory = str(tmp_path / name)
-        Engines(
-            model, (), "mlx", offload_bytes=1 << 20, offload_directory=directory, variant=variant
-        )
-    assert len({file.name for file in tmp_path.glob("*/*")}) == len([*tmp_path.glob("*/*")]) > 0
-
-
-def test_a_later_process_finds_only_intact_blocks(tmp_path: Path) -> None:
-    file = SlotFile.on_disk(tmp_path, "key", 8, 16)
-    for slot in range(4):
-        file.write(slot, bytes([slot]) * 32, bytes(16))
-    file.write(3, NAMES[0], bytes(16))
-    del file
-    [path] = tmp_path.iterdir()
-    data = path.read_bytes()
-    # Erased flash, and a sector that was written to the wrong place.
-    path.write_bytes(data[:64] + b"\xff" * 64 + data[:64] + data[192:])
-    file = SlotFile.on_disk(tmp_path, "key", 8, 16)
-    assert (file.blocks, file.damaged) == ({0: bytes(32), 3: NAMES[0]}, 2)
-
-
-@pytest.mark.parametrize("call", ["pwrite", "preadv"])
+@pytest.mark.parametrize("call", ["write", "read"])
 def test_no_error_of_a_copy_leaves_a_request_waiting(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
-    monkeypatch.setattr(os, call, None)
+    monkeypatch.setattr(SlotFiles, call, lambda *_: 1 / 0)
     first, second = served_twice(served)
     assert first == second
 
@@ -345,7 +300,7 @@ def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind:
         CopyDone(pipeline="p", session=1, event=6, failed=(0,)),
         CopyDone(pipeline="p", session=1, event=7, failed=(0, 1)),
         CopyDone(pipeline="p", session=1, event=8, failed=(3,)),
-        CopyDone(pipeline="p", session=1, event=9, failed=(slots, 1)),
+        CopyDone(pipeline="p", session=1, event=9, failed=(1, slots)),
     ]
 
 

@@ -70,7 +70,7 @@ class Model(PagedKVCache):
         self.pool[[target for _, target in pairs]] = self.pool[[source for source, _ in pairs]]
 
     def block_format(self) -> BlockFormat:
-        return BlockFormat(BLOCK_BYTES, "sums", in_device_memory=False)
+        return BlockFormat(BLOCK_BYTES, "sums")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
         return [self.pool[block].tobytes() for block in blocks]
@@ -95,7 +95,7 @@ def pipeline_of(directory: Path, blocks: int, slots: int = 0) -> ScheduledPipeli
     pipeline = ScheduledPipeline([], [])
     model: Any = Model(blocks)
     engine = Engine(lambda *_: model, partial(pipeline.report, 0))
-    offloading: Any = {"offload_bytes": slots * BLOCK_BYTES, "offload_directory": str(directory)}
+    offloading: Any = {"offload_bytes": slots << 12, "offload_directory": str(directory)}
     info = engine.load(LoadSpec(path=str(directory), start=0, end=1, **offloading), lambda _: None)
     pipeline.engines, pipeline.infos = [engine], [info]
     return pipeline

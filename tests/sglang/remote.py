@@ -18,7 +18,7 @@ from huggingface_hub import constants
 
 from pxd.executors import worker
 from pxd.executors.backends import Backend
-from pxd.executors.kv_offload_storage import Report
+from pxd.executors.kv_offload_thread import Report
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,

@@ -15,7 +15,7 @@ from pxd.engine.cache_sizes import MAX_RUNNING, CacheSizes
 from pxd.engine.capabilities import Capabilities
 from pxd.executors.llama_cpp.block_store import BlockStore
 from pxd.executors.llama_cpp.context import STATE_HEADER, ContextSize, LlamaContext
-from pxd.executors.llama_cpp.library import free_memory, has_own_memory
+from pxd.executors.llama_cpp.library import free_memory
 from pxd.executors.llama_cpp.sizes import pad_cells
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.probe import PROBE_TOKENS
@@ -328,7 +328,7 @@ class LlamaKVCache(PagedKVCache):
     def block_format(self) -> BlockFormat:
         if self._layout is None:
             raise CannotOffload("this model's caches cannot be divided into blocks")
-        return BlockFormat(self.spec.block_bytes, self._layout, has_own_memory())
+        return BlockFormat(self.spec.block_bytes, self._layout)
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
         holders = {} if all(block in self._store for block in blocks) else self._holders()

@@ -198,7 +198,7 @@ class MlxKVCache:
         """A block holds the keys and values of one cache after the other. It is padded while the
         stage skips layers."""
         self._blocks()
-        return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}", False)
+        return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}")
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
         return self._blocks().owners(blocks)

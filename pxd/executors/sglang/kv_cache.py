@@ -38,7 +38,7 @@ class SglangKVCache(PagedKVCache):
 
     def block_format(self) -> BlockFormat:
         widths = [pages.shape[1] for pages in self._pages]
-        return BlockFormat(sum(widths), f"sglang {widths}", self._device.type == "cuda")
+        return BlockFormat(sum(widths), f"sglang {widths}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
         return [_to_host([pages[block + 1] for pages in self._pages]) for block in blocks]

@@ -117,7 +117,7 @@ class TorchKVCache(PagedKVCache):
     def block_format(self) -> BlockFormat:
         """A block holds the keys of all layers, then the values."""
         nbytes = elements_per_token(self._shapes) * self.dtype.itemsize * BLOCK_TOKENS
-        return BlockFormat(nbytes, f"torch {self.dtype} {self._shapes}", self.device.type == "cuda")
+        return BlockFormat(nbytes, f"torch {self.dtype} {self._shapes}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[memoryview]:
         # Pinned memory is copied without an extra buffer in the driver.

@@ -12,6 +12,7 @@ import trio
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
+from pxd.cluster.records import NodeRecord
 from pxd.control.rollout import is_replaced
 from pxd.process.notify import notify
 from pxd.serving.cluster import ChangeSignal, Cluster
@@ -95,7 +96,7 @@ class GracefulShutdown:
                 text = handing_over(cluster.me, cluster.plan, cluster.members)
                 if not text:
                     self._clients.refuse()
-                    text = _requests(self._clients.count)
+                    text = _requests(self._clients.count) or _offloading(cluster.record)
                 self._say(text)
                 if not text:
                     break
@@ -153,6 +154,11 @@ def _stays(me: str, members: Members) -> bool:
     return any(
         member.live and not member.record.leaving for peer, member in members.items() if peer != me
     )
+
+
+def _offloading(record: NodeRecord) -> str:
+    is_offloading = not record.running and any(stage.offloading for stage in record.stages)
+    return "its KV cache to be written to disk" if is_offloading else ""
 
 
 def _requests(count: int) -> str:

@@ -5,6 +5,7 @@ A node is only told a model's name, and deletes only what pxd itself has stored 
 
 import logging
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -16,6 +17,7 @@ from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import DRAFT_PREFIX
 from pxd.cluster.token_bucket import TokenBucket
+from pxd.executors.kv_offload_files import delete_model
 from pxd.models.catalogue import asked_for
 from pxd.models.library import Deleted
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
@@ -62,9 +64,11 @@ class ModelRemover:
         choices: ServedModels,
         unload: Callable[[str], Awaitable[object]],
         set_revision: Callable[[str, Revision, tuple[str, ...]], Awaitable[None]],
+        kv_offload: Path,
     ) -> None:
         """`unload` has a model on demand unloaded once it is idle. `set_revision` is that of
-        `AccessControl`."""
+        `AccessControl`. `kv_offload` is the directory of offloaded KV."""
+        self._kv_offload = kv_offload
         self._ask_to_unload, self._set_revision = unload, set_revision
         self._network = network
         self._cluster = cluster
@@ -214,7 +218,9 @@ class ModelRemover:
     async def _delete_here(self, name: str) -> Deleted:
         self._refuse_chosen(name)
         self._choices.stop_preparing(name)
-        return await self._downloads.remove(name)
+        deleted = await self._downloads.remove(name)
+        await trio.to_thread.run_sync(delete_model, self._kv_offload, name)
+        return deleted
 
     async def run(self) -> None:
         """Carry out the removals that this node has missed, until cancelled."""

@@ -13,7 +13,13 @@ from collections.abc import Callable
 
 import trio
 
-from pxd.cluster.pipeline_status import Members, PipelineStatus, head_report, pipeline_status
+from pxd.cluster.pipeline_status import (
+    Members,
+    PipelineStatus,
+    has_leaving_node,
+    head_report,
+    pipeline_status,
+)
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.capabilities import Capabilities
@@ -25,6 +31,7 @@ from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
+from pxd.serving.pipeline.offload_pacer import OffloadPacer
 from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage_host import StageHost
@@ -52,7 +59,7 @@ log = logging.getLogger("pxd.serving.head")
 STEP_DEADLINE_S = 300.0
 """The session ends if a step, or a copy of KV blocks, takes longer than this."""
 
-RESTORE_S = 1.0
+RESTORE_S = 3.0
 """How long a session waits, after its first step, to learn which blocks the stages have offloaded.
 The requests that resume in it would otherwise compute those again."""
 
@@ -107,6 +114,7 @@ class Head:
         self._state: PipelineStatus | None = None
         self._scheduler: Scheduler | None = None
         self._draft_runner = DraftRunner(pipeline, stages)
+        self._pacer = OffloadPacer(pipeline.id, stages)
         self._images, self._encoding = images, trio.CancelScope()
         self._session = 0
         self._is_full = False
@@ -135,6 +143,8 @@ class Head:
         while True:
             self._wake, began = trio.Event(), trio.current_time()
             generated = self._take_frame()
+            if self._clients:
+                self._pacer.note_busy()
             self._check_deadlines()
             while (step := self._schedule()) is not None:
                 await self._stages.begin(self.pipeline.stages[0].device, *step)
@@ -142,6 +152,7 @@ class Head:
             # Submit the next step to the stages before delivering tokens.
             for result in generated:
                 self._deliver(result)
+            self._pacer.report(self._scheduler)
             if (scheduler := self._scheduler) is not None and (job := scheduler.next_image()):
                 self._encoding, client = trio.CancelScope(), self._clients[job.request.number]
                 nursery.start_soon(self._encode, scheduler, job, client, self._encoding)
@@ -242,6 +253,7 @@ class Head:
             shared=self._tenants.count(now) > 1,
             prefill_work=scheduler.prefill_work,
             alone=scheduler.running == 1,
+            stores=self._pacer.stores(scheduler),
         )
         step = scheduler.schedule(limits)
         if step is None:
@@ -292,6 +304,7 @@ class Head:
             del self._numbers[client.ingress, client.request]
             self._quota.release(client.source, client.tokens)
             self._tenants.ended(client.tenant, trio.current_time())
+            self._pacer.note_busy()
             if self._draft_runner.draft is not None:
                 self._draft_runner.draft.release(number)
         return client
@@ -299,7 +312,8 @@ class Head:
     def _next_deadline(self, began: float) -> float:
         """When to wake up. A wait that was over at `began` is already handled."""
         request = self._scheduler.next_deadline if self._scheduler else math.inf
-        waits = self._draft_runner.late_at, self._restores_until or 0.0
+        pause = 0.0 if self._clients else self._pacer.pause_at
+        waits = self._draft_runner.late_at, self._restores_until or 0.0, pause
         again = trio.current_time() + STEP_DEADLINE_S / 4
         return min(request, again, *(end for end in waits if end > began))
 
@@ -395,8 +409,16 @@ class Head:
         for owner, request in [key for key in self._numbers if key[0] == ingress]:
             self.cancel(owner, request)
 
+    def set_stopped(self, *, is_stopped: bool) -> None:
+        """Say whether the plan unloads the model."""
+        self._pacer.is_stopped = is_stopped
+        self._wake.set()
+
     def on_change(self, members: Members) -> None:
         """Open or close the session as the stages' reports demand."""
+        self._pacer.is_leaving = has_leaving_node(self.pipeline, members)
+        if self._pacer.is_leaving:
+            self._wake.set()
         self._state = state = pipeline_status(self.pipeline, members, tested=False)
         if state.ready and self._scheduler is None:
             self._open_session(state)

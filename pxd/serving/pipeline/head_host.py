@@ -73,6 +73,8 @@ class HeadHost:
             images = ImageRunner(model, pipeline, self._stages, encoded)
             head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited, images)
             self._nursery.start_soon(head.run)
+        for key, (_, model) in wanted.items():
+            self._heads[key].set_stopped(is_stopped=model.state == "stopped")
 
     def on_change(self, members: Members) -> None:
         """Update the heads. Call it whenever a record or a member's state has changed."""

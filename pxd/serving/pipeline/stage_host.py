@@ -7,6 +7,7 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.cluster.token_bucket import TokenBucket
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
@@ -17,7 +18,7 @@ from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import Stage
 from pxd.serving.pipeline.stage_context import Assignment, OpenExecutor, StageContext
 from pxd.serving.pipeline.stage_report import HeadReport
-from pxd.settings import Settings
+from pxd.settings import DEFAULT_KV_OFFLOAD, Settings
 from pxd.wire import Buffer, Frame, Step
 
 log = logging.getLogger("pxd.serving.stage")
@@ -25,6 +26,9 @@ SHRINK_TIMEOUT_S = 60.0
 """How long other stages wait for the memory of KV caches that shrink."""
 BUSY_S = 5.0
 """A stage counts as busy for so long after a step; by then its head's record shows the request."""
+OFFLOADS_PER_DAY = 8
+"""How many times a day a node's heads may fill its space for KV offloading, counted as at least the
+default. That is 64 GiB; a small SSD lasts for 150 TB."""
 
 
 class StageHost(StageContext):
@@ -47,6 +51,9 @@ class StageHost(StageContext):
         self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
         """The draft models that this node runs beside its stages of a plan, where memory is
         left."""
+        daily = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD << 30)
+        self.offload_budget = TokenBucket(daily / (24 * 3600), daily)
+        """The bytes that the pipelines which begin here may write on each of their stages."""
         self._slowdown = Slowdown()
         self._stages: dict[tuple[str, int], Stage] = {}
         """By pipeline and device."""
@@ -70,9 +77,18 @@ class StageHost(StageContext):
 
     def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
         """Report the test result of a pipeline that begins here."""
-        for stage in self._stages.values():
-            if stage.assignment.pipeline.id == pipeline and stage.assignment.is_first:
-                stage.reporter.publish_test(passed=passed, warning=warning)
+        for stage in self._first_stage(pipeline):
+            stage.reporter.publish_test(passed=passed, warning=warning)
+
+    def publish_offloading(self, pipeline: str, *, is_pending: bool) -> None:
+        """Report `StageReport.offloading` of a pipeline that begins here."""
+        for stage in self._first_stage(pipeline):
+            stage.reporter.set(offloading=is_pending)
+
+    def _first_stage(self, pipeline: str) -> list[Stage]:
+        """Empty while it is not set up."""
+        stages = (stage for (key, _), stage in self._stages.items() if key == pipeline)
+        return [stage for stage in stages if stage.assignment.is_first]
 
     def files_damaged(self, model: str) -> None:
         """Load the stages of a model again, as their weights may be wrong."""

@@ -67,6 +67,7 @@ class StageReporter:
             kv_pressure=0,
             queued=False,
             stalled=False,
+            offloading=False,
             kv=None,
             **msgspec.structs.asdict(HeadMetrics()),
         )

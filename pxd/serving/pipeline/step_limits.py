@@ -5,7 +5,7 @@ from collections import Counter
 
 from pxd.cluster.pipeline_status import PipelineStatus
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler_config import StepLimits
+from pxd.engine.scheduler_config import StepLimits, Stores
 from pxd.engine.speculation import links_dominate
 from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.timings import PipelineTimings
@@ -50,6 +50,7 @@ def step_limits(
     shared: bool,
     prefill_work: float,
     alone: bool,
+    stores: Stores,
 ) -> StepLimits:
     """`speculate` is the value of that option. `shared` says that several tenants are active, and
     `alone` that one request runs. `prefill_work` is the scheduler's."""
@@ -71,4 +72,5 @@ def step_limits(
         max_lookup_tokens=MAX_DRAFT_TOKENS if looks_up else 0,
         draft_model=draft_runner.current() if speculates else None,
         speculation=timings.speculation,
+        stores=stores,
     )

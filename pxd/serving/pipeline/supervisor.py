@@ -147,7 +147,7 @@ class Supervisor:
     def _checked(self, result: Checked) -> None:
         self._checked_at = self.replied_at = trio.current_time()
         if result.damaged_blocks:
-            reason = f"{result.damaged_blocks} damaged block(s) of its KV file were dropped"
+            reason = f"{result.damaged_blocks} damaged block(s) of its offloaded KV were dropped"
             self._host.cluster.faults.add(self.assignment.model.name, "kv-file", reason)
         if result.fault:
             self.fault = result.fault
@@ -307,6 +307,7 @@ class Supervisor:
             memory_limit=memory_limit,
             offload_bytes=0 if self.assignment.is_draft else settings.kv_offload_bytes,
             offload_directory=str(settings.files.kv_offload),
+            offload_owner=(model.name, stage.device),
             shard=self.assignment.shard,
             collective=stage.collective,
         )

@@ -32,7 +32,7 @@ _ROWWISE = ("o_proj", "down_proj")
 
 class _OffloadingCache(ToyKVCache):
     def block_format(self) -> BlockFormat:
-        return BlockFormat(self.kv[0].nbytes, "toy", in_device_memory=False)
+        return BlockFormat(self.kv[0].nbytes, "toy")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
         return [self.kv[block].tobytes() for block in blocks]

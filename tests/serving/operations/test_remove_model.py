@@ -9,6 +9,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.records import FormerMember, ModelChoice, StageReport
+from pxd.executors.kv_offload_files import SlotFiles
 from pxd.models.library import ModelLibrary
 from pxd.p2p.network import NetworkError
 from pxd.serving.models.downloads import Downloads
@@ -40,7 +41,7 @@ class Nodes:
             choices = ServedModels(cluster, None, None, None)  # type: ignore[arg-type]
             self.serving = name
             self.removers[name] = ModelRemover(
-                self, cluster, downloads, choices, None, self.set_revision
+                self, cluster, downloads, choices, None, self.set_revision, root / name / "kv"
             )  # type: ignore[arg-type]
             nursery.start_soon(inventory.run)
             nursery.start_soon(self.removers[name].run)
@@ -84,6 +85,8 @@ async def test_all_nodes_delete_their_copies_once_even_those_that_were_offline(
     nodes = Nodes(tmp_path, nursery)
     await nodes.become("carl", "dead")
     size, before = du(*nodes.files("ben")), sorted(nodes.own.iterdir())
+    for name in ("ben", "carl"):
+        SlotFiles(tmp_path / name / "kv", "tiny", "key", 1, 1 << 20).write(0, bytes(32), b"K")
     removed = await nodes.removers["anna"].remove("TINY:latest")
     assert [(each.name, each.freed) for each in removed.copies] == [("anna", 0), ("ben", size)]
     assert removal_sentences(removed)[2:] == [

@@ -129,8 +129,9 @@ async def check_answer(
 
 
 async def test_a_group_dies_as_one_and_its_answers_go_on(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("pxd.serving.pipeline.offload_pacer.PAUSE_S", 0.0)
     async with Groups("abc", tmp_path, offload_gib=0.01).running() as cluster:
         await cluster.serve(pair("ab"))
         client, long = cluster.nodes["c"], "a question " * 7

@@ -77,6 +77,7 @@ async def test_images_are_encoded_once_and_share_no_prefix(clock: MockClock) -> 
         ]:
             assert await show(cluster.nodes[ingress], *parts) == wanted(*parts, stages=2)
             assert encoded(cluster.nodes["a"]) == count
+            await cluster.until(lambda: not cluster.members["a"].record.stages[0].offloading)
         assert cluster.nodes["b"].executors[0].loaded, "the last prefix had been offloaded"
         nursery.cancel_scope.cancel()
 

@@ -2,19 +2,23 @@
 
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.block_mirror import BlockMirror
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.pipeline.head import STEP_DEADLINE_S
+from pxd.serving.pipeline.offload_pacer import PAUSE_S
 from pxd.wire import BlockCopy, CopyDone, OffloadedBlocks, Step
 from tests.engine.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
-from tests.serving.test_serving import NAMES, ask, expected
+from tests.serving.test_serving import NAMES, expected
+from tests.serving.test_serving import ask as ask_at_once
 
 BLOCKS = 7
 SLOTS = 32
@@ -93,6 +97,13 @@ class OffloadExecutor(ArithmeticExecutor):
             self.send_tier.send_nowait(
                 CopyDone(pipeline=step.pipeline, session=step.session, event=copy.event)
             )
+
+
+async def ask(node: ServingNode, text: str, count: int) -> Any:
+    """Then pause for long enough that the head offloads."""
+    result = await ask_at_once(node, text, count)
+    await trio.sleep(PAUSE_S + 1)
+    return result
 
 
 def kv_cache_of(cluster: ServingCluster):
@@ -222,6 +233,31 @@ async def test_a_restart_finds_offloaded_blocks(
             loaded.append(disks["b"].loaded)
             nursery.cancel_scope.cancel()
     assert loaded == [0, 3]
+
+
+@pytest.mark.parametrize("cause", ["pause", "stopped", "leaving", "no budget"])
+async def test_nothing_is_written_between_close_requests_unless_the_pipeline_ends(
+    cause: str, clock: MockClock
+) -> None:
+    async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
+        await cluster.ready(cluster.publish("a"))
+        node, [executor] = cluster.nodes["a"], executors(cluster, 1)
+        nursery.start_soon(copy_all_the_time, cluster, 1)
+        for number in range(3):
+            await ask_at_once(node, f"{number}{LONG[:70]}", 5)
+            await trio.sleep(PAUSE_S / 2)
+        assert (executor.slots, cluster.members["a"].record.stages[0].offloading) == ({}, True)
+        plan: Any = node.stages.cluster.plan
+        if cause == "stopped":
+            node.heads.apply(replace(plan, models=(replace(plan.models[0], state="stopped"),)))
+        elif cause == "leaving":
+            node.stages.cluster.update(leaving=True)
+        elif cause == "no budget":
+            node.stages.offload_budget.charge(trio.current_time(), 1 << 40)
+        await trio.sleep(PAUSE_S / 4 if cause in ("stopped", "leaving") else PAUSE_S)
+        assert len(executor.slots) == (0 if cause == "no budget" else 3)
+        assert not cluster.members["a"].record.stages[0].offloading
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_copy_that_never_ends_is_not_waited_for(clock: MockClock) -> None:

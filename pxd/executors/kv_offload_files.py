@@ -1,0 +1,174 @@
+"""Keeps offloaded KV on disk: a directory for each stage, and in it a file for each block.
+
+All stages of a node, loaded or not, share one limit. Whichever writes deletes the files that were
+used least recently, also those of others; a block without a file is computed again.
+"""
+
+import hashlib
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from pxd.engine.blocks import BlockHash
+from pxd.process import scratch
+from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer
+
+DISK_RESERVE = 1 << 30
+"""The files take at most half of what the disk has for them beyond this."""
+SHARES, WRITERS = 128, 8
+"""A stage checks the total only when it has written one of so many shares of the limit. So much
+room stays free that so many stages can do that at once."""
+
+_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")
+_DIGEST_BYTES, _PAGE = 32, 4096
+
+
+def delete_model(root: Path, model: str) -> None:
+    """Delete what any stage of the model with this name has offloaded."""
+    for directory in root.glob(f"{_short(model)}-*"):
+        scratch.remove(directory)
+
+
+class SlotFiles:
+    """Stores one stage's blocks in `slots` slots of `slot_bytes` bytes. Threads may work on
+    different slots at once. `damaged` counts the blocks that were not as they had been written."""
+
+    def __init__(self, root: Path, model: str, key: str, slot_bytes: int, limit: int) -> None:
+        """`key` says all that the meaning of the bytes depends on. `limit` is in bytes, for all
+        that is in `root`. Raises `OSError`."""
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._root, self._limit = root, limit
+        self._directory = root / f"{_short(model)}-{_short(f'{key} {slot_bytes}')}"
+        self.slot_bytes, self._file_bytes = slot_bytes, _on_disk(slot_bytes + _DIGEST_BYTES)
+        capacity = self._capacity(0)
+        if capacity < limit:
+            capacity = self._capacity(sum(size for _, size, _ in self._all_files()))
+        usable = capacity - capacity * WRITERS // SHARES
+        self.slots = min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
+        self.damaged = 0
+        self._hashes: dict[int, BlockHash] = {}
+        self._room = 0  # what may be written before the next check, in bytes
+        self._is_deleted = False
+        self._lock = threading.Lock()
+
+    def contents(self) -> dict[int, BlockHash]:
+        """Find the blocks in the slots, the least recently used first."""
+        names = (os.path.basename(path) for *_, path in sorted(_files_in(self._directory)))
+        matches = filter(None, map(_NAME.fullmatch, names))
+        pairs = ((int(match[1]), bytes.fromhex(match[2])) for match in matches)
+        self._hashes = {slot: block_hash for slot, block_hash in pairs if slot < self.slots}
+        return dict(self._hashes)
+
+    def touch(self, slot: int, block_hash: BlockHash) -> bool:
+        """Mark a block as just used; returns False unless the slot has it."""
+        if self._hashes.get(slot) != block_hash:
+            return False
+        try:
+            # The system's own times for files advance in ticks.
+            os.utime(self._path(slot, block_hash), ns=(time.time_ns(),) * 2)
+        except OSError:
+            return False
+        return True
+
+    def write(self, slot: int, block_hash: BlockHash, data: Buffer) -> None:
+        """Write a slot. Raises `OSError`, after which the slot is empty."""
+        view, path = memoryview(data).cast("B"), self._path(slot, block_hash)
+        self._clear(slot)
+        if len(view) != self.slot_bytes:
+            raise OSError(f"{len(view)} bytes for a slot of {self.slot_bytes}")
+        # A process that is killed meanwhile leaves nothing that looks damaged.
+        unfinished = path.with_suffix(f".{os.getpid()}")
+        with self._lock:
+            if self._is_deleted:
+                raise OSError("this stage is faulty")
+            self._make_room()
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            with open(descriptor, "wb") as file:
+                file.write(view)
+                file.write(self._digest(block_hash, view))
+            unfinished.replace(path)
+        finally:
+            unfinished.unlink(missing_ok=True)
+        self._hashes[slot] = block_hash
+
+    def read(self, slot: int) -> bytearray:
+        """Read a slot. Raises `OSError`, also if it is empty or its bytes have changed."""
+        if (block_hash := self._hashes.get(slot)) is None:
+            raise FileNotFoundError(f"nothing has been written to slot {slot}")
+        data = bytearray(self.slot_bytes)
+        with self._path(slot, block_hash).open("rb") as file:
+            file.readinto(data)
+            digest = file.read(_DIGEST_BYTES)
+        if digest != self._digest(block_hash, data):
+            self.damaged += 1
+            self._clear(slot)
+            raise OSError(f"slot {slot} does not hold what was written")
+        return data
+
+    def delete(self) -> None:
+        """Delete all blocks, and write no more."""
+        with self._lock:
+            self._is_deleted = True
+            scratch.remove(self._directory)
+
+    def _path(self, slot: int, block_hash: BlockHash) -> Path:
+        return self._directory / f"{slot}-{block_hash.hex()}"
+
+    def _digest(self, block_hash: BlockHash, data: Buffer) -> bytes:
+        """It does not hold for a file that has got another name or directory."""
+        digest = hashlib.sha256(self._directory.name.encode() + block_hash)
+        digest.update(data)
+        return digest.digest()
+
+    def _clear(self, slot: int) -> None:
+        if (block_hash := self._hashes.pop(slot, None)) is not None:
+            self._path(slot, block_hash).unlink(missing_ok=True)
+
+    def _capacity(self, used: int) -> int:
+        """The bytes that all files may take, if they take `used` now."""
+        available = used + shutil.disk_usage(self._root).free - DISK_RESERVE
+        return max(0, min(self._limit, available // 2))
+
+    def _all_files(self) -> list[tuple[int, int, str]]:
+        return [file for directory in self._root.iterdir() for file in _files_in(directory)]
+
+    def _make_room(self) -> None:
+        """Reserve space for one file. Raises `OSError`."""
+        if self._room < self._file_bytes:
+            files = sorted(self._all_files(), reverse=True)
+            used = sum(size for _, size, _ in files)
+            capacity = self._capacity(used)
+            while files and used > capacity - max(capacity * WRITERS // SHARES, self._file_bytes):
+                _, size, path = files.pop()
+                used -= size
+                Path(path).unlink(missing_ok=True)
+                with suppress(OSError):  # It is not empty yet.
+                    os.rmdir(os.path.dirname(path))
+            if capacity < self._file_bytes:
+                raise OSError("the disk is almost full")
+            self._room = max(capacity // SHARES, self._file_bytes)
+        self._room -= self._file_bytes
+
+
+def _files_in(directory: Path) -> Iterator[tuple[int, int, str]]:
+    """Each file's time of use, bytes on disk and path. Other stages may delete them meanwhile."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError):
+                status = entry.stat()
+                yield status.st_mtime_ns, _on_disk(status.st_size), entry.path
+
+
+def _on_disk(size: int) -> int:
+    return -(-size // _PAGE) * _PAGE
+
+
+def _short(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]

@@ -1,0 +1,47 @@
+"""Decides when a head's KV offloading may write, so that it costs little speed and SSD wear."""
+
+import math
+
+import trio
+
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import Stores
+from pxd.serving.pipeline.stage_host import StageHost
+
+PAUSE_S = 2.0
+"""How long a pipeline is idle before it writes. Requests that follow each other meet no copies."""
+
+
+class OffloadPacer:
+    """A pipeline that is about to end writes at once; its report holds up the end meanwhile."""
+
+    def __init__(self, pipeline: str, stages: StageHost) -> None:
+        self._pipeline, self._stages = pipeline, stages
+        self.is_stopped = self.is_leaving = False
+        """Whether its model is being unloaded, and whether one of its nodes is leaving."""
+        self.pause_at = -math.inf
+        """When it will have been idle for long enough, unless a request comes."""
+        self._is_reported = False
+
+    def note_busy(self) -> None:
+        self.pause_at = trio.current_time() + PAUSE_S
+
+    def stores(self, scheduler: Scheduler) -> Stores:
+        """What the next step may write."""
+        offload, now = scheduler.kv_cache.offload, trio.current_time()
+        if not offload.slots.capacity:
+            return "nothing"
+        written, offload.num_written = offload.num_written, 0
+        budget = self._stages.offload_budget
+        budget.charge(now, written * scheduler.config.capabilities.slot_bytes)
+        if not budget.has(now):
+            return "nothing"
+        return "all" if self.is_stopped or self.is_leaving or now >= self.pause_at else "evicted"
+
+    def report(self, scheduler: Scheduler | None) -> None:
+        """Publish whether blocks have yet to be written, if that has changed."""
+        is_pending = scheduler is not None and scheduler.kv_cache.offload.is_pending
+        is_pending = is_pending and self._stages.offload_budget.has(trio.current_time())
+        if is_pending != self._is_reported:
+            self._is_reported = is_pending
+            self._stages.publish_offloading(self._pipeline, is_pending=is_pending)
