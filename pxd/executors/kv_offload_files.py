@@ -28,10 +28,13 @@ _NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")
 _DIGEST_BYTES, _PAGE = 32, 4096
 
 
-def delete_model(root: Path, model: str) -> None:
-    """Delete what any stage of the model with this name has offloaded."""
+def delete_model(root: Path, model: str) -> int:
+    """Delete what any stage of the model with this name has offloaded; returns its bytes."""
+    freed = 0
     for directory in root.glob(f"{_short(model)}-*"):
+        freed += sum(size for _, size, _ in _files_in(directory))
         scratch.remove(directory)
+    return freed
 
 
 class SlotFiles:

@@ -1,5 +1,6 @@
 """Ingress, head and stages together, in virtual time."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import StagePlan
+from pxd.executors.kv_offload_files import SlotFiles
 from pxd.p2p.network import CallFailed
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.submission import SUBMIT, Submission
@@ -23,6 +25,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import REPLAYING
+from pxd.settings import Settings
 from pxd.wire import Output, SamplingParams, Step, Tensor
 
 from .harness import LAYERS, FakeModels, FakeTokenizer, ServingCluster, ServingNode, reference
@@ -216,11 +219,17 @@ async def test_the_next_request_after_an_executor_death_waits_for_the_restart(
         assert (await ask(cluster.nodes["a"], "again"))[0] == expected("again", 20, 3)
 
 
-async def test_a_stage_with_damaged_files_loads_again(clock: MockClock) -> None:
+async def test_a_stage_with_damaged_files_loads_again_without_its_offloaded_kv(
+    clock: MockClock, tmp_path: Path
+) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         plan, node = cluster.publish(*NAMES), cluster.nodes["b"]
         await cluster.ready(plan)
-        node.stages.files_damaged(plan.models[0].name)
+        node.stages.settings = Settings(data_dir=tmp_path, name="b")
+        files = SlotFiles(tmp_path / "kv-offload", plan.models[0].name, "", 1, 1 << 20)
+        files.write(0, bytes(32), b"K")
+        await node.stages.files_damaged(plan.models[0].name)
+        assert not files.contents()
         await cluster.until(lambda: len(node.executors) == 2)
         assert (await ask(cluster.nodes["a"], "again"))[0] == expected("again", 20, 3)
 

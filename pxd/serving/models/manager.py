@@ -86,7 +86,7 @@ class ModelManager:
             nursery.start_soon(self.tokenizers.run)
             nursery.start_soon(publish_downloads, self._cluster)
 
-    async def scrub(self, on_damage: Callable[[str], None]) -> None:
+    async def scrub(self, on_damage: Callable[[str], Awaitable[None]]) -> None:
         """Run a `Scrubber` until cancelled."""
         await Scrubber(self._cluster, self._library, self.models, on_damage).run()
 

@@ -3,7 +3,7 @@ trace, and loads trust files that look unchanged."""
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -32,7 +32,7 @@ class Scrubber:
         cluster: Cluster,
         library: ModelLibrary,
         models: ModelSource,
-        on_damage: Callable[[str], None],
+        on_damage: Callable[[str], Awaitable[None]],
     ) -> None:
         self._cluster, self._library, self._models = cluster, library, models
         self._on_damage = on_damage
@@ -48,7 +48,7 @@ class Scrubber:
                     await self._scrub(model)
                 except ChecksumError as error:
                     self._cluster.faults.add(model.name, "model-file", str(error))
-                    self._on_damage(model.name)
+                    await self._on_damage(model.name)
                 except ModelError as error:
                     log.warning("%s could not be verified or repaired: %s", model.name, error)
 
@@ -73,7 +73,7 @@ class Scrubber:
         # Cancellation ends the thread at its next pause.
         if damaged := await trio.to_thread.run_sync(scrub):
             library.damaged(name, damaged)
-            self._on_damage(name)
+            await self._on_damage(name)
             for start, end in model.runs:
                 last = None if (start, end) == (0, model.layers) else end
                 await self._models.verified(name, "", start, last, lambda _, __="": None)

@@ -218,9 +218,9 @@ class ModelRemover:
     async def _delete_here(self, name: str) -> Deleted:
         self._refuse_chosen(name)
         self._choices.stop_preparing(name)
-        deleted = await self._downloads.remove(name)
-        await trio.to_thread.run_sync(delete_model, self._kv_offload, name)
-        return deleted
+        freed, left = await self._downloads.remove(name)
+        freed += await trio.to_thread.run_sync(delete_model, self._kv_offload, name)
+        return Deleted(freed, left)
 
     async def run(self) -> None:
         """Carry out the removals that this node has missed, until cancelled."""

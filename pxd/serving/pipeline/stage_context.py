@@ -7,9 +7,11 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import msgspec
+import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.executors.executor_per_model import ExecutorSelector
+from pxd.executors.kv_offload_files import delete_model
 from pxd.executors.protocol import (
     ProbeResult,
 )
@@ -117,6 +119,10 @@ class StageContext(ABC):
     @abstractmethod
     def has_encoded_since(self, when: float) -> bool:
         """Whether a vision encoder has run on this node, which slows its stages down."""
+
+    async def delete_offloaded(self, model: str) -> None:
+        """Delete a model's KV on this node's disk, as wrong weights may have computed it."""
+        await trio.to_thread.run_sync(delete_model, self.settings.files.kv_offload, model)
 
     async def nack(
         self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()

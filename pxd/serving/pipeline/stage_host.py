@@ -90,11 +90,12 @@ class StageHost(StageContext):
         stages = (stage for (key, _), stage in self._stages.items() if key == pipeline)
         return [stage for stage in stages if stage.assignment.is_first]
 
-    def files_damaged(self, model: str) -> None:
+    async def files_damaged(self, model: str) -> None:
         """Load the stages of a model again, as their weights may be wrong."""
         for stage in self._stages.values():
             if stage.assignment.model.name == model and stage.supervisor.executor is not None:
                 stage.supervisor.reload("as its files were damaged", corrupt=True)
+        await self.delete_offloaded(model)
 
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call

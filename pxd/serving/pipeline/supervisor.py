@@ -253,6 +253,8 @@ class Supervisor:
         self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
         why = f"it loads again, {self._must_reload}"
         await workload.abort_steps("not-ready", why, corrupt=self._was_corrupt)
+        if self._was_corrupt:
+            await self._host.delete_offloaded(self.assignment.model.name)
 
     async def _fetch(self) -> Path:
         """Return a directory with the stage's files, which match their digests."""

@@ -42,11 +42,14 @@ async def test_silent_damage_is_named_and_repaired(
             scope.cancel()
             return copy
 
+    async def on_damage(name: str) -> None:
+        events.append(name)
+
     cluster = view("a", clock=lambda: time.time() + scrubber.SCRUB_AFTER_S + 60)
     cluster.update(models=(HeldModel("copy", layers=4, runs=((0, 4),)),))
     peers: Any = Peers()
     models = ModelSource(cluster, library, peers, peers, peers)
     with trio.fail_after(30), trio.CancelScope() as scope:
-        await scrubber.Scrubber(cluster, library, models, events.append).run()
+        await scrubber.Scrubber(cluster, library, models, on_damage).run()
     named = f"{UP} in {file.name} did not match its digest on this node's disk"
     assert events == [named, "copy", "fetched copy"]

@@ -88,7 +88,10 @@ async def test_all_nodes_delete_their_copies_once_even_those_that_were_offline(
     for name in ("ben", "carl"):
         SlotFiles(tmp_path / name / "kv", "tiny", "key", 1, 1 << 20).write(0, bytes(32), b"K")
     removed = await nodes.removers["anna"].remove("TINY:latest")
-    assert [(each.name, each.freed) for each in removed.copies] == [("anna", 0), ("ben", size)]
+    assert [(each.name, each.freed) for each in removed.copies] == [
+        ("anna", 0),
+        ("ben", size + 4096),
+    ]
     assert removal_sentences(removed)[2:] == [
         f"On anna, {nodes.own} stays: pxd did not put it there.",
         "carl is offline, and deletes any copy when it returns.",
