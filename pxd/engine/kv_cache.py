@@ -284,7 +284,8 @@ class KVCacheManager:
             if any(self._checkpoint_in(pool, prefix) for pool in pools)
         ]
         system = first_message_end(sequence.tokens, sequence.request.message_ends)
-        needed, start = [], 0
+        needed: list[BlockHash] = []
+        start = 0
         for position in saved:
             if position == system or position in saved[-STORED_CHECKPOINTS:]:
                 needed += (*hashes[start:position], *checkpoint_hashes(hashes[position - 1], size))

@@ -21,7 +21,7 @@ OFFLOAD = ("--kv-offload", "2")
 NODES, LENGTHS = (1, 2, 3), (2000, 8000, 16000)
 AGENT, TURN, TURNS = 8000, 200, 4
 OUTPUT_TOKENS = 2
-STORED_S = 3.0
+STORED_S = 5.0
 """KV offloading is complete once its files have not grown for this long."""
 
 

@@ -214,7 +214,8 @@ class PipelineTimings:
         seconds, was_idle = now - max(sent, self._returned_at), sent >= self._returned_at
         self._returned_at = now
         self._watchdog.record(work, seconds)
-        self._work.append((seconds, tokens))
+        if work:
+            self._work.append((seconds, tokens))
         if step == self._lone_step:
             for result in results:
                 tokens = len(result.tokens) + (result.finish == "stop")
