@@ -15,7 +15,7 @@ from pxd.control.snapshot import SpecQuery
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.ready_executors import DESCRIBE_TIMEOUT_S
 from pxd.models.errors import ModelError
-from pxd.p2p.network import CallFailed, Method, Network, NetworkError
+from pxd.p2p.network import CallFailed, Method, Network, NetworkError, PeerUnreachable
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.specs import ModelSpecs
 from pxd.wire import MAX_REASON
@@ -25,6 +25,8 @@ GOSSIP_S = 10.0
 ASK_TIMEOUT_S = 2 * DESCRIBE_TIMEOUT_S + GOSSIP_S
 """A node may describe the model with two executors."""
 RETRY_S = 30.0
+UNREACHABLE_S = 5.0
+"""For how long a node that cannot be reached may just have died, or be about to reconnect."""
 MAX_ASKED = 3
 """How many nodes try in turn. Each may have to fetch files for that."""
 
@@ -73,14 +75,18 @@ class Describer:
             return self._nodes_with(query.software), self._models.holders(query.model)
 
         with scope:
+            last: object = None
             while True:
-                before, spec = circumstances(), await self._ask_any(query)
+                before = circumstances()
+                spec = await self._ask_any(query, is_first_try=before != last)
+                last = before
                 await trio.lowlevel.checkpoint_if_cancelled()
-                self.specs[query] = spec
-                self._cluster.changed.notify()
-                if _is_final(spec):
-                    return
-                with trio.move_on_after(RETRY_S):
+                if spec is not None:
+                    self.specs[query] = spec
+                    self._cluster.changed.notify()
+                    if _is_final(spec):
+                        return
+                with trio.move_on_after(RETRY_S if spec else UNREACHABLE_S):
                     while circumstances() == before:
                         await self._cluster.changed.event.wait()
 
@@ -90,25 +96,30 @@ class Describer:
         nodes = (record.id for record in nodes_by_software(members).get(software, []))
         return sorted((id for id in nodes if members[id].state == "alive"), key=lambda id: id != me)
 
-    async def _ask_any(self, query: SpecQuery) -> ModelSpec:
+    async def _ask_any(self, query: SpecQuery, *, is_first_try: bool) -> ModelSpec | None:
+        """None if nobody could be reached, and membership has yet to tell why. That says nothing
+        about the model, so its requests go on waiting."""
         problems = []
         for node in self._nodes_with(query.software)[:MAX_ASKED]:
             try:
                 spec = await self._ask_node(node, query)
             except (NetworkError, ModelError, ExecutorDied, OSError) as error:
-                problems.append(str(error))
+                if not (is_first_try and isinstance(error, PeerUnreachable)):
+                    problems.append(str(error))
                 continue
             is_sound = spec.cost.is_consistent or not spec.is_known
             if is_sound and [each.software for each in spec.support] == [query.software]:
                 return spec
             problems.append(f"the description from {self._cluster.name_of(node)} makes no sense")
-        problem = next(iter(problems), "no node that could describe it responds")[:MAX_REASON]
-        return ModelSpec(support=(Support(query.software, "no-answer", problem),))
+        if not problems:
+            return None
+        return ModelSpec(support=(Support(query.software, "no-answer", problems[0][:MAX_REASON]),))
 
     async def _ask_node(self, node: str, query: SpecQuery) -> ModelSpec:
         if node == self._cluster.me:
             return await self._describe(query)
-        request, failure = _Describe(query, self._is_held(query.model)), NetworkError("it is gone")
+        request = _Describe(query, self._is_held(query.model))
+        failure: NetworkError = PeerUnreachable("it is gone")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._wait_gone, node, nursery.cancel_scope)
             try:

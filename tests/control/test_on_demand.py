@@ -24,6 +24,7 @@ from pxd.control.rollout import OFFLOAD_S, OFFLOAD_WAITED_S, OWNER_GRACE_S
 from pxd.models.errors import ModelError
 from pxd.planning.result import Basis
 from pxd.serving.context import context_limits
+from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.generation import (
@@ -35,6 +36,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.settings import Settings
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.views import Described, view
@@ -416,6 +418,39 @@ async def test_the_loss_of_the_leader_and_of_a_node_during_a_load_costs_a_pause(
 
         house.nursery.start_soon(kill)
         assert LOAD_S < await house.request("red", at="a") < 3 * LOAD_S
+
+
+@pytest.mark.parametrize("away_s", [20, 2 * OUTAGE_S])
+async def test_requests_wait_for_the_only_node_that_could_describe_their_model(
+    clock: MockClock, away_s: float
+) -> None:
+    house = Household(a=1, b=10)
+    house.record("a", devices=())
+    house.models.takes_s["red"] = 10
+
+    async def run_b(seconds: float) -> None:
+        network = house.hub.network("b")
+        Describer(network, house.views["b"], house.models)  # type: ignore[arg-type]
+        with trio.move_on_after(seconds):
+            await network.run()
+
+    async def kill_b() -> None:
+        await run_b(LOAD_S + 5 + 3)
+        for pause, state in ((0.5, "dead"), (away_s, "alive")):
+            await trio.sleep(pause)
+            house.cluster.members["b"].state = state
+            house.told()
+        await run_b(math.inf)
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(house.network.run)
+        nursery.start_soon(kill_b)
+        async with house.running():
+            began = trio.current_time()
+            with pytest.raises(CannotLoad) if away_s > OUTAGE_S else contextlib.nullcontext():
+                await house.request("red", at="a")
+            assert trio.current_time() - began > min(away_s, OUTAGE_S)
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -53,16 +53,22 @@ class Obstacles:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._outages: dict[str, _Outage] = {}
+        self._describing: set[str] = set()
 
     def on_change(self) -> None:
         outages, now = {}, trio.current_time()
-        for name, status in self._cluster.statuses().items():
+        statuses = self._cluster.statuses()
+        codes = {name: status.cause.code for name, status in statuses.items() if status.cause}
+        for name, status in statuses.items():
+            lost_describer = name in self._describing and codes.get(name) == "no-executor"
+            is_interrupted = status.state == "interrupted" or lost_describer
             if status.state == "serving":
                 outages[name] = _Outage()
-            elif status.state == "interrupted" or (name in self._outages and not status.ready):
+            elif is_interrupted or (name in self._outages and not status.ready):
                 outages[name] = self._outages.get(name) or _Outage()
                 outages[name].update(now, runs=not status.is_coming)
         self._outages = outages
+        self._describing = {name for name, code in codes.items() if code == "describing"}
 
     def of(self, name: str, tokens: int, *, has_begun: bool) -> Obstacle | None:
         """None if a pipeline can take so many `tokens`, or if they are too many anyway. A prompt
