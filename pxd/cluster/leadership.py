@@ -28,7 +28,8 @@ SETTLE_S = 1.0
 SETTLE_LONELY_S = 6.0
 """A node takes its seniority this long after its start even if the expected members stay away."""
 STABLE_S = 1.0
-"""How long a node must be the derived leader before it takes office."""
+"""How long a node must be the derived leader before it takes office, unless the former one
+has left or its process has ended."""
 LEADER_TIMEOUT_S = 5.0
 """How long the others wait for a leader that went silent before the next one leads."""
 UNSTABLE_TIMEOUT_S = 12.0
@@ -140,9 +141,9 @@ class Leadership:
         self._silent_since = None
         if before is not None and before.record.leads:
             self._changed_at = now
-        handed_over = before is not None and (before.state == "left" or before.record.leaving)
+        is_gone = before and (before.state == "left" or before.record.leaving or before.vanished)
         alone = not any(m.live for id_, m in members.items() if id_ != self._node)
-        self._office_at = now if handed_over or alone else now + STABLE_S
+        self._office_at = now if is_gone or alone else now + STABLE_S
         self.leader = leader
         return [LeaderChanged(leader, self.term)]
 

@@ -6,6 +6,9 @@ ordered streams and may be large. Full synchronisation exchanges digests first. 
 another one dead only on its own evidence: if a member reports a death, the node only suspects it,
 so that a healed partition does not bury members that can still contradict.
 
+A node that was killed needs no time to contradict. It is dead as soon as its connection has closed,
+its port refuses a new one, and a probe with the help of other members has failed.
+
 Each node signs its records and its goodbye. A malicious member can therefore claim wrongly that
 another one does not answer, but it can forge nothing else.
 """
@@ -51,11 +54,8 @@ HELPERS = 3
 """How many members to ask to ping a silent node."""
 LATE_S = 0.25
 """A timer this late means that this node itself was frozen, so others are not to blame."""
-VANISHED_S = 1.0
-"""How long a suspicion lasts, times log10(members), once nobody listens at the node's address. A
-node that restarts at once has time to notify everybody."""
-_STILL_VANISHED_S = 5.0
-"""How much longer the closed port still counts as the reason for a death."""
+
+_Evidence = Literal["refused", "silent"]
 
 
 class Membership:
@@ -79,8 +79,8 @@ class Membership:
         self._own_updates = OwnUpdates()
         self._filter = GossipFilter(self._table, signer)
         self._suspicions: dict[str, Suspicion] = {}
-        # Nodes whose ports are closed, with the time at which that ends a suspicion.
-        self._vanished: dict[str, float] = {}
+        # Members that have not answered since their connection was lost, with the evidence so far.
+        self._lost: dict[str, set[_Evidence]] = {}
         self._expelled: frozenset[str] = frozenset()
         self._connected: set[str] = set()
         # Members whose connection was lost, and peers that were asked for all they know.
@@ -120,7 +120,7 @@ class Membership:
     def connected(self, peer: str) -> None:
         """Note a new connection, and synchronise if one side may have missed something."""
         self._connected.add(peer)
-        self._vanished.pop(peer, None)
+        self._lost.pop(peer, None)
         member = self._table.members.get(peer)
         missed = member is None or not member.live or peer in self._parted
         self._parted.discard(peer)
@@ -139,23 +139,23 @@ class Membership:
         if member is None:
             return
         self._parted.add(peer)
-        if self._running and member.state == "alive":
-            seq = self._prober.begin_urgent(now, peer)
+        if self._running and member.live:
+            self._lost.setdefault(peer, set())
+            seq = self._prober.begin_urgent(now, peer, member.rtt or 0.0)
             if seq is not None:
                 self._ping(peer, seq)
                 self._ask_helpers(now)
             self._promised = self.next_wakeup
 
     def vanished(self, now: float, peer: str) -> None:
-        """Note that nobody listens at a peer's address any more.
+        """Note that nobody listens any more where the peer's lost connection led.
 
         Its process has ended, unless others still reach it at another address.
         """
         self._forgive_freeze(now)
-        member = self._table.members.get(peer)
-        if self._running and member is not None and member.live and peer not in self._connected:
-            self._vanished[peer] = now + VANISHED_S * max(1.0, math.log10(self._live))
-            self._promised = self.next_wakeup
+        if self._running:
+            self._add_evidence(now, peer, "refused")
+            self._finish()
 
     def update(self, **changes: Any) -> None:
         """Change this node's record. Its version grows if any value really changed.
@@ -179,6 +179,7 @@ class Membership:
         for node in self._expelled & self._table.members.keys():
             self._table.expel(now, node)
             self._suspicions.pop(node, None)
+            self._lost.pop(node, None)
             self._prober.forget(node)
         self._finish()
 
@@ -220,7 +221,7 @@ class Membership:
             self._own_updates.next_wakeup(self._table.own),
             self._prober.next_wakeup,
             self._table.next_expiry,
-            *(self._deadline(node) for node in self._suspicions),
+            *(each.deadline(self._live) for each in self._suspicions.values()),
         )
 
     def tick(self, now: float) -> None:
@@ -236,8 +237,10 @@ class Membership:
         self._ask_helpers(now)
         for target in self._prober.take_failed(now):
             self._accuse(now, target)
-        for node in [node for node in self._suspicions if self._deadline(node) <= now]:
-            self._bury(now, Claim(node, "dead", self.members[node].incarnation, self.id))
+        live = self._live
+        for node, suspicion in [*self._suspicions.items()]:
+            if suspicion.deadline(live) <= now:
+                self._bury(now, Claim(node, "dead", self.members[node].incarnation, self.id))
         self._table.expire(now)
         if now >= self._probe_at:
             for _ in range(self._prober.width):
@@ -294,7 +297,6 @@ class Membership:
             node = self._table.dropped.pop()
             self._queue.discard(node)
             self._parted.discard(node)
-            self._vanished.pop(node, None)
             self._filter.forget(node)
         self._promised = self.next_wakeup
 
@@ -312,7 +314,6 @@ class Membership:
             self._prober.postpone(grace)
             for suspicion in self._suspicions.values():
                 suspicion.started += grace
-            self._vanished = {node: when + grace for node, when in self._vanished.items()}
 
     # Incoming updates
 
@@ -348,9 +349,10 @@ class Membership:
         if record is not None and table.learn(now, record, signed):
             if table.members[node].state == "alive":
                 self._suspicions.pop(node, None)
-                self._vanished.pop(node, None)
             # In a large cluster the others synchronise, too, and a newcomer hears only old updates.
             new_incarnation = held is None or signed.incarnation > held.incarnation
+            if new_incarnation:
+                self._lost.pop(node, None)
             if not is_reply or self._live <= FLAT_MEMBERS or (self.synced and new_incarnation):
                 self._queue.push_record(signed, peer)
         return None
@@ -401,18 +403,18 @@ class Membership:
         if self._suspicions[node].confirm(accuser):
             self._queue.push_claim(Claim(node, "suspect", incarnation, accuser), accuser)
 
-    def _deadline(self, node: str) -> float:
-        """When to declare a suspected node dead."""
-        suspicion = self._suspicions[node]
-        vanished = self._vanished.get(node, 0.0)
-        regular = suspicion.deadline(self._live)
-        # After much longer, a closed port is no longer evidence.
-        return min(regular, vanished) if vanished > suspicion.started else regular
+    def _add_evidence(self, now: float, node: str, evidence: _Evidence) -> None:
+        """Only what this node has seen itself counts, and only right after a lost connection."""
+        if node in self._lost:
+            self._lost[node].add(evidence)
+            if self._lost[node] == {"refused", "silent"}:
+                claim = Claim(node, "dead", self.members[node].incarnation, self.id)
+                self._bury(now, claim, vanished=True)
 
-    def _bury(self, now: float, claim: Claim) -> None:
+    def _bury(self, now: float, claim: Claim, *, vanished: bool = False) -> None:
         state: Literal["dead", "left"] = "left" if claim.state == "left" else "dead"
-        vanished = self._vanished.get(claim.node, -math.inf) + _STILL_VANISHED_S > now
         self._table.bury(now, claim.node, state, claim.incarnation, claim.proof, vanished=vanished)
+        self._lost.pop(claim.node, None)
         self._suspicions.pop(claim.node, None)
         self._prober.forget(claim.node)
 
@@ -463,6 +465,7 @@ class Membership:
     def _acknowledged(self, now: float, peer: str, seq: int) -> None:
         probe = self._prober.acknowledge(peer, seq)
         if probe is not None:
+            self._lost.pop(probe.target, None)
             if probe.timed and peer == probe.target and peer in self._table.members:
                 self._table.measure(peer, now - probe.sent)
         elif (relay := self._prober.relayed(peer, seq)) is not None:
@@ -477,6 +480,7 @@ class Membership:
         if member is not None and member.live:
             self._suspect(now, member, self.id)
             self._send_claim(target, target)
+            self._add_evidence(now, target, "silent")
 
     # Outgoing updates
 

@@ -18,6 +18,8 @@ NACK_AFTER_S = 0.3
 LOST_TIMEOUT_S = 0.5
 """How long a node has to answer after its connection was lost. This also grows with that
 multiplier."""
+RECONNECT_ROUND_TRIPS, MAX_RECONNECT_S = 10, 2.0
+"""On a slow link it has as long as a new connection takes."""
 MAX_ILL_HEALTH = 8
 _MAX_WIDTH = 32
 _MAX_RELAYS_PER_PEER = 64
@@ -112,11 +114,13 @@ class Prober:
         indirect_at = now + PROBE_TIMEOUT_S * (1 + self.health)
         return self._add(Probe(target, now, indirect_at, now + self.interval, timed=timed))
 
-    def begin_urgent(self, now: float, target: str) -> int | None:
-        """Probe a node whose connection was lost; None if such a probe is already running."""
+    def begin_urgent(self, now: float, target: str, rtt: float) -> int | None:
+        """Probe a node whose connection was lost, and had that round trip time in seconds. Returns
+        None if such a probe is already running."""
         if any(probe.urgent and probe.target == target for probe in self._probes.values()):
             return None
-        deadline = now + LOST_TIMEOUT_S * (1 + self.health)
+        reconnect = min(RECONNECT_ROUND_TRIPS * rtt, MAX_RECONNECT_S)
+        deadline = now + max(LOST_TIMEOUT_S * (1 + self.health), reconnect)
         return self._add(Probe(target, now, now, deadline, urgent=True))
 
     def acknowledge(self, peer: str, seq: int) -> Probe | None:

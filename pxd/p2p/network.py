@@ -90,7 +90,8 @@ class Network(Protocol):
         """Call `handler(peer, up)` when a peer becomes connected (admitted) or is gone."""
 
     def on_vanished(self, handler: Callable[[str], None]) -> None:
-        """Call `handler(peer)` if nobody listens at a peer's address when this node dials it."""
+        """Call `handler(peer)` if this node dials where a peer's lost connection led, and nobody
+        listens there."""
 
     async def call(
         self,

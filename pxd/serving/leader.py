@@ -24,7 +24,8 @@ POLL_S = 0.1
 QUIET_S, MAX_BURST_S = 1.0, 4.0
 """A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
 INTERRUPTED_S = 0.3
-"""The same if a model is interrupted: other nodes may have died of the same cause."""
+"""The same if a model is interrupted while another node is suspected, which may have died of the
+same cause. Without a suspect, the new plan is made at once."""
 
 
 class Leader:
@@ -88,7 +89,8 @@ class Leader:
             if view != before:
                 quiet_since = now
             if any(status.state == "interrupted" for status in cluster.statuses().values()):
-                latest = min(latest, now + INTERRUPTED_S)
+                has_suspect = any(each.state == "suspect" for each in cluster.members.values())
+                latest = min(latest, now + INTERRUPTED_S * has_suspect)
             if now >= min(quiet_since + QUIET_S, latest):
                 return
             await trio.sleep(POLL_S)

@@ -115,12 +115,12 @@ def successor(view: View) -> Leadership:
     return machine
 
 
-def test_a_dead_leader_is_followed_after_a_stable_time() -> None:
+def test_a_killed_leader_is_followed_at_once() -> None:
     view = View()
     machine = successor(view)
     view.put("a", "dead", vanished=True, seniority=1, leads=4, term=4)
     events = drive(machine, view, 30.0, since=10.0)
-    assert events == [(10.0, LeaderChanged("me", 4)), (11.0, TookOffice("me", 5))]
+    assert events == [(10.0, LeaderChanged("me", 4)), (10.0, TookOffice("me", 5))]
 
 
 def test_a_goodbye_hands_over_at_once() -> None:
@@ -134,11 +134,11 @@ def test_a_goodbye_hands_over_at_once() -> None:
 def test_a_leader_that_recovers_in_time_is_not_followed() -> None:
     view = View()
     machine = successor(view)
-    view.put("a", "dead", vanished=True, seniority=1, leads=4, term=4)
-    drive(machine, view, 10.9, since=10.0)
+    view.put("a", "dead", seniority=1, leads=4, term=4)
+    back = 10.9 + LEADER_TIMEOUT_S
+    drive(machine, view, back, since=10.0)
     view.put("a", "alive", seniority=1, leads=4, term=4)
-    events = drive(machine, view, 30.0, since=10.9)
-    assert events == [(10.9, LeaderChanged("a", 4))]
+    assert drive(machine, view, 30.0, since=back) == [(back, LeaderChanged("a", 4))]
 
 
 def test_one_that_was_followed_while_away_does_not_take_the_lead_back() -> None:

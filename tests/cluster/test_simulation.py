@@ -55,13 +55,26 @@ def test_lossy_links_bury_nobody() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 10])
-def test_a_crash_is_suspected_at_once_and_certain_within_seconds(size: int) -> None:
+@pytest.mark.parametrize("index", [0, -1], ids=["leader", "follower"])
+def test_within_a_second_of_a_crash_the_others_agree(size: int, index: int) -> None:
     simulator, names = settled(size)
-    victim = names[-1]
     simulator.run(20)
-    simulator.crash(victim)
-    assert simulator.run_until(lambda: all_see(simulator, victim, "suspect"), 5) < 1
-    assert simulator.run_until(lambda: all_see(simulator, victim, "dead"), 10) < 5
+    simulator.crash(names[index])
+    simulator.run_until(lambda: all_see(simulator, names[index], "dead") and simulator.agreed(), 1)
+
+
+def test_a_node_that_refuses_connections_has_the_time_to_dial_over_a_slow_link(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As behind a firewall."""
+    simulator, names = settled(2, latency=(0.15, 0.2))
+    simulator.run(20)
+    monkeypatch.setattr("tests.cluster.simulator.DIAL", 1.2)
+    simulator.drop_connections()
+    simulator.run(0.1)
+    simulator.processes[names[0]].vanished(names[1])
+    simulator.run(15)
+    assert not deaths(simulator)
 
 
 def test_a_frozen_node_is_found_out_and_comes_back_blaming_nobody() -> None:

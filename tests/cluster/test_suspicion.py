@@ -1,5 +1,6 @@
 import pytest
 
+from pxd.cluster.messages import Ack, Claim, GossipDelta, PingRequest, Updates
 from pxd.cluster.suspicion import Suspicion
 from tests.cluster.single import member, record, run_answered
 
@@ -53,14 +54,17 @@ def others(node: str) -> bool:
     return node != "a"
 
 
-def test_where_nobody_listens_any_more_death_is_soon_certain() -> None:
+@pytest.mark.parametrize("refused_at", [1.1, 1.8])
+def test_a_closed_port_and_a_failed_probe_make_a_death_certain(refused_at: float) -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
+    run_answered(membership, 1.0)
     membership.connected("a")
     membership.disconnected(1.0, "a")
-    membership.vanished(1.1, "a")
-    run_answered(membership, 1.6, others)
-    assert membership.members["a"].state == "suspect"
-    run_answered(membership, 2.2, others)
+    run_answered(membership, refused_at, others)
+    assert membership.members["a"].live
+    membership.vanished(refused_at, "a")
+    assert membership.members["a"].live == (refused_at < 1.5)
+    run_answered(membership, max(refused_at, 1.51), others)
     assert membership.members["a"].state == "dead"
     assert membership.members["a"].vanished
 
@@ -78,13 +82,18 @@ def test_silence_alone_takes_longer_and_leaves_it_uncertain() -> None:
 
 def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_port() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
-    membership.vanished(1.0, "a")
+    membership.disconnected(0.0, "a")
+    membership.vanished(0.0, "a")
+    helper, request = next(e for e in membership.take_outbox() if isinstance(e[1], PingRequest))
+    membership.receive(0.0, helper, Ack(seq=request.seq, updates=Updates()))
     run_answered(membership, 10.0)
     assert membership.members["a"].state == "alive"
-    # Much later that is no evidence any more.
-    membership.connected("b")
-    membership.disconnected(20.0, "a")
-    run_answered(membership, 22.4, others)
+    # Once it has answered, that is no evidence any more: neither with a member's word, nor with
+    # a later silence.
+    membership.vanished(10.0, "a")
+    accusation = Updates(claims=(Claim("a", "dead", membership.members["a"].incarnation, "n0"),))
+    membership.receive(10.0, "n0", GossipDelta(updates=accusation))
+    run_answered(membership, 12.9, others)
     assert membership.members["a"].state == "suspect"
 
 

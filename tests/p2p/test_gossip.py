@@ -143,19 +143,17 @@ async def test_a_changed_record_reaches_everybody(
         await node.until(lambda node=node: node.gossip.members["c"].record.reserved == 123)  # type: ignore[misc]
 
 
-async def test_a_killed_node_is_suspected_within_a_second_and_then_declared_dead(
+async def test_a_killed_leader_is_followed_within_a_second(
     autojump_clock: MockClock, nursery: trio.Nursery, hub: MemoryHub
 ) -> None:
     nodes = await start(nursery, hub, "a", "b", "c")
     await settle(*nodes)
     killed_at = trio.current_time()
     nodes[0].scope.cancel()
-    await nodes[1].until(lambda: nodes[1].states()["a"] == "suspect")
-    assert trio.current_time() - killed_at < 1
     await nodes[1].until(lambda: nodes[1].states()["a"] == "dead")
-    assert trio.current_time() - killed_at < 5
     await nodes[1].until(lambda: nodes[1].gossip.leads == 2)
     await nodes[2].until(lambda: nodes[2].gossip.leader == "b")
+    assert trio.current_time() - killed_at < 1
 
 
 async def test_a_goodbye_is_heard_before_leave_returns(

@@ -11,7 +11,7 @@ import trio
 from pxd.p2p.address.address_book import AddressBook, routes
 from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import OwnAddresses
-from pxd.p2p.connect.host import DialFailed, Host
+from pxd.p2p.connect.host import DialFailed, Host, Route
 from pxd.p2p.connect.sessions import Session, Sessions
 from pxd.p2p.nat.relay import RelayClient
 from pxd.p2p.network import PeerUnreachable, StartSoon
@@ -136,6 +136,10 @@ class Dialer:
         self, peer: str, failures: list[DialFailed], success: trio.CancelScope
     ) -> None:
         """Cancel `success` once the peer is admitted; return if all addresses have failed."""
+        addresses = routes(self._book.addresses(peer), self._own.locals)
+        # A refusal at any other address may come from a NAT, or from another machine.
+        lost = self._sessions.lost_routes.get(peer)
+        decisive = {address for address in addresses if lost and _is_end_of(lost, address)}
 
         async def try_address(address: Address, failed: trio.Event) -> None:
             try:
@@ -145,14 +149,16 @@ class Dialer:
                 self._note(where, peer, error)
                 failures.append(DialFailed(error.reason, f"{where}: {error}"))
                 failed.set()
-                if error.reason == "nobody":
-                    self._sessions.vanished(peer)
+                if error.reason == "nobody" and address in decisive:
+                    decisive.remove(address)
+                    if not decisive:
+                        self._sessions.vanished(peer)
             else:
                 self._book.worked(address)
                 success.cancel()
 
         async with trio.open_nursery() as nursery:
-            for address in routes(self._book.addresses(peer), self._own.locals):
+            for address in addresses:
                 failed = trio.Event()
                 nursery.start_soon(try_address, address, failed)
                 with trio.move_on_after(STAGGER):
@@ -178,6 +184,12 @@ class Dialer:
             self._host.refusals.warn(where, peer, failure.reason, message, by_peer=True)
         else:
             self._host.refusals.note(where, peer, str(failure))
+
+
+def _is_end_of(route: Route, address: Address) -> bool:
+    """If the peer has dialled, only its host is known, and it may listen on any port there."""
+    is_host = address.without_zone().host == route.host.partition("%")[0]
+    return route.path == "direct" and (is_host or route.address == f"{address.host}:{address.port}")
 
 
 def _refusals(failures: list[DialFailed]) -> list[DialFailed]:

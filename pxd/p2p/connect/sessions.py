@@ -8,9 +8,11 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from pxd.p2p.connect.host import Connection
+from pxd.p2p.address.address_book import PEERS
+from pxd.p2p.connect.host import Connection, Route
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.network import PeerHandler, PeerUnreachable
+from pxd.p2p.recent import Recent
 
 log = logging.getLogger("pxd.p2p")
 
@@ -85,6 +87,8 @@ class Sessions:
     def __init__(self, own_id: str) -> None:
         self.own_id = own_id
         self._sessions: dict[str, Session] = {}
+        self.lost_routes: Recent[str, Route] = Recent(PEERS)
+        """By peer, the route of the connection whose end ended its last session."""
         self._handlers: list[PeerHandler] = []
         self._vanished_handlers: list[Callable[[str], None]] = []
         self._lost_handlers: list[Callable[[str], None]] = []
@@ -102,7 +106,7 @@ class Sessions:
         self._vanished_handlers.append(handler)
 
     def vanished(self, peer: str) -> None:
-        """Report that nobody listens any more at one of the peer's addresses."""
+        """Report that nobody listens any more at the end of the peer's lost route."""
         for handler in self._vanished_handlers:
             handler(peer)
 
@@ -139,6 +143,7 @@ class Sessions:
             # Others on the same path may be broken too, which TCP would notice only much later.
             session.close_streams()
         if not session.connections:
+            self.lost_routes[session.peer] = connection.route
             self._end(session)
 
     async def check(self, session: Session, new: Connection) -> None:

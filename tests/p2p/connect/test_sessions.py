@@ -21,6 +21,25 @@ async def test_members_connect_and_call_each_other(nodes: Nodes) -> None:
     assert all(address.endswith(f"/p2p/{a.peer_id}") for address in a.addresses())
 
 
+@pytest.mark.parametrize("had_dialled", [True, False])
+async def test_a_peer_has_vanished_only_if_its_lost_route_leads_nowhere(
+    nodes: Nodes, had_dialled: bool
+) -> None:
+    a = await nodes.start()
+    b = await nodes.start(a)
+    survivor, victim = (b, a) if had_dialled else (a, b)
+    peer, vanished = victim.peer_id, list[str]()
+    survivor.on_vanished(vanished.append)
+    # Nobody listens at the first two: an earlier port, and another machine.
+    stale = f"/ip4/127.0.0.1/tcp/1/p2p/{peer}", f"/ip4/127.0.0.2/tcp/1/p2p/{peer}"
+    survivor.learn(peer, (*stale, *victim.addresses()))
+    survivor._sessions.get(peer).connection.muxer.abort("a NAT has reset it")
+    assert await survivor.call(peer, ECHO, Text("hi"), timeout=5) == Text("hi")
+    assert not vanished
+    await nodes.stop(victim)
+    await eventually(lambda: peer in vanished)
+
+
 async def test_a_wrong_key_gets_nothing_and_both_sides_say_why(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
