@@ -425,6 +425,7 @@ class Node:
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
             added=self.downloads.views(),
+            progress=self.loader.progress.of_all(self.downloads.views()),
             pending=unplanned_views(self.cluster),
             default_model=default_model(self.cluster),
             events=list(latest(self.events.history.events, notable=40, routine=10)),

@@ -650,7 +650,8 @@ class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defau
     came from the prefix cache, and comes with the first new token. `logprobs` has one entry per
     token, or none if nobody asked. `failure` says why the head gave up the request; the ingress may
     submit it again elsewhere. `vector` is the result of an `Embed` task. If the request waits for
-    the encoding of an image, `awaited_image` is its number, from 1.
+    the encoding of an image, `awaited_image` is its number, from 1. While the submitted tokens are
+    being prefilled, `prefilled` of them are done.
     """
 
     request: Identifier
@@ -662,6 +663,7 @@ class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defau
     cached: Count = 0
     vector: Vector = b""
     awaited_image: Annotated[int, msgspec.Meta(ge=0, le=MAX_IMAGES)] = 0
+    prefilled: Count = 0
 
     def __post_init__(self) -> None:
         if self.logprobs and len(self.logprobs) != len(self.tokens):

@@ -6,11 +6,13 @@ one is the stream's last event.
 While a request waits, server-sent events say why in a comment, which clients skip unless they know
 it: `: waiting: ben does not answer`, and `: waiting:` when that is over. A comment begins the
 response only if the request has the header `X-Pxd-Notices`, as those of `pxd chat` and the page do.
+These get `: progress: JSON` instead while there is a bar to show; each comment replaces the last.
 """
 
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+import msgspec
 import trio
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -45,7 +47,7 @@ class EventStreamResponse(Response):
         relay = partial(
             body.keep_alive,
             partial(self._keep_alive, body),
-            partial(self._send_notices, body, at_once=is_asked),
+            partial(self._send_notices, body, is_asked=is_asked),
             partial(self._relay, body),
         )
         try:
@@ -71,17 +73,18 @@ class EventStreamResponse(Response):
         choice = next((choice for choice in self._runner.choices if not choice.finish), None)
         return self._preamble(body) + self._formatter.keep_alive(choice) if choice else b""
 
-    async def _send_notices(self, body: "_BodyWriter", *, at_once: bool) -> None:
+    async def _send_notices(self, body: "_BodyWriter", *, is_asked: bool) -> None:
         if not self._formatter.media_type.startswith("text/event-stream"):
             return
-        if not at_once:
+        if not is_asked:
             await body.beginning.wait()
-        notice, sent = self._runner.notice, ""
+        notice, sent = self._runner.notice, ": waiting:"
         while True:
-            changed = notice.changed.event
-            if notice.text != sent:
-                sent = notice.text
-                line = f": waiting: {sent}".rstrip()
+            changed, line = notice.changed.event, f": waiting: {notice.text}".rstrip()
+            if is_asked and notice.progress:
+                line = f": progress: {msgspec.json.encode(notice.progress).decode()}"
+            if line != sent:
+                sent = line
                 await body.write(f"{line}\n\n".encode(errors="replace"), is_event=False)
             await changed.wait()
 

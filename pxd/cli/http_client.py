@@ -15,6 +15,7 @@ import msgspec
 from pxd.cli.find_daemon import DaemonAddress, find_controlled, find_daemon
 from pxd.cli.options import CommandError
 from pxd.settings import is_loopback
+from pxd.views.progress import Progress
 from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS
 
@@ -28,7 +29,7 @@ MAX_RESPONSE = 64 << 20
 
 _REACHABLE = "; other machines reach a node only after `pxd share` has run there"
 _KEY = ". The pxd command sends the key that is in the variable PXD_API_KEY"
-_WAITING = b": waiting:"
+_WAITING, _PROGRESS = b": waiting:", b": progress:"
 
 ResponseT = TypeVar("ResponseT")
 
@@ -182,8 +183,8 @@ class Client:
     def chat(self, request: dict[str, Any]) -> Generator[dict[str, Any], None, None]:
         """Yield the chunks of a streamed chat completion. Closing the iterator cancels the request.
 
-        `{"waiting": REASON}` says why the request waits, and an empty reason that it no longer
-        does. After the first other chunk, it raises only `StreamFailed`.
+        `{"waiting": REASON}` says why the request waits, or is a `Progress`. It is empty once that
+        is over. After the first other chunk, it raises only `StreamFailed`.
         """
         found = self._find()
         body = {**request, "stream": True}
@@ -195,6 +196,8 @@ class Client:
                         raise StreamFailed("the daemon closed the connection during the response")
                     if line.startswith(_WAITING):
                         yield {"waiting": line.removeprefix(_WAITING).decode().strip()}
+                    elif line.startswith(_PROGRESS):
+                        yield {"waiting": _parse(line.removeprefix(_PROGRESS), Progress, found.url)}
                     elif line.startswith(b"data: "):
                         chunk = json.loads(line.removeprefix(b"data: "))
                         if "error" in chunk:

@@ -170,11 +170,10 @@ def _loaded(client: Client, name: str) -> ModelView | None:
 def _load(client: Client, name: str) -> ModelView:
     """A model's context depends on the memory that it gets. Raises `CommandError`."""
     with progress.exit_on_ctrl_c(), progress.shown() as show_progress:
-        show_progress(f"loading {clean(name)}")
         request = {"model": name, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
         for chunk in client.chat(request):
-            if reason := chunk.get("waiting"):
-                show_progress(clean(reason))
+            if "waiting" in chunk:
+                show_progress(chunk["waiting"])
     if loaded := _loaded(client, name):
         return loaded
     raise CommandError(f"{name} is not loaded; `pxd status` says why")

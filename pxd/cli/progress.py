@@ -15,11 +15,12 @@ from rich.text import Text
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, fail
-from pxd.cluster.records import FETCH_SHARE, StageReport
+from pxd.cluster.records import StageReport
 from pxd.units import layer_range
-from pxd.views.formats import clean, gib, listed, seconds
+from pxd.views.formats import clean, listed
+from pxd.views.progress import Progress
 from pxd.views.status_types import ClusterStatus, NodeView
-from pxd.views.tables import BLUE, GREY
+from pxd.views.tables import BLUE, GREY, bar
 
 EVERY_S = 0.5
 QUIET_S = 1.0
@@ -39,13 +40,27 @@ NUMBERS_EVERY_S = 30.0
 
 _NUMBERS = re.compile(r"[\d.]+")
 
-Show = Callable[[str], None]
-Left = Callable[[ClusterStatus], str]
+BAR_COLUMNS, NOTE_COLUMNS = 16, 26
+
+Show = Callable[[str | Progress], None]
+Left = Callable[[ClusterStatus], str | Progress]
 """Says what is still missing; empty when nothing is. Raises `CannotProceed`."""
 
 
 class CannotProceed(Exception):
     """The wait cannot succeed by itself; the message says why and what to do."""
+
+
+def spinner_text(state: str | Progress, width: int) -> Text:
+    """What follows a spinner on a screen of `width` columns. A bar takes one line."""
+    if isinstance(state, str) or state.percent is None:
+        return Text(clean(str(state)), GREY)
+    text = Text(clean(state.label), GREY)
+    text.truncate(max(12, width - BAR_COLUMNS - NOTE_COLUMNS - 4), overflow="ellipsis")
+    drawn = bar(0, state.percent, 100, BAR_COLUMNS, colour=BLUE)
+    text = Text(" ").join((text, drawn, Text(clean(state.note), GREY)))
+    text.truncate(width - 2, overflow="ellipsis")
+    return text
 
 
 @contextlib.contextmanager
@@ -55,19 +70,22 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
         yield lambda _: None
         return
     if sys.stderr.isatty():
-        with Console(stderr=True, highlight=False).status("", spinner_style=BLUE) as spinner:
-            yield lambda text: spinner.update(Text(text, GREY))
+        console = Console(stderr=True, highlight=False)
+        with console.status("", spinner_style=BLUE) as spinner:
+            yield lambda state: spinner.update(spinner_text(state, console.width))
         return
-    last, printed = "", -math.inf
+    last, last_topic, printed = "", "", -math.inf
 
-    def show(text: str) -> None:
-        nonlocal last, printed
-        is_new = _NUMBERS.sub("", text) != _NUMBERS.sub("", last)
-        if is_new or (text != last and time.monotonic() - printed >= NUMBERS_EVERY_S):
+    def show(state: str | Progress) -> None:
+        nonlocal last, last_topic, printed
+        text = clean(str(state))
+        topic = _NUMBERS.sub("", state) if isinstance(state, str) else state.label
+        is_due = text != last and time.monotonic() - printed >= NUMBERS_EVERY_S
+        if text and (topic != last_topic or is_due):
             # If both go to one file, earlier output must come first.
             sys.stdout.flush()
             print(f"  {text}", file=sys.stderr, flush=True)
-            last, printed = text, time.monotonic()
+            last, last_topic, printed = text, topic, time.monotonic()
 
     yield show
 
@@ -129,9 +147,7 @@ def wait_for_peers(client: Client) -> None:
 
 
 @contextlib.contextmanager
-def while_waiting(
-    client: Client, text: Callable[[ClusterStatus], str], *, quiet: bool
-) -> Iterator[None]:
+def while_waiting(client: Client, text: Left, *, quiet: bool) -> Iterator[None]:
     """While the body waits for the daemon, show `text` of its status, unless `quiet`."""
     began, done = time.monotonic(), threading.Event()
 
@@ -143,7 +159,8 @@ def while_waiting(
                 # Off a terminal every change prints a line, so leave the time out.
                 passed = f" ({time.monotonic() - began:.0f} s)" if sys.stderr.isatty() else ""
                 with contextlib.suppress(CommandError):
-                    show(text(client.status()) + passed)
+                    state = text(client.status())
+                    show(state + passed if isinstance(state, str) else state)
 
     watching = threading.Thread(target=watch)
     watching.start()
@@ -155,46 +172,18 @@ def while_waiting(
         watching.join()
 
 
-class DownloadRate:
-    """Describes the progress of downloads: bytes, speed and time left."""
-
-    def __init__(self) -> None:
-        self._seen: dict[str, tuple[float, float, float, float]] = {}
-        """The first and the latest share of each, and when they came."""
-
-    def words(self, what: str, size: float, share: float) -> str:
-        now = time.monotonic()
-        began, first, at, latest = self._seen.get(what, (now, share, now, share))
-        if share != latest:
-            at, latest = now, share
-        self._seen[what] = began, first, at, latest
-        text = f"has {gib(share * size)} of {gib(size)}"
-        if latest > first and at > began:
-            speed = (latest - first) * size / (at - began)
-            text += f" ({gib(speed)}/s, {seconds((1 - share) * size / speed)} left)"
-        return text
-
-
-def loading(status: ClusterStatus, download_rate: DownloadRate | None = None) -> str:
+def loading(status: ClusterStatus) -> str:
     """List the stages that are loading, with their progress; by model."""
     by_model: dict[str, list[str]] = {}
     for node in status.nodes:
         for stage in node.stages:
             if stage.state == "loading":
-                text = _loads(node, stage, status, download_rate)
-                by_model.setdefault(clean(stage.model), []).append(text)
+                by_model.setdefault(clean(stage.model), []).append(_loads(node, stage))
     return "; ".join(f"{model}: {', '.join(parts)}" for model, parts in by_model.items())
 
 
-def _loads(
-    node: NodeView, stage: StageReport, status: ClusterStatus, download_rate: DownloadRate | None
-) -> str:
+def _loads(node: NodeView, stage: StageReport) -> str:
     name = f"{node.name} {node.label(stage.device)}".strip()
     who = f"{clean(name)} {layer_range(stage.start, stage.end)}"
-    model = next((each for each in status.models if each.name == stage.model), None)
-    if download_rate and model and model.layers and stage.load_step == "fetch":
-        size = model.size * (stage.end - stage.start) / model.layers
-        share = min(1.0, stage.progress / FETCH_SHARE)
-        return f"{who} {download_rate.words(f'{node.id} {who} {stage.model}', size, share)}"
     why = f" ({clean(stage.reason)})" if stage.reason else ""
     return f"{who} loads, {stage.progress:.0%}{why}"

@@ -220,6 +220,14 @@ class Scheduler:
         running = (each for each in self._running.values() if each.images and each.images_left)
         return self.image_cache.next_job([*filter(self.kv_cache.knows_start, running)])
 
+    def prefilled(self, number: int) -> int:
+        """How many tokens of a request's prompt are computed or cached: at least 1 once it runs,
+        and 0 again once all are."""
+        sequence = self._running.get(number)
+        if sequence is None or sequence.num_computed >= len(sequence.request.tokens):
+            return 0
+        return max(1, sequence.num_computed)
+
     def awaited_image(self, number: int) -> int:
         """Which of its images, counted from 1, a request cannot go on without; 0 if none."""
         sequence = self._running.get(number)

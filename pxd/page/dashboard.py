@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from pxd.cluster.records import StageReport
-from pxd.page.model_list import DiskItem, ModelListItem, disk_items, loaded_percent, model_items
+from pxd.page.model_list import DiskItem, ModelListItem, disk_items, model_items
 from pxd.units import layer_range
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.events import EventLine, event_lines
@@ -183,12 +183,9 @@ class _Builder:
             for kv in model.kv:
                 if kv.total and 1 - kv.free / kv.total >= FULL:
                     return f"The KV cache of {short_name(model.name)} is nearly full"
-        for model in self._status.models:
-            if (
-                model.state == "loading"
-                and (loaded := loaded_percent(self._status, model.name)) is not None
-            ):
-                return f"{loaded}% of {short_name(model.name)} is loaded"
+        for progress in self._status.progress.values():
+            if progress.label:
+                return str(progress)
         for model in self._status.models:
             slowest = {row.slowest: None for row in self._rows.pipelines(model) if row.slowest}
             if slowest:

@@ -5,7 +5,8 @@ import msgspec
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import clean
-from pxd.views.status_rows import brief_reason, stage_reports
+from pxd.views.progress import Progress
+from pxd.views.status_rows import brief_reason
 from pxd.views.status_text import format_context
 from pxd.views.status_types import ClusterStatus
 
@@ -19,9 +20,9 @@ class ModelListItem(msgspec.Struct, frozen=True):
     """The class that colours `state`."""
     facts: str
     copies: str
-    notes: list[str]
-    percent: int | None
-    """The progress of its download or load."""
+    note: str
+    progress: Progress
+    """Of its download or load."""
     can_pin: bool
     can_stop: bool
     removal: str
@@ -58,7 +59,7 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     facts += [clean(each) for each in abilities if each != "completion"]
     if aliases := [clean(alias) for alias, name in status.aliases.items() if name == model.name]:
         facts.append(f"also called {', '.join(aliases)}")
-    notes = stored.download_lines(status, model.name) or [clean(_note(status, model))]
+    note = "" if model.name in status.progress else clean(_note(status, model))
     is_staying = planned is not None and planned.state != "stopping"
     is_pinned = is_staying and planned is not None and not planned.on_demand
     tones = {"serving": "loaded", "failed": "failed", "no_memory": "failed", "on_disk": "idle"}
@@ -69,8 +70,8 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         tone=tones.get(model.state, ""),
         facts=" · ".join(facts),
         copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
-        notes=[each for each in notes if each],
-        percent=_percent(status, model),
+        note=note,
+        progress=status.progress.get(model.name, Progress()),
         can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
         can_stop=is_staying,
         removal=stored.removal_question(status, model.stored) if removable else "",
@@ -79,23 +80,3 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
 
 def _note(status: ClusterStatus, model: stored.ListedModel) -> str:
     return brief_reason(status, model.planned) if model.planned else model.note
-
-
-def loaded_percent(status: ClusterStatus, name: str) -> int | None:
-    """How much of a model its machines have loaded; None if not known."""
-    sizes = [(each.progress, each.end - each.start) for each in stage_reports(status, name)]
-    return _share([(share * layers, layers) for share, layers in sizes])
-
-
-def _share(parts: list[tuple[float, int]]) -> int | None:
-    total = sum(whole for _, whole in parts)
-    return round(sum(done for done, _ in parts) / total * 100) if total else None
-
-
-def _percent(status: ClusterStatus, model: stored.ListedModel) -> int | None:
-    if model.downloads:
-        return _share([(each.done, each.total) for each in model.downloads])
-    if model.planned and model.planned.state == "loading":
-        return loaded_percent(status, model.name)
-    added = model.added
-    return round(added.progress * 100) if added and added.state == "fetching" else None

@@ -8,6 +8,7 @@ from pxd.cluster.causes import NO_MEMORY, CauseCode
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
 from pxd.planning.model import EncoderTask, encoder_of
+from pxd.views.progress import Progress
 from pxd.wire import CollectiveKind, ModelOptions
 
 NodeState = Literal["alive", "suspect", "dead", "left"]
@@ -295,13 +296,14 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
 class AddedView(msgspec.Struct, frozen=True, kw_only=True):
     """A model that was added to this node with `pxd models add`. `progress` is from 0 to 1;
     `reason` says where it comes from, or why it cannot. `notes` are sentences for the user who
-    has just added it."""
+    has just added it. A `quantized` one is made from another model."""
 
     name: str
     state: Literal["fetching", "here", "failed"]
     progress: float = 0.0
     reason: str = ""
     notes: tuple[str, ...] = ()
+    quantized: bool = False
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):
@@ -409,6 +411,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The model of each alias."""
     downloads: list[DownloadView] = []
     added: list[AddedView] = []
+    progress: dict[str, Progress] = {}
+    """Of the models that are being downloaded or loaded."""
     pending: list[ModelView] = []
     """The models that are pinned or waited for, and that the plan does not have."""
     default_model: str = ""

@@ -157,16 +157,13 @@ def format_download(download: DownloadView) -> str:
     return f"{text}, {disk_size(speed)}/s, {seconds((download.total - download.done) / speed)} left"
 
 
-def download_lines(
-    status: ClusterStatus, model: str | None = None, node: str | None = None
-) -> list[str]:
-    """One line for each running download, or for those of `model` on `node`."""
+def download_lines(status: ClusterStatus) -> list[str]:
+    """One line for each running download."""
     names = machine_names(status)
     return [
         f"{names.get(each.node, 'a machine')} downloads {clean(each.model)}: "
         + format_download(each)
         for each in status.downloads
-        if model in (None, each.model) and node in (None, each.node)
     ]
 
 

@@ -53,6 +53,7 @@ from pxd.views.operation_types import (
     ModelChoiceResult,
     NodeRef,
 )
+from pxd.views.progress import Progress
 from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
@@ -74,7 +75,7 @@ TOKEN = "a-control-token-for-tests"
 
 PEERS = {name: f"12D3KooW{name.capitalize() * 8}" for name in ("anna", "ben", "carl", "dora")}
 
-Step = Delta | Exception | trio.Event | str
+Step = Delta | Exception | trio.Event | str | Progress
 """A piece of a scripted answer: something to say, to raise, to wait for, or why it waits."""
 
 
@@ -113,6 +114,8 @@ class FakeAnswer:
                 await step.wait()
             elif isinstance(step, str):
                 self.notice.set(step)
+            elif isinstance(step, Progress):
+                self.notice.set(self.notice.text, step)
             elif isinstance(step, Exception):
                 raise step
             else:

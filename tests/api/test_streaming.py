@@ -22,6 +22,7 @@ from pxd.api.app import create_app
 from pxd.api.streaming import BEGIN_S, KEEP_ALIVE_S, NOTICES
 from pxd.chat.tool_calls import CallDelta
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
+from pxd.views.progress import Progress
 
 from .fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step
 
@@ -179,6 +180,17 @@ async def test_comments_say_why_a_request_waits(
     comments = [(at, piece) for at, piece in request.pieces if piece.startswith(b":")]
     assert comments == [(at, b": waiting:" + said[at] + b"\n\n") for at in times]
     assert 3 + KEEP_ALIVE_S in dict(request.pieces)
+
+
+@pytest.mark.parametrize("headers", [[NOTICES], []])
+async def test_only_clients_that_ask_hear_of_progress(
+    autojump_clock: trio.testing.MockClock, headers: list[bytes]
+) -> None:
+    script = [(1, Progress("Reading", 5, "5%")), (BEGIN_S + 1, Delta("a", 1, "stop"))]
+    request = await run_with_pauses(autojump_clock, script, CHAT, *headers)
+    comment = b': progress: {"label":"Reading","percent":5,"note":"5%"}\n\n'
+    assert [piece for _, piece in request.pieces if piece[:1] == b":"] == [comment] * len(headers)
+    assert request.pieces[0][0] == (1 if headers else BEGIN_S)
 
 
 async def test_tokens_without_text_do_not_count_as_speech(

@@ -3,8 +3,7 @@
 import pytest
 
 from pxd.cli import progress
-from pxd.cluster.records import FETCH_SHARE, StageReport
-from pxd.views.status_types import ClusterStatus, ModelView, NodeView
+from pxd.views.progress import Progress
 
 
 def test_changed_numbers_alone_are_rarely_worth_a_line(
@@ -25,34 +24,10 @@ def test_changed_numbers_alone_are_rarely_worth_a_line(
     ]
 
 
-def test_a_download_shows_bytes_speed_and_time_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, download_rate = 0.0, progress.DownloadRate()
-    monkeypatch.setattr(progress.time, "monotonic", lambda: now)
-
-    def shown(share: float) -> str:
-        stage = StageReport(
-            model="m",
-            pipeline="p",
-            start=0,
-            end=2,
-            state="loading",
-            progress=share * FETCH_SHARE,
-            load_step="fetch",
-        )
-        model = ModelView(
-            name="m", state="loading", reason="", layers=4, pipelines=[], size=8 << 30
-        )
-        node = NodeView(
-            id="x", name="ben", state="alive", device="cpu", memory_gib=8.0, stages=[stage]
-        )
-        status = ClusterStatus(
-            self_id="x", leader=None, term=0, epoch=None, nodes=[node], models=[model]
-        )
-        return progress.loading(status, download_rate)
-
-    assert shown(0.25) == "m: ben 1–2 has 1.0 GiB of 4.0 GiB"
-    now = 10.0
-    after = "m: ben 1–2 has 2.0 GiB of 4.0 GiB (102 MiB/s, 20 s left)"
-    assert shown(0.5) == after
-    now = 15.0
-    assert shown(0.5) == after, "updates come only now and then"
+@pytest.mark.parametrize("width", [40, 80])
+def test_a_bar_takes_one_line(width: int) -> None:
+    state = Progress("Downloading " + "x" * 99, 50, "2.0 of 4.0 GiB, 20 s left")
+    line = progress.spinner_text(state, width).plain
+    assert len(line) <= width - 2
+    assert line.count("━") == line.count("─") > 0
+    assert width < 80 or line.endswith(state.note)

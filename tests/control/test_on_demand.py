@@ -38,6 +38,7 @@ from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.settings import Settings
+from pxd.views.progress import QUIET_S
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.views import Described, view
 
@@ -186,6 +187,30 @@ class Household(Leader):
 
     def context(self, name: str) -> int:
         return context_limits(self.model(name), self.cluster.members).advertised
+
+
+async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockClock) -> None:
+    async with Household().running() as house:
+        progress = house.loaders["b"].progress
+        for name in ("red", "green", "red"):
+            house.nursery.start_soon(house.request, name)
+            while house.views["b"].status(name).state != "loading":
+                await house.changed.event.wait()
+            assert progress.of(name).percent is None
+            await trio.sleep(QUIET_S)
+            for step, done, shown in [
+                ("fetch", 0.375, f"Downloading {name}: 75%"),
+                ("fetch", 0.5, f"Loading {name}"),
+                ("verify", 0.125, f"Loading {name}"),
+                ("load", 0.625, f"Loading {name}: 25%"),
+            ]:
+                for index, stage in enumerate(house.model(name).pipelines[0].stages):
+                    [report] = house.cluster.members[stage.node].record.stages
+                    changes = {"load_step": step, "progress": done + index / 32}
+                    house.record(stage.node, stages=(msgspec.structs.replace(report, **changes),))
+                assert str(progress.of(name)) == shown
+            await trio.sleep(LOAD_S)
+            assert progress.of_all([]) == {}
 
 
 async def test_the_least_recently_used_idle_model_makes_room(clock: MockClock) -> None:

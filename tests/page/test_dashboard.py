@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.page.dashboard import HUES, build_dashboard
+from pxd.views.progress import Progress
 from pxd.views.status_types import (
     AddedView,
     KvView,
@@ -44,8 +45,8 @@ SLOW_BEN = SpeedMetrics(
         ),
         (model(metrics=[PipelineMetrics(measured=SLOW_BEN)]), "ben limits the speed of demo"),
         (
-            replace(model(state="loading"), nodes=[node("anna", stage(0, 8, progress=0.25))]),
-            "25% of demo is loaded",
+            replace(model(state="loading"), progress={"demo": Progress("Loading demo", 25, "25%")}),
+            "Loading demo: 25%",
         ),
     ],
 )
@@ -91,16 +92,20 @@ def test_where_the_time_of_a_token_goes() -> None:
 
 
 def test_models_that_come_that_are_here_and_that_can_go() -> None:
-    half = stage(0, 6, state="loading", progress=0.5)
     copy = StoredCopy(node=node("anna").id, size=3 << 30, whole=True, external=2 << 30)
     status = replace(
         model(state="loading"),
-        nodes=[node("anna", half, stage(6, 8, progress=1.0))],
+        progress={"demo": Progress("Loading", 62), "copy": Progress("Downloading", 25)},
         stored=[StoredModel(name="small", complete=True, copies=[copy])],
         added=[AddedView(name="copy", state="fetching", progress=0.25)],
     )
     model_list = {
-        each.name: (each.can_pin, each.state, each.percent, each.removal.partition("? ")[2])
+        each.name: (
+            each.can_pin,
+            each.state,
+            each.progress.percent,
+            each.removal.partition("? ")[2],
+        )
         for each in build_dashboard(status).model_list
     }
     assert model_list == {

@@ -15,6 +15,7 @@ from pxd.cli.chat.conversation import Conversation
 from pxd.cli.chat.user_message import AttachedImage, UserMessage, read_image, with_images
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Node, UsageError, with_examples
+from pxd.views.progress import Progress
 from pxd.views.tables import GREY
 
 HELP = with_examples(
@@ -129,15 +130,15 @@ def _say(conversation: Conversation, question: UserMessage, timeout: float) -> N
             recent_reasoning = (recent_reasoning + reasoning)[-REASONING_CHARS:]
             show(f"thinking: {' '.join(recent_reasoning.split())}")
 
-        def wait(reason: str) -> None:
+        def wait(reason: str | Progress) -> None:
             nonlocal show, is_waiting
-            if reason and not is_waiting:
+            if str(reason) and not is_waiting:
                 # On a terminal the notice needs its own line. In a file the reply stays whole.
                 if sys.stdout.isatty() and not last.endswith("\n"):
                     print(flush=True)
                 is_waiting, show = True, waiting.enter_context(progress.shown())
-            if reason or (is_waiting and sys.stderr.isatty()):
-                show(reason and f"waiting: {reason}")
+            if is_waiting:
+                show(reason)
 
         if sys.stderr.isatty():
             conversation.on_reasoning = add_reasoning

@@ -18,7 +18,9 @@ from rich.syntax import ANSISyntaxTheme
 from rich.text import Text
 from rich.theme import Theme
 
+from pxd.cli.progress import spinner_text
 from pxd.views.formats import seconds
+from pxd.views.progress import Progress
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY
 
 EVERY_S = 0.1
@@ -119,7 +121,8 @@ class CompletionView:
     def __init__(self) -> None:
         self._console = Console(highlight=False, theme=THEME)
         self._spinner = Spinner("dots", style=BLUE)
-        self._words = self._reasoning = self._text = ""
+        self._waits: str | Progress = ""
+        self._reasoning = self._text = ""
         self._reasoning_since = self._drawn = 0.0
         self._printed = 0
         """Lines of `_text` that are printed permanently."""
@@ -146,20 +149,20 @@ class CompletionView:
         self._live.stop()
         self._print(rest)
 
-    def wait(self, reason: str) -> None:
+    def wait(self, reason: str | Progress) -> None:
         """Show why the completion waits, until more of it arrives or `reason` is empty."""
-        self._words = reason and f"waiting: {reason}"
+        self._waits = reason
         if reason and self._text:
             self._redraw()
 
     def add_reasoning(self, reasoning: str) -> None:
-        self._words = ""
+        self._waits = ""
         self._reasoning_since = self._reasoning_since or time.monotonic()
         self._reasoning = (self._reasoning + reasoning)[-REASONING_CHARS:]
 
     def add(self, piece: str) -> None:
         self._fold_reasoning()
-        self._words = ""
+        self._waits = ""
         self._text += piece
         if time.monotonic() - self._drawn >= EVERY_S:
             self._redraw()
@@ -215,13 +218,13 @@ class CompletionView:
             self._console.print(text, style=f"{GREY} italic")
 
     def _changing(self) -> RenderableType:
-        text = Text(self._words or ("thinking" if self._reasoning else ""), GREY)
+        text = spinner_text(self._waits or "thinking" * bool(self._reasoning), self._console.width)
         if self._text:
             # One line, for which `_max_lines` leaves room.
             text.truncate(self._console.width - 2, overflow="ellipsis")
         self._spinner.update(text=text)
         if self._text:
             end = SegmentLines(self._end, new_lines=True)
-            return Group(end, self._spinner) if self._words else end
+            return Group(end, self._spinner) if self._waits else end
         recent_reasoning = Text(" ".join(self._reasoning.split()), f"{GREY} italic")
         return Group(self._spinner, recent_reasoning) if self._reasoning else self._spinner

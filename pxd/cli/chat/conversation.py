@@ -10,7 +10,8 @@ import msgspec
 from pxd.cli.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import CommandError
-from pxd.views.formats import clean, clean_output, plural, rate, short_time
+from pxd.views.formats import clean_output, plural, rate, short_time
+from pxd.views.progress import Progress
 
 DEFAULT_RETRY_S = 2.0
 DEFAULT_TEMPERATURE = 0.7
@@ -43,8 +44,8 @@ class CompletionStats(msgspec.Struct):
 
 class Conversation:
     """Sends `options`, fields of the API, with every request. Passes reasoning to `on_reasoning`;
-    it is not part of the history. `on_wait` hears why the completion waits, or an empty string
-    when it no longer does."""
+    it is not part of the history. `on_wait` hears why the completion waits or how far that is, and
+    an empty string when it no longer does."""
 
     def __init__(
         self, client: Client, options: Mapping[str, object] | None = None, system: str | None = None
@@ -56,7 +57,7 @@ class Conversation:
         """Each message with its reply."""
         self.summary = CompletionStats()
         self.on_reasoning: Callable[[str], None] = lambda _: None
-        self.on_wait: Callable[[str], None] = lambda _: None
+        self.on_wait: Callable[[str | Progress], None] = lambda _: None
 
     def forget(self) -> None:
         """Start over; the system message stays."""
@@ -107,7 +108,8 @@ class Conversation:
 
     def _read(self, chunk: dict[str, Any], began: float) -> str:
         if "waiting" in chunk:
-            self.on_wait(clean(str(chunk["waiting"])))
+            state = chunk["waiting"]
+            self.on_wait(state if isinstance(state, Progress) else state and f"waiting: {state}")
         summary = self.summary
         summary.total = time.monotonic() - began
         if usage := chunk.get("usage"):
@@ -136,6 +138,6 @@ class Conversation:
             except DaemonError as error:
                 if error.code != "not_ready" or time.monotonic() >= deadline:
                     raise
-                self.on_wait(clean(str(error)))
+                self.on_wait(f"waiting: {error}")
                 pause = DEFAULT_RETRY_S if error.retry_after is None else error.retry_after
             time.sleep(max(0.0, min(pause, DEFAULT_RETRY_S, deadline - time.monotonic())))

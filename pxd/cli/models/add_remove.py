@@ -24,8 +24,9 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.views.formats import clean
+from pxd.views.progress import Progress
 from pxd.views.status_types import AddedView, ClusterStatus, Removed
-from pxd.views.stored import download_lines, removal_sentences
+from pxd.views.stored import removal_sentences
 
 ADD_HELP = with_examples(
     "Fetch all files of a model to this node, from other nodes or from the hub, so that others can "
@@ -89,27 +90,21 @@ def call_with_progress(
 ) -> ResponseT:
     """Call a route that makes the daemon look up a model, which takes minutes for a large one."""
 
-    def words(status: ClusterStatus) -> str:
-        coming = (_until_here(status, e.name) for e in status.added if e.state == "fetching")
-        return (
-            "; ".join(download_lines(status, node=status.self_id))
-            or clean(status.describing)
-            or next(coming, "waiting for the daemon")
-        )
+    def state(status: ClusterStatus) -> str | Progress:
+        # The model's name is not known yet.
+        names = [each.model for each in status.downloads if each.node == status.self_id]
+        names += [each.name for each in status.added if each.state == "fetching"]
+        bars = (status.progress[name] for name in names if name in status.progress)
+        return next(bars, None) or ("Checking the model" if status.describing else Progress())
 
-    with progress.while_waiting(client, words, quiet=quiet):
+    with progress.while_waiting(client, state, quiet=quiet):
         return client.control(f"models/{verb}", kind, body, no_timeout=True)
 
 
-def _until_here(status: ClusterStatus, name: str) -> str:
+def _until_here(status: ClusterStatus, name: str) -> str | Progress:
     view = next((each for each in status.added if each.name == name), None)
     if view is None:
         raise progress.CannotProceed(f"{clean(name)} was removed meanwhile")
     if view.state == "failed":
         raise progress.CannotProceed(f"{clean(name)} cannot be fetched: {clean(view.reason)}")
-    if view.state == "here":
-        return ""
-    if lines := download_lines(status, name, status.self_id):
-        return lines[0]
-    where = f", {clean(view.reason)}" if view.reason else ""
-    return f"{clean(name)} {view.progress:.0%} here{where}"
+    return "" if view.state == "here" else status.progress.get(name, Progress())

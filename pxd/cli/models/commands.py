@@ -38,9 +38,9 @@ from pxd.cluster.model_choice import AUTO, OFF
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
+from pxd.views.progress import Progress
 from pxd.views.status_text import StatusText, format_context, model_sentence
 from pxd.views.status_types import ClusterStatus, ModelView
-from pxd.views.stored import download_lines
 from pxd.wire import KvBits
 
 USE_HELP = with_examples(
@@ -141,8 +141,7 @@ def use(
     say(result, _chosen(result), as_json=as_json)
     if no_wait:
         return
-    download_rate = progress.DownloadRate()
-    served = partial(_until_served, chosen=result, download_rate=download_rate)
+    served = partial(_until_served, chosen=result)
     status = progress.wait(client, served, quiet=as_json)
     if only and result.outgoing:
         progress.wait(client, partial(_until_ended, chosen=result), quiet=as_json)
@@ -256,7 +255,9 @@ def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
     return f"unloading {clean(left[0])}" if left else ""
 
 
-def _until_decided(status: ClusterStatus, served: progress.Left, name: str, until: float) -> str:
+def _until_decided(
+    status: ClusterStatus, served: progress.Left, name: str, until: float
+) -> str | Progress:
     """Say what is left until a group is loaded or turned down. After `until`, only loading
     counts."""
     if left := served(status):
@@ -264,29 +265,23 @@ def _until_decided(status: ClusterStatus, served: progress.Left, name: str, unti
     [model] = (each for each in status.models if each.name == name)
     states = {stage.state for line in model.pipelines for stage in line}
     if states & {"planned", "loading", "testing"}:
-        return progress.loading(status) or f"{clean(name)} is loading"
+        return status.progress.get(name, Progress())
     return model.why_no_group if model.group_pending and time.monotonic() < until else ""
 
 
-def _until_served(
-    status: ClusterStatus, chosen: ModelChoiceResult, download_rate: progress.DownloadRate
-) -> str:
+def _until_served(status: ClusterStatus, chosen: ModelChoiceResult) -> str | Progress:
     """Say what is still missing; empty once the model is served. Raises
     `progress.CannotProceed`."""
     name = chosen.model
     model = next((each for each in status.models if each.name == name), None)
     if model is None or model.options != chosen.options:
-        return f"{clean(name)} is being planned"
-    if model.state == "loading" and (lines := download_lines(status, name)):
-        return "; ".join(lines)
+        return status.progress.get(name, Progress())
     if model.state == "serving" and model.pipelines:
         starting = any(stage.state != "ready" for stage in model.pipelines[0]) and model.retiring
-        return progress.loading(status, download_rate) if starting else ""
+        return status.progress.get(name, "") if starting else ""
     if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
         still = [f"it stays loaded with {format_context(model)}"] if model.context else []
         reason = "; ".join((model.reason, *model.lacks, *still))
         raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
-    return (
-        progress.loading(status, download_rate) or f"{model_sentence(model)}: {clean(model.reason)}"
-    )
+    return status.progress.get(name) or f"{model_sentence(model)}: {clean(model.reason)}"

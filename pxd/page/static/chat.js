@@ -232,9 +232,15 @@ function view(number) {
   return made
 }
 
+const progressBar = ({ label, percent, note }) => make('span', { className: 'waiting-bar' },
+  make('span', { role: 'status' }, label), make('span', {}, note),
+  make('progress', { max: 100, ariaLabel: label, ...(percent === null ? {} : { value: percent }) }))
+
 function remarks(turn) {
   const found = []
-  if (waits.get(turn)) found.push(make('span', { className: 'recovered', role: 'status' }, `Waiting: ${waits.get(turn)}`))
+  const wait = waits.get(turn)
+  if (wait?.label) return [progressBar(wait)]
+  if (wait && typeof wait === 'string') found.push(make('span', { role: 'status' }, `Waiting: ${wait}`))
   if (turn.remark) found.push(turn.remark)
   if (turn.error) found.push(make('strong', {}, turn.error))
   if (turn.end === 'stopped') found.push('stopped')
@@ -242,7 +248,7 @@ function remarks(turn) {
   if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this reply. Generation resumed where it had stopped.' }, '↷ moved to other machines and resumed'))
   if (turn.model && turn.end) found.push(turn.model.split('/').pop())
   if (turn.speed) found.push(`${turn.speed >= 10 ? turn.speed.toFixed(0) : turn.speed.toFixed(1)} tokens/s`)
-  if (turn.tokens) found.push(`${turn.tokens} tokens`)
+  if (turn.tokens) found.push(`${turn.tokens} token${turn.tokens === 1 ? '' : 's'}`)
   if (turn.first) found.push(`first token after ${turn.first.toFixed(1)} s`)
   return found.flatMap((each, number) => number ? [' · ', each] : [each])
 }

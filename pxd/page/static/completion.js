@@ -4,7 +4,7 @@ import { make } from './dom.js'
 import { request } from './node.js'
 
 // Yields the events of a stream. `{ recovered: true }` means that the cluster changed, and generation resumed.
-// `{ waiting }` says why the request waits, and is empty once it no longer does.
+// `{ waiting }` says why the request waits, and is empty once it no longer does; or it is `{ label, percent, note }`, for a bar.
 export async function* ask(body, signal) {
   const response = await request('/v1/chat/completions',
     { ...body, stream: true, stream_options: { include_usage: true } }, signal)
@@ -19,6 +19,7 @@ export async function* ask(body, signal) {
       if (line === 'data: [DONE]') return
       if (line.startsWith(': recovered')) yield { recovered: true }
       if (line.startsWith(': waiting:')) yield { waiting: line.slice(10).trim() }
+      if (line.startsWith(': progress:')) yield { waiting: JSON.parse(line.slice(11)) }
       if (!line.startsWith('data: ')) continue
       const event = JSON.parse(line.slice(6))
       if (event.error) throw new Error(event.error.message)

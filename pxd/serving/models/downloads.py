@@ -206,7 +206,8 @@ class Downloads:
         """Fetch a model. Returns the seconds until the next try; 0 if it is complete."""
 
         def progress(done: float, text: str = "") -> None:
-            self._show(name, state="fetching", progress=done, reason=text)
+            quantized = name in self._recipes
+            self._show(name, state="fetching", progress=done, reason=text, quantized=quantized)
 
         try:
             if recipe := self._recipes.get(name):

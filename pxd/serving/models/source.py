@@ -520,7 +520,7 @@ class Step:
 
     def downloaded(self, done: float) -> None:
         """Note the progress of weights without an index. May be called from any thread."""
-        self.text = f"fetching its weights, which have no index; {done:.0%} are here"
+        self.text = f"downloading, {done:.0%} done"
 
 
 def _lacks_small_files(directory: Path) -> bool:

@@ -77,7 +77,16 @@ MIN_TOKENS = 1 << 10
 class _Client:
     """Where a request's tokens go, and what it counts for in the head's quota."""
 
-    __slots__ = ("index", "ingress", "request", "source", "tenant", "tokens", "waits_since")
+    __slots__ = (
+        "index",
+        "ingress",
+        "prefilled",
+        "request",
+        "source",
+        "tenant",
+        "tokens",
+        "waits_since",
+    )
 
     def __init__(self, ingress: str, submission: Submission, now: float) -> None:
         self.ingress, self.request = ingress, submission.request
@@ -85,6 +94,8 @@ class _Client:
         self.waits_since: float | None = now
         """None once it has been in a step."""
         self.index = submission.generated
+        self.prefilled = 0
+        """As last reported."""
         held = len(submission.tokens) + len(scored_tokens(submission.task))
         self.tokens = max(held, MIN_TOKENS)
 
@@ -497,11 +508,18 @@ class Head:
         for number in list(self._clients):
             self._fail(number, not_started if number in queued else failure)
 
-    def heartbeat(self) -> None:
-        """Report to every ingress that its requests are still running, and how far they are."""
+    def heartbeat(self, *, only_advances: bool = False) -> None:
+        """Report to every ingress that its requests are still running, and how far they are; or
+        only of those whose prefill has advanced."""
+        scheduler = self._scheduler
         for number, client in list(self._clients.items()):
-            image = self._scheduler.awaited_image(number) if self._scheduler else 0
-            output = Output(request=client.request, index=client.index, awaited_image=image)
+            prefilled = scheduler.prefilled(number) if scheduler else 0
+            if only_advances and prefilled <= client.prefilled:
+                continue
+            client.prefilled, image = prefilled, scheduler.awaited_image(number) if scheduler else 0
+            output = Output(
+                request=client.request, index=client.index, awaited_image=image, prefilled=prefilled
+            )
             self._outbox.put(client.ingress, output)
 
     def report(self) -> HeadReport:

@@ -21,6 +21,7 @@ from pxd.wire import (
 )
 
 HEARTBEAT_S = 5.0
+PROGRESS_PER_HEARTBEAT = 5
 
 
 class HeadHost:
@@ -52,9 +53,10 @@ class HeadHost:
     async def run(self) -> None:
         """Send heartbeats to ingresses, until cancelled."""
         while True:
-            await trio.sleep(HEARTBEAT_S)
-            for head in list(self._heads.values()):
-                head.heartbeat()
+            for left in reversed(range(PROGRESS_PER_HEARTBEAT)):
+                await trio.sleep(HEARTBEAT_S / PROGRESS_PER_HEARTBEAT)
+                for head in list(self._heads.values()):
+                    head.heartbeat(only_advances=left > 0)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan: keep the heads that it still needs, close others, start new ones."""

@@ -17,6 +17,7 @@ from pxd.wire import (
 
 MEASURED_EVERY_S = 5.0
 """Measurements are published this rarely because a record travels to every node."""
+PROGRESS_EVERY_S = 1.0
 
 
 class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,6 +51,7 @@ class StageReporter:
         self._changed = changed
         self._failed_steps = Counter[NackCode]()
         self._measured_at = -math.inf
+        self._progress_at = trio.current_time()
 
     def set(self, **changes: object) -> None:
         """Change fields of the report."""
@@ -83,8 +85,10 @@ class StageReporter:
         # Events and errors quote the reason, so it goes on naming the cause of a restart.
         reason = report.reason if report.state == "restarting" else reason
         is_new = (step, reason) != (report.load_step, report.reason)
-        # A record travels to every node, so small advances are not worth a new version.
-        if is_new or done - report.progress >= 0.05 or done >= 1.0:
+        # A record travels to every node, so small advances are worth a new version only rarely.
+        is_due = trio.current_time() >= self._progress_at + PROGRESS_EVERY_S
+        if is_new or done - report.progress >= (0.001 if is_due else 0.05) or done >= 1.0:
+            self._progress_at = trio.current_time()
             self.set(load_step=step, progress=min(max(done, 0.0), 1.0), reason=reason)
 
     def step_failed(self, code: NackCode) -> None:

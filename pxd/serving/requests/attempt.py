@@ -11,6 +11,7 @@ from pxd.cluster.pipeline_status import Members, stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.notice import WaitNotice
+from pxd.views.progress import ProgressEstimator
 from pxd.wire import Failure, Output
 
 log = logging.getLogger("pxd.serving.ingress")
@@ -62,6 +63,7 @@ class RequestAttempt:
         self.files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
         self._silence = self._encoding = self._before_encoding = ""
+        self._prefill = ProgressEstimator(self.began)
         self._unread, self._holder = unread, holder or name
         self.arrived = self.began
         """When the output that was taken last arrived."""
@@ -73,6 +75,8 @@ class RequestAttempt:
         if self.lost:
             return
         self._report_encoding(output.awaited_image)
+        if output.prefilled and not output.awaited_image:
+            self._report_prefill(output.prefilled)
         if output.failure is not None or self._unread.acquire(self._holder, size_of(output)):
             self._send.send_nowait((trio.current_time(), output))
             if output.finish is not None or output.failure is not None:
@@ -93,9 +97,15 @@ class RequestAttempt:
 
     def report_silence(self, text: str) -> None:
         """Tell the client who does not answer; empty takes that back."""
-        if text or self.notice.text == self._silence:
+        if text or (self._silence and self.notice.text == self._silence):
             self.notice.set(text)
         self._silence = text
+
+    def _report_prefill(self, tokens: int) -> None:
+        now, done = trio.current_time(), tokens / self.tokens
+        progress = self._prefill.update(now, "Reading the conversation", done)
+        if progress.label:
+            self.notice.set(self.notice.text, progress)
 
     def _report_encoding(self, image: int) -> None:
         """Tell the client which image the request waits for; 0 restores the earlier notice."""

@@ -15,6 +15,7 @@ import trio
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.records import MAX_DEMANDS, ModelDemand
 from pxd.serving.cluster import ChangeSignal, Cluster
+from pxd.serving.model_progress import ModelProgress
 from pxd.serving.models.stored import stored_models
 from pxd.serving.requests.embedding import check_capability
 from pxd.serving.requests.find_model import find_model
@@ -28,12 +29,14 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
+from pxd.views.progress import Progress
 from pxd.wire import MAX_CONTEXT
 
 FIND_TIMEOUT_S = 30.0
 """How long a request waits until a node that has just started knows the cluster's models."""
 STALL_TIMEOUT_S = 600.0
 """How long a request waits for a load that makes no progress."""
+PROGRESS_EVERY_S = 1.0
 HOLD_S = 0.5
 """A model counts as running for so long after a request, so that a client that sends one after the
 other does not change the record with each."""
@@ -108,6 +111,7 @@ class ModelLoader:
         self._serial = 0
         self._ended = ChangeSignal()
         self._obstacles = Obstacles(cluster)
+        self.progress = ModelProgress(cluster)
 
     async def run(self) -> None:
         """Publish that models have become idle, until cancelled."""
@@ -193,7 +197,11 @@ class ModelLoader:
         return ModelHold(name, self._hold_changed)
 
     async def wait(
-        self, hold: ModelHold, tokens: int, say: Callable[[str], None], deadline: float
+        self,
+        hold: ModelHold,
+        tokens: int,
+        say: Callable[[str, Progress | None], None],
+        deadline: float,
     ) -> None:
         """Wait until a pipeline can take a prompt of so many `tokens`, or none ever will for its
         length. The hold is then running. `say` is told what it waits for.
@@ -218,9 +226,11 @@ class ModelLoader:
                 raise DeadlineExceeded(f"the request's time was over: {obstacle.text}")
             if now >= stalled_at:
                 raise NotReady(f"{obstacle.text}, but makes no progress; see `pxd status`")
-            say(obstacle.text)
+            progress = None if obstacle.is_turn else self.progress.of(name)
+            say(obstacle.text, progress)
             hold.set("waiting", tokens)
-            with trio.move_on_at(min(until, deadline, stalled_at)):
+            again = now + PROGRESS_EVERY_S if progress else math.inf
+            with trio.move_on_at(min(until, deadline, stalled_at, again)):
                 await changed.wait()
 
     def stop(self, name: str) -> None:
@@ -289,6 +299,7 @@ class ModelLoader:
     def on_change(self) -> None:
         """Bring the demands in this node's record up to date, and obey commands to stop."""
         self._obstacles.on_change()
+        self.progress.on_change()
         demands = []
         for name, requests in self._requests.items():
             self._end_stopped(name, requests)

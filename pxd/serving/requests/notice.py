@@ -1,12 +1,14 @@
 """Carries to a request's client why the request is waiting, such as for a recovery or a load."""
 
 from pxd.serving.cluster import ChangeSignal
+from pxd.views.progress import Progress
 
 MAX_NOTICE = 400
 
 
 class WaitNotice:
     """`text` says why a request waits now, in one line for people; empty while it does not.
+    While there is `progress`, pxd's own clients show that instead.
 
     Whoever makes the request wait sets it, and clears it afterwards. A streamed response passes
     every change on: see `pxd.api.streaming`.
@@ -14,11 +16,12 @@ class WaitNotice:
 
     def __init__(self) -> None:
         self.text = ""
+        self.progress: Progress | None = None
         self.changed = ChangeSignal()
 
-    def set(self, text: str) -> None:
+    def set(self, text: str, progress: Progress | None = None) -> None:
         # Names come from other machines, and a line break would end the stream's comment.
         text = text and " ".join(text.split())[:MAX_NOTICE]
-        if text != self.text:
-            self.text = text
+        if (text, progress) != (self.text, self.progress):
+            self.text, self.progress = text, progress
             self.changed.notify()

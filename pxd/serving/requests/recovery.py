@@ -46,6 +46,7 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.model_loader import ModelHold, ModelLoader
 from pxd.serving.requests.output_text import OutputText, with_pieces
 from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS
+from pxd.views.progress import Progress
 from pxd.wire import (
     MAX_EOS_TOKENS,
     MAX_TIMEOUT_S,
@@ -239,8 +240,9 @@ class RequestStream:
         began, tries = trio.current_time(), 0
         tried: set[str] = set()
 
-        def say(why: str) -> None:
-            request.notice.set(f"{INTERRUPTED}: {why}" if self._failed.is_interrupted else why)
+        def say(why: str, progress: Progress | None = None) -> None:
+            text = f"{INTERRUPTED}: {why}" if self._failed.is_interrupted else why
+            request.notice.set(text, progress)
 
         while True:
             paused_at = trio.current_time()

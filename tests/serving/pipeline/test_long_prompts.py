@@ -6,6 +6,7 @@ from trio.testing import MockClock
 
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, Tenant
+from pxd.serving.requests.notice import WaitNotice
 from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.engine.configs import with_capabilities
 from tests.serving import harness
@@ -95,6 +96,22 @@ async def test_stages_do_not_idle_while_pieces_of_a_prompt_travel(clock: MockClo
         began = trio.current_time()
         assert (await ask(cluster.nodes["a"], LONG, 1))[0] == expected(LONG, 1, 2)
         assert trio.current_time() - began < 1.1 * LONG_S
+
+
+async def test_a_long_prompt_has_a_bar_until_its_first_token(clock: MockClock) -> None:
+    cluster, notice, shown = slow_cluster(), WaitNotice(), []
+    notice.changed.notify = lambda: shown.append(notice.progress)  # type: ignore[method-assign]
+    for node in cluster.nodes.values():
+        node.pace *= 4
+    async with cluster.running():
+        await cluster.ready(cluster.publish("a", "b"))
+        ingress, generation = cluster.nodes["c"].ingress, Generation(max_tokens=1)
+        async with await ingress.generate(None, prompt(LONG), generation, notice=notice) as answer:
+            assert [delta async for delta in answer]
+    *bars, last = shown
+    assert [bar.percent for bar in bars] == sorted(bar.percent for bar in bars)
+    assert any(bar.note.endswith(" s left") for bar in bars)
+    assert last is None
 
 
 async def test_a_node_that_dies_during_a_long_prompt_costs_a_pause(clock: MockClock) -> None:
