@@ -207,7 +207,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     slow: Measure = 0.0
     """How many times longer than usual its steps take now; 0 if they are normal."""
     untested: bool = False
-    """Stage 0: the pipeline has not passed its self-test yet, and takes no requests until then."""
+    """Stage 0: the pipeline takes no requests, as it waits for its self-test or has failed it."""
     warning: Reason = ""
     """Stage 0: what the self-test found."""
 

@@ -20,6 +20,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.array_ops import Array
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.fast_paths import record_fast_path, try_fast_path
+from pxd.executors.findings import check_once
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
 from pxd.executors.sampler import PendingSamples, Sampler
@@ -149,7 +150,8 @@ def open_async_decoder(
         for size in range(1, min(2, runner.kv_cache.spec.capabilities.max_requests or 2) + 1):
             with runner.kv_cache.scratch():
                 forward = partial(_forward_after_a_miss, runner)
-                Validator(runner, TOLERANCE).check_decoding(FAST_PATH, forward, size)
+                check = Validator(runner, TOLERANCE).check_decoding
+                check_once(f"{FAST_PATH} of {size}", partial(check, FAST_PATH, forward, size))
 
     if not try_fast_path(FAST_PATH, validate):
         return None

@@ -36,15 +36,17 @@ LOGPROB_TOLERANCE = 0.2
 class HealthCheck:
     """Keeps an engine's results at load, and compares later ones with them."""
 
-    def __init__(self, engine: "Engine | EncoderEngine", first_layer: int) -> None:
-        """Raises `ExecutorError` if the engine cannot run the probe."""
+    def __init__(
+        self, engine: "Engine | EncoderEngine", first_layer: int, earlier: ProbeResult | None = None
+    ) -> None:
+        """`earlier` is the baseline of an earlier load. Raises `ExecutorError` if the engine cannot
+        run the probe."""
         self._engine = engine
         self._damage_reported = 0
         self.fault = ""
         """What a check has found; empty while none has failed."""
-        self._references: dict[int, ProbeResult | None] = {}
-        self.begin_at(first_layer)
-        self.baseline = self._references[first_layer]
+        self._layer, self.baseline = first_layer, self._reference(earlier)
+        self._references = {first_layer: self.baseline}
 
     def begin_at(self, layer: int) -> None:
         """Note the first layer that the engine runs now. Raises `ExecutorError`."""
@@ -52,9 +54,12 @@ class HealthCheck:
         if layer not in self._references:
             self._references[layer] = self._reference()
 
-    def _reference(self) -> ProbeResult | None:
+    def _reference(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
         try:
-            first, second = _probe(self._engine), _probe(self._engine)
+            first = _probe(self._engine)
+            if earlier is not None and _is_close(first, earlier):
+                return first
+            second = _probe(self._engine)
         except StepRejected as error:
             if error.code not in ("not-finite", "out-of-memory"):
                 raise ExecutorError(f"it cannot compute: {error.reason}") from error

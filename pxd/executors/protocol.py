@@ -40,12 +40,32 @@ class ModelRefused(ExecutorError):
     """The executor would compute these files wrongly, so another try does not help."""
 
 
+class Mismatch(ModelRefused):
+    """Two ways to compute the same differ by more than rounding explains."""
+
+
 class GpuUnusable(ExecutorError):
     """The worker's library finds no GPU, though the daemon counts on one."""
 
 
 class ExecutorDied(Exception):
     """The worker process is gone or hung, and everything it held is lost."""
+
+
+class ProbeResult(msgspec.Struct, frozen=True):
+    """The result of a health check's probe: `hidden` states as float32, or from the last stage
+    a `token` and its `logprobs`."""
+
+    hidden: bytes = b""
+    token: int = 0
+    logprobs: Logprobs | None = None
+
+
+class Findings(msgspec.Struct, frozen=True):
+    """What the trials at a load have found; see `findings.py`."""
+
+    baseline: ProbeResult | None = None  # None if it was not finite or not repeatable
+    outcomes: dict[str, bytes] = {}
 
 
 class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +85,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     offload_owner: tuple[str, int] = ("", 0)  # the model's name, and the stage's device
     shard: Shard | None = None  # None unless the stage is a group
     collective: CollectiveKind = "tls"  # for that TP group's all-reduces
+    findings: Findings = Findings()  # of an earlier load of the same
 
     @property
     def scratch_bytes(self) -> int:
@@ -77,22 +98,13 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.working_bytes // 2
 
 
-class ProbeResult(msgspec.Struct, frozen=True):
-    """The result of a health check's probe: `hidden` states as float32, or from the last stage
-    a `token` and its `logprobs`."""
-
-    hidden: bytes = b""
-    token: int = 0
-    logprobs: Logprobs | None = None
-
-
 class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a loaded stage offers."""
 
     capabilities: Capabilities
     clipped: bool = False  # see `CacheSize`
     fast_paths: tuple[FastPath, ...] = ()
-    baseline: ProbeResult | None = None  # None if it was not finite or not repeatable
+    findings: Findings = Findings()
 
 
 class CacheSize(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from functools import partial
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
+from pxd.executors.findings import once
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import ModelRunner
 from pxd.wire import MAX_DRAFT_TOKENS
@@ -41,16 +42,20 @@ def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], N
     capacity = min(runner.kv_cache.spec.capabilities.kv_tokens, runner.config.max_model_len)
     if capacity < tokens:
         return BLOCK_TOKENS
-    while True:
+
+    def trial(count: int) -> tuple[int, float]:
         began = time.monotonic()
+        return runner.ops.peak_bytes(partial(prefill, count)), time.monotonic() - began
+
+    while True:
         try:
-            peak = runner.ops.peak_bytes(partial(prefill, tokens))
+            peak, seconds = once(f"{tokens} tokens", tuple[int, float], partial(trial, tokens))
         except StepRejected as error:
             if error.code != "out-of-memory":
                 raise
             # Other programs may free some, and the head makes steps smaller if they do not.
             return max(BLOCK_TOKENS, tokens // GROWTH)
-        slow = runner.ops.on_cpu and time.monotonic() - began > CPU_TRIAL_S
+        slow = runner.ops.on_cpu and seconds > CPU_TRIAL_S
         each = peak // tokens or UNMEASURED_COPIES * hidden_bytes
         fitting = budget // (each + FRAME_COPIES * hidden_bytes)
         longer = min(GROWTH * tokens, max(fitting, BLOCK_TOKENS), capacity)

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.probe import encode_inputs
-from pxd.executors.protocol import ModelRefused
+from pxd.executors.protocol import Mismatch
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
@@ -46,10 +46,6 @@ class Span(NamedTuple):
     prompt: int
     start: int
     end: int
-
-
-class Mismatch(ModelRefused):
-    """Two ways to compute the same differ by more than rounding explains."""
 
 
 def token_by_token(*spans: Span) -> list[list[Span]]:

@@ -22,12 +22,14 @@ from pxd.executors.backends import Backend
 from pxd.executors.encoder_engine import EncoderEngine
 from pxd.executors.encoder_files import is_encoder
 from pxd.executors.engine import Engine
+from pxd.executors.findings import remembering
 from pxd.executors.group.membership import GroupMembership
 from pxd.executors.health_check import HealthCheck
 from pxd.executors.heartbeat import Heartbeat
 from pxd.executors.image_thread import ImageThread
 from pxd.executors.protocol import (
     ExecutorError,
+    Findings,
     GpuUnusable,
     LoadSpec,
     ModelDescription,
@@ -268,6 +270,13 @@ class Worker:
                 return Measured(self._measure())
 
     def _load(self, spec: LoadSpec) -> StageInfo:
+        with remembering(spec.findings.outcomes) as outcomes:
+            info = self._load_stage(spec)
+        assert self._health_check is not None
+        findings = Findings(self._health_check.baseline, outcomes)
+        return msgspec.structs.replace(info, findings=findings)
+
+    def _load_stage(self, spec: LoadSpec) -> StageInfo:
         # Once it holds a stage, the sandbox lets it read no other model.
         if self._health_check is None and is_encoder(Path(spec.path)):
             return self._load_encoder(spec)
@@ -281,7 +290,8 @@ class Worker:
         memory.release()
         with memory.unpooled():
             info = engine.load(spec, self._progress)
-        self._health_check, self._group = HealthCheck(engine, spec.start), group
+        self._health_check = HealthCheck(engine, spec.start, spec.findings.baseline)
+        self._group = group
         if engine.runner is not None and engine.runner.config.needs_heartbeat:
             self._heartbeat = Heartbeat(engine.runner.ops)
         if engine.runner is not None and (encode := engine.runner.config.encode_image):
@@ -292,14 +302,14 @@ class Worker:
             capabilities = msgspec.structs.replace(info.capabilities, **limits)
             info = msgspec.structs.replace(info, capabilities=capabilities)
         memory.release()
-        return msgspec.structs.replace(info, baseline=self._health_check.baseline)
+        return info
 
     def _load_encoder(self, spec: LoadSpec) -> StageInfo:
         with memory.unpooled():
             engine = self._backend.encoder_engine(spec, self._progress)
-        self._engine, self._health_check = engine, HealthCheck(engine, 0)
+        self._engine, self._health_check = engine, HealthCheck(engine, 0, spec.findings.baseline)
         memory.release()
-        return msgspec.structs.replace(engine.info, baseline=self._health_check.baseline)
+        return engine.info
 
     def _measure(self) -> Device:
         """Where the device uses the host's memory, its overhead includes this process as it is when

@@ -11,6 +11,7 @@ Weights that have matched are read again only if their file's stamp changes, and
 import errno
 import hashlib
 import logging
+import math
 import os
 import re
 import threading
@@ -117,10 +118,11 @@ def verify_weights(
     digests: Path,
     progress: Callable[[float], None],
     vision: bool = False,
+    again: bool = False,
 ) -> str:
-    """Check the files with what `ModelFiles.tensors_for` names, unless they have matched before and
-    are unchanged. Returns what is damaged; empty if nothing is. In a copy and in the hub's cache,
-    that is missing from now on.
+    """Check the files with what `ModelFiles.tensors_for` names, only `again` if they have matched
+    before and are unchanged. Returns what is damaged; empty if nothing is. In a copy and in the
+    hub's cache, that is missing from now on.
 
     `digests` is as for `ChunkedFile`. `progress` gets the fraction done, from any thread; if
     it raises, the check stops. Raises `ModelError`, also for damage that no fetching repairs.
@@ -129,7 +131,7 @@ def verify_weights(
     tensors = model_files.tensors_for(start, end, vision=vision)
     paths = sorted({directory / model_files.shards[tensor] for tensor in tensors})
     with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
-        return _Check(digests, progress, pool.map).run(paths, tensors)
+        return _Check(digests, progress, pool.map, math.inf if again else 0.0).run(paths, tensors)
 
 
 def scrub_weights(
@@ -143,19 +145,19 @@ def scrub_weights(
     return _Check(digests, progress, map, since).run(paths, frozenset()) if paths else ""
 
 
-class MappedFiles:
-    """The GGUF files in a directory. An executor maps them, so it computes with whatever is written
-    into them later."""
+class WeightStamps:
+    """The stamps of the weights files in a directory. An executor maps GGUF files, so it computes
+    with whatever is written into them later."""
 
     def __init__(self, directory: Path) -> None:
-        self.paths = weight_files(directory) if is_gguf(directory) else []
-        self._stamps = {path: _stamp_of(path) for path in self.paths}
+        self.are_mapped = is_gguf(directory)
+        self.stamps = {path: _stamp_of(path) for path in weight_files(directory)}
 
     def were_overwritten(self) -> bool:
         """Whether anybody but pxd has changed one since the last call. A file that was deleted or
         replaced by another stays as it was for those who have mapped it."""
-        before, self._stamps = self._stamps, {path: _stamp_of(path) for path in self.paths}
-        for path, now in self._stamps.items():
+        before, self.stamps = self.stamps, {path: _stamp_of(path) for path in self.stamps}
+        for path, now in self.stamps.items():
             if (old := before[path]) and now and now != old and now[0] == old[0]:
                 with suppress(ModelError, OSError):  # It is unreadable now.
                     if is_filled(path) and ChunkedFile(path).is_verified():

@@ -56,6 +56,7 @@ class ModelLibrary:
         self._sources = sources
         self.store = ModelStore(root / "models")
         self.digests = root / "digests"
+        self.checks = root / "checks"
         self._links = root / "gguf"
 
     def clean_up(self) -> None:

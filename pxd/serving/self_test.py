@@ -1,23 +1,31 @@
-"""Tests every new pipeline with a few prompts before it serves clients.
+"""Tests a new pipeline with a few prompts, unless the same one has passed before.
 
 It asks the model how plain sentences end. A sound model ranks the right token among the likeliest.
 With damaged weights, or with the wrong configuration or tokenizer, that token can rank anywhere.
 The requests are ordinary ones, so they also test all stages and the links between them.
+
+A pipeline takes over from another only after its test. But clients never wait for one: if nothing
+else serves them, they go first, and show by themselves whether the pipeline can answer at all.
 """
 
 import logging
+import math
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+import msgspec
 import trio
 
 from pxd.chat.probes import ProbePrompts
-from pxd.cluster.plans import PipelinePlan
+from pxd.cluster.demand import ModelUse
+from pxd.cluster.pipeline_status import head_report, pipeline_status
+from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.models.errors import CodeRefused, ModelError
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
+from pxd.serving.models.check_results import key_of
 from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.attempt import RequestAttempt
@@ -27,6 +35,8 @@ log = logging.getLogger("pxd.serving.selftest")
 
 AGAIN_S = 10.0
 TIMEOUT_S = 300.0
+IDLE_S, MAX_DELAY_S = 5.0, 60.0
+"""A pipeline that serves is tested once its model has been idle so long, or after so long."""
 LIKELIEST = 10
 MIN_RIGHT = 0.75
 
@@ -63,6 +73,12 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
     return LIKE_NOISE
 
 
+class Verdict(msgspec.Struct, frozen=True):
+    """Of a pipeline that could answer."""
+
+    warning: str
+
+
 class SelfTest:
     """Tests the pipelines that begin at this node."""
 
@@ -70,6 +86,7 @@ class SelfTest:
         self._cluster = cluster
         self._heads, self._stages, self._tokenizers = plane.heads, plane.stages, tokenizers
         self._dispatch = plane.ingress.dispatch
+        self._results = plane.stages.models.check_results
         self._known: set[str] = set()
         plane.stages.requires_self_test = True
 
@@ -85,14 +102,82 @@ class SelfTest:
                 await event.wait()
 
     async def _test(self, key: str) -> None:
-        failures = 0
-        while (head := self._heads.reports().get(key)) is not None:
+        # Results are published in the first stage's report.
+        if not (planned := await self._until(key, self._is_reported)):
+            return
+        conditions = self._conditions(*planned)
+        if earlier := await self._results.get(conditions, Verdict):
+            self._stages.publish_test(key, passed=True, warning=earlier.warning)
+            if not earlier.warning:
+                return  # The cause of a warning may be gone, on any of the nodes.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._let_clients_in, key)
+            verdict = await self._find_verdict(key)
+            nursery.cancel_scope.cancel()
+        if verdict is not None and verdict != earlier:
+            await self._results.put(conditions, verdict)
+
+    def _conditions(self, model: ModelPlan, pipeline: PipelinePlan) -> str:
+        """The key for a verdict."""
+        members, stages = self._cluster.members, []
+        for stage in pipeline.stages:
+            for rank in stage.ranks:
+                software = member.record.software if (member := members.get(rank.node)) else ""
+                stages.append((stage.start, stage.end, rank.node, rank.device, software))
+        return key_of(model.spec.revision, model.variant_id, stages)
+
+    async def _until(
+        self, key: str, holds: Callable[[ModelPlan, PipelinePlan], bool]
+    ) -> tuple[ModelPlan, PipelinePlan] | None:
+        """Wait until something holds for a pipeline; None if it ends before."""
+        while key in self._heads.reports():
             event = self._cluster.changed.event
-            found = self._cluster.plan.pipeline(key) if self._cluster.plan else None
-            if head.kv is None or found is None:
-                await event.wait()
-                continue
-            model, pipeline = found
+            planned = self._cluster.plan.pipeline(key) if self._cluster.plan else None
+            if planned is not None and holds(*planned):
+                return planned
+            await event.wait()
+        return None
+
+    def _is_reported(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        return head_report(pipeline, self._cluster.members) is not None
+
+    def _is_loaded(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        return self._heads.reports()[pipeline.id].kv is not None
+
+    def _is_awaited(self, model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        members = self._cluster.members
+        report = head_report(pipeline, members)
+        if not (self._use_of(model).busy and report and report.untested and not report.warning):
+            return False
+        return not any(pipeline_status(each, members).ready for each in model.all_pipelines)
+
+    def _use_of(self, model: ModelPlan) -> ModelUse:
+        return self._cluster.model_uses().get(model.name, ModelUse())
+
+    async def _let_clients_in(self, key: str) -> None:
+        if await self._until(key, self._is_awaited):
+            self._stages.publish_test(key, passed=True, warning="")
+
+    async def _wait_for_pause(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
+        """Let requests go first, if the pipeline takes any."""
+        with trio.move_on_after(MAX_DELAY_S):
+            while report := head_report(pipeline, self._cluster.members):
+                if report.untested and not self._is_awaited(model, pipeline):
+                    return
+                event, use = self._cluster.changed.event, self._use_of(model)
+                with trio.move_on_at(math.inf if use.busy else use.used_at + IDLE_S) as idle:
+                    await event.wait()
+                if idle.cancelled_caught:
+                    return
+
+    async def _find_verdict(self, key: str) -> Verdict | None:
+        """Test and publish. None if the pipeline has ended."""
+        failures = 0
+        while planned := await self._until(key, self._is_loaded):
+            await self._wait_for_pause(*planned)
+            if not await self._until(key, self._is_loaded):
+                break
+            model, pipeline = planned
             try:
                 tokenizer = await self._tokenizers.tokenizer(model.name)
                 ask = partial(self._likeliest, model.name, pipeline)
@@ -111,7 +196,8 @@ class SelfTest:
             if warning:
                 log.warning("%s is served, but %s", model.name, warning)
             self._stages.publish_test(key, passed=True, warning=warning)
-            return
+            return Verdict(warning)
+        return None
 
     async def _likeliest(
         self, model: str, pipeline: PipelinePlan, prompts: Sequence[Tokens]

@@ -199,7 +199,7 @@ async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
     assert [t.token for t in got.tokens] == [t.token for t in wanted.tokens]
 
 
-def mapped_files(pid: int) -> str:
+def weight_stamps(pid: int) -> str:
     maps = Path(f"/proc/{pid}/maps")
     return maps.read_text() if maps.exists() else ""
 
@@ -212,7 +212,7 @@ async def test_a_load_that_is_refused_or_killed(tmp_path: Path) -> None:
                 await executor.load(LoadSpec(path=str(path), start=0, end=4), lambda _: None)
             await executor.load(LoadSpec(path=str(path), start=0, end=6), lambda _: None)
             # Where it is installed, importing it would take longer than all the rest.
-            assert "libtorch" not in mapped_files(executor.pid)
+            assert "libtorch" not in weight_stamps(executor.pid)
             async with trio.open_nursery() as nursery:
 
                 async def load() -> None:

@@ -8,9 +8,11 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from pxd.executors.findings import check_once, has_passed, remembering
 from pxd.executors.numpy_ops import NumpyOps
+from pxd.executors.protocol import Mismatch
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.executors.validate import TOLERANCE, Mismatch, Validator
+from pxd.executors.validate import TOLERANCE, Validator
 
 VOCABULARY = 8
 
@@ -44,3 +46,14 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
     runner.forward = partial(forward, wrong=wrong, nudge=0, suppressed=suppressed)
     with nullcontext() if passes else pytest.raises(Mismatch):
         check(Validator(runner, TOLERANCE), partial(runner.forward, nudge=rounding))
+
+
+@pytest.mark.parametrize(("error", "runs"), [(None, 1), (Mismatch("no"), 1), (MemoryError(), 2)])
+def test_a_later_load_repeats_only_what_could_not_run(error: Exception | None, runs: int) -> None:
+    check, outcomes = Mock(side_effect=error), dict[str, bytes]()
+    for _ in range(2):
+        with remembering(outcomes) as outcomes:
+            with pytest.raises(type(error)) if error else nullcontext():
+                check_once("batches", check)
+            assert has_passed("batches") == (error is None)
+    assert check.call_count == runs

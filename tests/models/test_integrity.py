@@ -10,7 +10,7 @@ from pxd.models.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_p
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError
 from pxd.models.files_to_send import SharedFiles
-from pxd.models.integrity import HEADER_DIGESTS, MappedFiles, damaged_metadata, verify_weights
+from pxd.models.integrity import HEADER_DIGESTS, WeightStamps, damaged_metadata, verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import LABEL
 from scripts.fault_injection.bit_flips import tensor_in
@@ -117,7 +117,7 @@ def test_weights_are_read_when_they_are_new_or_changed(
 
 def test_a_mapped_file_may_be_replaced_but_not_overwritten(tmp_path: Path) -> None:
     (file := tmp_path / "model.gguf").write_bytes(b"one")
-    mapped = MappedFiles(tmp_path)
+    mapped = WeightStamps(tmp_path)
     assert not mapped.were_overwritten()
     os.truncate(file, 2)
     assert mapped.were_overwritten()

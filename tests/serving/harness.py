@@ -10,6 +10,7 @@ import hashlib
 import math
 from array import array
 from collections.abc import AsyncIterator, Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from pxd.executors.protocol import (
     CacheSize,
     ExecutorDied,
     ExecutorError,
+    Findings,
     LoadSpec,
     MemoryReport,
     ProbeResult,
@@ -41,7 +43,7 @@ from pxd.executors.worker_messages import Checked, ImageEncoded
 from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageArray, ImageInputs
-from pxd.models.integrity import MappedFiles
+from pxd.models.integrity import WeightStamps
 from pxd.models.pooling import EmbeddingConfig
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
@@ -219,19 +221,31 @@ class InThisProcess:
             raise ModelError(wrong)
 
 
+class ResultsInMemory(dict[str, Any]):
+    async def get(self, key: str, kind: object) -> Any:  # type: ignore[override]
+        return super().get(key)
+
+    async def put(self, key: str, result: object) -> None:
+        self[key] = result
+
+
 class FakeModels:
+    @cached_property
+    def check_results(self) -> ResultsInMemory:
+        return ResultsInMemory()
+
     async def tokenizer(self, name: str) -> FakeTokenizer:
         return FakeTokenizer()
 
     async def directory(
-        self, name: str, fingerprint: str, start: int, end: int, progress: object, hub: bool = True
+        self, name: str, fingerprint: str, start: int, end: int, progress: object, **_: bool
     ) -> Path:
         return Path("/models") / name
 
     verified = directory
 
-    async def mapped_files(self, directory: Path) -> MappedFiles:
-        return MappedFiles(directory)
+    async def weight_stamps(self, directory: Path) -> WeightStamps:
+        return WeightStamps(directory)
 
 
 _Submitted = tuple[Step, Buffer, Callable[[StepResult], None]]
@@ -273,6 +287,7 @@ class ArithmeticExecutor:
         if self.node.refuse_load:
             raise ExecutorError(self.node.refuse_load)
         self.start, self._last = spec.start, spec.end == LAYERS
+        self.earlier = spec.findings
         node = self.node
         return StageInfo(
             capabilities=Capabilities(
@@ -280,7 +295,7 @@ class ArithmeticExecutor:
                 can_rollback=node.can_rollback,
                 takes_images=node.takes_images,
             ),
-            baseline=node.baseline,
+            findings=Findings(node.baseline, {"trial": b""}),
         )
 
     async def resize(self, kv_bytes: int) -> CacheSize:

@@ -9,10 +9,13 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.probes import ProbePrompt, ProbePrompts
+from pxd.cluster.demand import ModelUse
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.self_test import (
+    IDLE_S,
     LIKE_NOISE,
+    MAX_DELAY_S,
     TOO_SURE,
     Likeliest,
     SelfTest,
@@ -91,6 +94,29 @@ async def test_requests_come_after_the_test(clock: MockClock) -> None:
         node.gate.set()
         await cluster.until(lambda: told(cluster) == ("serving", ""))
         assert await ask(node, "hello", 4) == (expected("hello", 4, 1), "length")
+
+
+async def test_clients_go_first_and_a_pass_is_remembered(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with with_selftest(Counter) as cluster:
+        node = cluster.nodes["a"]
+        waiting = ModelUse(waiting_since=0.0)
+        with monkeypatch.context() as patch:
+            patch.setattr(node.view, "model_uses", lambda: {"sums": waiting})
+            cluster.publish("a")
+            await cluster.until(lambda: told(cluster) == ("serving", ""))
+            await trio.sleep(MAX_DELAY_S / 2)
+            assert not node.executors[-1].samplings
+        node.view.changed.notify()
+        await trio.sleep(IDLE_S)
+        assert node.executors[-1].samplings
+        node.take(replace(cluster.make_plan("a"), models=()))
+        await cluster.until(lambda: not node.view.record.stages)
+        cluster.publish("a")
+        await cluster.until(lambda: told(cluster) == ("serving", ""))
+        await trio.sleep(2 * MAX_DELAY_S)
+        assert (len(node.executors), node.executors[-1].samplings) == (2, {})
 
 
 async def test_noise_is_served_and_named(clock: MockClock) -> None:

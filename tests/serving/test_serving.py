@@ -237,7 +237,7 @@ async def test_a_stage_with_damaged_files_loads_again_without_its_offloaded_kv(
 async def test_a_stage_says_why_it_restarts_while_it_checks_its_weights(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def verified(*arguments: Any, hub: bool) -> None:
+    async def verified(*arguments: Any, **_: bool) -> None:
         arguments[-1](0.5, "checking the weights")
         await trio.sleep_forever()
 

@@ -14,12 +14,13 @@ import mlx.core as mx
 from mlx.utils import tree_map
 
 from pxd.engine.capabilities import Capabilities
+from pxd.executors.findings import check_once
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import MlxStage
-from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.protocol import DEFAULT_SCRATCH, Mismatch
 from pxd.executors.runner import CacheSpec, ForwardBatch, ForwardOutput
-from pxd.executors.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward, Mismatch, Validator
+from pxd.executors.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward, Validator
 
 log = logging.getLogger("pxd.executors.mlx")
 
@@ -45,7 +46,8 @@ def _passes(
     runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
     try:
-        check(Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
+        nudged = partial(_forward_nudged, runner, dtype)
+        check_once(check.__name__, partial(check, Validator(runner, tolerance), nudged))
     except (Mismatch, AttributeError, IndexError, RuntimeError, TypeError, ValueError) as failure:
         log.info("%s: %s", otherwise, failure)
         return False

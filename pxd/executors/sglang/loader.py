@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 from pxd.engine.cache_sizes import CacheSizes
+from pxd.executors.findings import has_passed
 from pxd.executors.model_files import explained, read_files
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
@@ -18,7 +19,7 @@ from pxd.executors.sglang.images import accepted_vision, with_mrope
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.sharded_runner import SglangShardedRunner
 from pxd.executors.sglang.stage_view import make_view
-from pxd.executors.sglang.validation import compute_reference, validate_stage
+from pxd.executors.sglang.validation import WITH_TRANSFORMERS, compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers, check_written, watching_weights
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.device import free_memory
@@ -65,7 +66,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         check_fits(share, free_memory(device), ADVICE)
         check_headers(source, model_files, spec.start, spec.end)
         make_view(source, Path(view), model_files, spec.start, spec.end, config)
-        reference = None if rank else compute_reference(spec, model_files)
+        reference = (
+            None if rank or has_passed(WITH_TRANSFORMERS) else compute_reference(spec, model_files)
+        )
         progress(0.1)
         stage = runtime.SglangStageSpec(
             source=spec.path,

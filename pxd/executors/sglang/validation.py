@@ -26,6 +26,7 @@ import torch
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.fast_paths import record_fast_path, take_fast_paths, try_fast_path
+from pxd.executors.findings import check_once, has_passed
 from pxd.executors.group.collective import Collective
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import ForwardBatch, ForwardOutput
@@ -52,6 +53,7 @@ LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
 """Of the prompts. The first is decoded across the end of a block."""
 CUTS = (40, 3, 2)
 """Where their second chunks begin. Two of these are longer than any run of draft tokens."""
+WITH_TRANSFORMERS = "comparison with transformers"
 COMPARED = Span(1, 0, LENGTHS[1])
 """The prompt that transformers computes, too."""
 IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
@@ -98,14 +100,14 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
     of_first, of_all = _tolerances(runner, spec)
     if spec.vision is not None and spec.vision.mrope:
         _check_rotation(runner, spec)
-    if spec.reference is None and not (spec.shard and spec.shard.rank):
-        record_fast_path("comparison with transformers", "the host has too little free memory")
+    if not (spec.reference or has_passed(WITH_TRANSFORMERS) or (spec.shard and spec.shard.rank)):
+        record_fast_path(WITH_TRANSFORMERS, "the host has too little free memory")
     if (reference := None if spec.shard else spec.reference) is not None:
         with runner.ending_at(reference.end) if reference.end < spec.end else nullcontext():
             prompts = _WholePrompts(runner, spec, of_first)
             # SGLang compiles kernels at their first use, and the daemon waits only so long.
             progress(0.8)
-            prompts.compare_with_transformers(reference)
+            check_once(WITH_TRANSFORMERS, partial(prompts.compare_with_transformers, reference))
             prompts.compare_with_steps()
     if reference is None or reference.end < spec.end:
         prompts = _WholePrompts(runner, spec, of_all)

@@ -43,7 +43,7 @@ from pxd.executors.torch.runner import TorchRunner, TorchShardedRunner
 from pxd.executors.torch.shard_tensors import cut_tensors
 from pxd.executors.torch.sharding import ShardingPlan
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
-from pxd.executors.torch.split import plan_stages
+from pxd.executors.torch.split import remembered_plan
 from pxd.executors.torch.stage import TorchStage, stage_class
 from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
 from pxd.executors.torch.validation import validate
@@ -138,7 +138,7 @@ def load_stage(
         layout = ShardingPlan(skeleton, model_files.layers).layout(shard)
         tensors.named = cut_tensors(tensors.named, layout, skeleton)
         layout.narrow(skeleton)
-    plan = plan_stages(skeleton, model_files)
+    plan = remembered_plan(skeleton, model_files)
     check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
     if layout or end < plan.layers:
         # Without the last layer, there is no `lm_head` to share the embedding with.

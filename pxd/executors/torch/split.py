@@ -16,6 +16,7 @@ from torch import nn
 from torch.fx.experimental import _config as fx_config
 
 from pxd.engine.blocks import MAX_STATE_WINDOW
+from pxd.executors.findings import once
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention, attention_backend
 from pxd.executors.torch.recurrent import State, route_mixers
@@ -26,6 +27,8 @@ from pxd.models.describe import ModelFiles
 DRY_RUN_TOKENS = 3
 FEED_FORWARD = ("dummy", "mlp", "moe")
 """The `layer_types` that keep nothing of earlier tokens."""
+_StateShapes = dict[int, dict[str, tuple[str, tuple[int, ...]]]]
+"""A `State` with the dtype and shape of each tensor."""
 
 
 class TorchSplitPlan(NamedTuple):
@@ -104,6 +107,27 @@ def plan_stages(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
             f"the torch executor cannot run {model_files.architecture} models: {error}"
         ) from error
     return plan
+
+
+def remembered_plan(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
+    """Like `plan_stages`, without a dry run if an earlier load has made one."""
+
+    def dry_run() -> tuple[TorchSplitPlan, _StateShapes]:
+        plan = plan_stages(model, model_files)
+        return plan._replace(states={}), {
+            layer: {name: (str(dry.dtype), tuple(dry.shape)) for name, dry in tensors.items()}
+            for layer, tensors in plan.states.items()
+        }
+
+    def meta(dtype: str, shape: tuple[int, ...]) -> torch.Tensor:
+        return torch.empty(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device="meta")
+
+    plan, shapes = once("dry run", tuple[TorchSplitPlan, _StateShapes], dry_run)
+    states = {
+        layer: {name: meta(*each) for name, each in tensors.items()}
+        for layer, tensors in shapes.items()
+    }
+    return plan._replace(states=states)
 
 
 def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:

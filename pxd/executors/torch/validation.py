@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from pxd.executors.findings import check_once, has_passed
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.torch.attention import NAME
@@ -33,6 +34,7 @@ from pxd.executors.validate import (
 
 log = logging.getLogger("pxd.executors.torch")
 
+OWN_CODE = "comparison with the model's own code"
 CHUNKS = (Span(0, 0, 9), Span(0, 9, 12))
 """The second is short, as a lost state shows most in the first tokens after it."""
 
@@ -43,11 +45,11 @@ LayerOutputs = dict[int, torch.Tensor]
 def validate(stage: TorchStage) -> None:
     """Fuse the stage's layers on a CPU, and compare a prompt in chunks with the model's own code.
     Raises `Mismatch`."""
-    reference = _Reference(stage)
+    reference = None if has_passed(OWN_CODE) else _Reference(stage)
     if stage.device.type == "cpu":
         fuse(stage.model)
-    if reference.is_finite:  # Else steps will report the error.
-        reference.compare()
+    if reference is not None and reference.is_finite:  # Else steps will report the error.
+        check_once(OWN_CODE, reference.compare)
 
 
 class _Reference:

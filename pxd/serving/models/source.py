@@ -36,7 +36,7 @@ from pxd.models.errors import (
     NoSuchModel,
 )
 from pxd.models.gguf.linked_directory import why_unusable
-from pxd.models.integrity import MappedFiles, verify_weights
+from pxd.models.integrity import WeightStamps, verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
@@ -44,6 +44,7 @@ from pxd.models.template_files import read_templates
 from pxd.models.vision import read_image_processor, vision_of
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
+from pxd.serving.models.check_results import CheckResults
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.name_resolution import known_sources, means_gguf
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
@@ -74,6 +75,7 @@ class ModelSource:
         check: Callable[[str, Revision], Awaitable[object]],
     ) -> None:
         """`check` raises for a model that cannot run, before its weights are fetched for a copy."""
+        self.check_results = CheckResults(library.checks)
         self._check = check
         self._library = library
         self._fetcher = fetcher
@@ -446,9 +448,10 @@ class ModelSource:
         *,
         hub: bool = True,
         commit: str = "",
+        again: bool = False,
     ) -> Path:
         """Like `directory`, but compares the weights with their digests, if their files are new or
-        have changed. What is damaged is fetched again."""
+        have changed, or else `again`. What is damaged is fetched again."""
         library, vision = self._library, self._needs_vision(name, end)
         # The hub's cache may be damaged, and then a copy from other nodes, too.
         for _ in range(MAX_REPAIRS + 1):
@@ -458,7 +461,7 @@ class ModelSource:
             try:
                 with _from_threads(name, progress, "checking the weights") as report:
                     damaged = await in_thread(
-                        verify_weights, found, start, end, library.digests, report, vision
+                        verify_weights, found, start, end, library.digests, report, vision, again
                     )
             except ChecksumError as error:
                 self._cluster.faults.add(name, "model-file", str(error))
@@ -469,9 +472,9 @@ class ModelSource:
             library.damaged(name, damaged)
         raise ModelError(f"{damaged} is damaged again and again: test this node's disk and memory")
 
-    async def mapped_files(self, directory: Path) -> MappedFiles:
+    async def weight_stamps(self, directory: Path) -> WeightStamps:
         """Those of a directory, as they are now."""
-        return await in_thread(MappedFiles, directory)
+        return await in_thread(WeightStamps, directory)
 
     async def _elsewhere(
         self,

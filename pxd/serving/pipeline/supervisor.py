@@ -20,6 +20,7 @@ from pxd.executors.health_check import agrees
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
+    Findings,
     GpuUnusable,
     LoadSpec,
     ModelRefused,
@@ -30,8 +31,9 @@ from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.integrity import MappedFiles
+from pxd.models.integrity import WeightStamps
 from pxd.planning.working_memory import working_bytes_on
+from pxd.serving.models.check_results import key_of
 from pxd.serving.models.source import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
@@ -88,7 +90,7 @@ class Supervisor:
         self._has_loaded = False
         self._serving = trio.CancelScope()
         self._must_reload = ""  # why, for people
-        self._was_corrupt = False
+        self._is_suspect = False  # The next load relies on no earlier check.
         self._in_use = trio.Event()
         self._budget_changed = trio.Event()
         self._memory_changed = False
@@ -119,7 +121,8 @@ class Supervisor:
     def reload(self, why: str, *, corrupt: bool = False) -> None:
         """Load the layers into a new process, though the old one has not failed. If `corrupt`, its
         results may have been wrong."""
-        self._must_reload, self._was_corrupt = why, corrupt
+        self._must_reload = why
+        self._is_suspect |= corrupt
         self._serving.cancel()
 
     def step_begins(self, *, has_tokens: bool) -> None:
@@ -235,7 +238,7 @@ class Supervisor:
 
     async def _load_and_serve(self, workload: Workload) -> None:
         fetched = await self._fetch()
-        mapped = await self._host.models.mapped_files(fetched)
+        weights = await self._host.models.weight_stamps(fetched)
         selection = self._select_executor()
         try:
             opened = self._host.open_executor(
@@ -243,8 +246,8 @@ class Supervisor:
             )
             async with opened as executor:
                 try:
-                    info = await self._load(executor, selection, fetched)
-                    await self._serve(executor, selection, info, workload, mapped)
+                    if info := await self._load(executor, selection, fetched, weights):
+                        await self._serve(executor, selection, info, workload, weights)
                 finally:
                     self.executor = None
                     self._hangs += executor.hung
@@ -252,8 +255,8 @@ class Supervisor:
             self.within_budget.set()
         self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
         why = f"it loads again, {self._must_reload}"
-        await workload.abort_steps("not-ready", why, corrupt=self._was_corrupt)
-        if self._was_corrupt:
+        await workload.abort_steps("not-ready", why, corrupt=self._is_suspect)
+        if self._is_suspect:
             await self._host.delete_offloaded(self.assignment.model.name)
 
     async def _fetch(self) -> Path:
@@ -265,7 +268,8 @@ class Supervisor:
         models = self._host.models
         hub = not self._host.cluster.is_on_demand(self.assignment.model.name)
         await models.directory(*self._files, partial(progress, "fetch"), hub=hub)
-        return await models.verified(*self._files, partial(progress, "verify"), hub=hub)
+        verifying = partial(progress, "verify")
+        return await models.verified(*self._files, verifying, hub=hub, again=self._is_suspect)
 
     def _progress(self, step: LoadStep, done: float, doing: str = "") -> None:
         reason = f"again, {self._must_reload}" if self._must_reload else doing
@@ -292,11 +296,21 @@ class Supervisor:
         usable = device.offer - record.reserved_on(index) - device.overhead_of(cost.gguf)
         return working_bytes_on(cost, device.kind), max(0, usable)
 
+    def _key(self, selection: Selection, weights: WeightStamps, working_bytes: int) -> str:
+        """Covers all that the stage's `Findings` depend on."""
+        assignment, record = self.assignment, self._host.cluster.record
+        files = assignment.model.spec.revision, list(weights.stamps.values())
+        machine = record.software, [device.name for device in record.devices]
+        return key_of(files, assignment.loaded, working_bytes, selection.executor, machine)
+
     async def _load(
-        self, executor: WorkerExecutor, selection: Selection, fetched: Path
-    ) -> StageInfo:
+        self, executor: WorkerExecutor, selection: Selection, fetched: Path, weights: WeightStamps
+    ) -> StageInfo | None:
+        """None if it has to load again."""
         settings, (working_bytes, memory_limit) = self._host.settings, self._memory()
         model, stage = self.assignment.model, self.assignment.stage
+        results, key = self._host.models.check_results, self._key(selection, weights, working_bytes)
+        earlier = (None if self._is_suspect else await results.get(key, Findings)) or Findings()
         spec = LoadSpec(
             path=str(fetched),
             start=stage.start,
@@ -312,6 +326,7 @@ class Supervisor:
             offload_owner=(model.name, stage.device),
             shard=self.assignment.shard,
             collective=stage.collective,
+            findings=earlier,
         )
         info = await executor.load(
             spec, lambda done: self._progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
@@ -324,11 +339,18 @@ class Supervisor:
         if directory != fetched and await _fingerprint(fetched) != model.spec.fingerprint:
             raise ModelError(f"the files of {model.name} were replaced while they were loaded")
         expected = self._host.baselines.get((self.assignment.loaded, selection.executor))
-        if not agrees(info.baseline, expected):
+        if not agrees(info.findings.baseline, expected):
             self.fault = "a known computation gives another result than before its restart"
             raise ExecutorDied(FAILED_CHECK + self.fault)
+        if not agrees(info.findings.baseline, earlier.baseline):
+            # Something has changed that the key does not cover: a driver, or data on a bad disk.
+            log.warning("stage %s computes other values than at its last load", self.assignment)
+            self.reload("with all checks, as its results have changed", corrupt=True)
+            return None
+        if info.findings.outcomes != earlier.outcomes or earlier == Findings():
+            await results.put(key, info.findings)
         self.executor, self._must_reload = executor, ""
-        self._has_loaded = True
+        self._has_loaded, self._is_suspect = True, False
         self._checked_at, self._check_after = trio.current_time(), math.inf
         if skipped := self.assignment.skipped:
             executor.skip_to(stage.start + skipped)
@@ -352,20 +374,22 @@ class Supervisor:
         selection: Selection,
         info: StageInfo,
         workload: Workload,
-        mapped: MappedFiles,
+        weights: WeightStamps,
     ) -> None:
         """Serve until the executor dies, which raises `ExecutorDied`. Returns after `reload`."""
         async with trio.open_nursery() as nursery:
             self._serving = nursery.cancel_scope
             workload.start(nursery, executor)
             nursery.start_soon(self._watch_memory, executor)
-            if mapped.paths:
-                nursery.start_soon(self._watch_files, mapped)
+            if weights.are_mapped:
+                nursery.start_soon(self._watch_files, weights)
             nursery.start_soon(self._follow_budget, executor, info.clipped)
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
-            self._host.baselines[self.assignment.loaded, selection.executor] = info.baseline
+            self._host.baselines[self.assignment.loaded, selection.executor] = (
+                info.findings.baseline
+            )
             raise ExecutorDied(FAILED_CHECK + self.fault)
         if not self._must_reload:
             raise ExecutorDied(death)
@@ -404,12 +428,12 @@ class Supervisor:
             )
             self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes)
 
-    async def _watch_files(self, mapped: MappedFiles) -> None:
+    async def _watch_files(self, weights: WeightStamps) -> None:
         """Check the files at the first step after a pause, and then once a second."""
         while True:
             self._in_use = trio.Event()
             await self._in_use.wait()
-            if await in_thread(mapped.were_overwritten):
+            if await in_thread(weights.were_overwritten):
                 log.warning("the files of stage %s were changed while it ran", self.assignment)
                 self.reload("as its files were changed", corrupt=True)
             await trio.sleep(WATCH_FILES_S)

@@ -85,3 +85,16 @@ async def test_a_new_process_must_compute_what_the_first_one_did(clock: MockCloc
         assert "than before its restart" in member.record.stages[0].reason
         node.stages.reset_failures()
         await cluster.ready(plan)
+
+
+async def test_findings_are_reused_while_a_stage_computes_the_same(clock: MockClock) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = cluster.nodes["a"]
+        node.baseline = ProbeResult(struct.pack("<2f", 1, 1))
+        await cluster.ready(cluster.publish("a"))
+        for second in (1, 2, 2):
+            node.baseline = ProbeResult(struct.pack("<2f", 1, second))
+            node.executors[-1].die("killed by signal 9")
+            await trio.sleep(100)
+        reused = [bool(executor.earlier.outcomes) for executor in node.executors]
+        assert reused == [False, True, True, False, True]

@@ -1,0 +1,49 @@
+"""Keeps the results of validation and self-tests on disk, so that each runs once."""
+
+import logging
+from hashlib import sha256
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from pxd import hardware
+
+log = logging.getLogger("pxd.serving.models")
+
+ResultT = TypeVar("ResultT", bound=msgspec.Struct)
+
+MAX_RESULTS = 512
+
+
+def key_of(*conditions: object) -> str:
+    """A key for all that a result depends on."""
+    return sha256(msgspec.msgpack.encode(conditions)).hexdigest()[:32]
+
+
+class CheckResults:
+    """Has a file in `directory` for each of the latest `MAX_RESULTS`. What cannot be read or
+    written is checked again."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    async def get(self, key: str, kind: type[ResultT]) -> ResultT | None:
+        return await trio.to_thread.run_sync(hardware.load_cached, self._file(key), key, kind)
+
+    async def put(self, key: str, result: msgspec.Struct) -> None:
+        try:
+            await trio.to_thread.run_sync(self._write, key, result)
+        except OSError as error:
+            log.info("a check runs again at the next load: %s", error)
+
+    def _file(self, key: str) -> Path:
+        return self._directory / f"{key}.json"
+
+    def _write(self, key: str, result: msgspec.Struct) -> None:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        hardware.store(self._file(key), key, result)
+        files = sorted(self._directory.glob("*.json"), key=lambda file: file.stat().st_mtime_ns)
+        for file in files[:-MAX_RESULTS]:
+            file.unlink(missing_ok=True)
