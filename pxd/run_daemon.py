@@ -9,7 +9,6 @@ import trio
 
 import pxd
 from pxd import identity
-from pxd.cluster.model_names import is_gguf_source
 from pxd.cluster.records import Device
 from pxd.executors.devices import environment_of, measure_devices, stored_devices
 from pxd.executors.executor_choice import with_preferred
@@ -27,6 +26,8 @@ if TYPE_CHECKING:
     from pxd.views.status_types import Started
 
 log = logging.getLogger("pxd.node")
+
+TRIM_EVERY_S = 10.0
 
 
 async def run(settings: Settings, *, started: Callable[["Started"], None]) -> bool:
@@ -69,8 +70,6 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
                 stored = () if settings.is_endpoint else stored_devices(settings)
                 devices = _with_executors(stored, settings)
                 is_known = bool(devices) or settings.is_endpoint
-                early = _prepare(devices, settings, nursery) if is_known else None
-                # This takes a second, in which the executor's process imports its own libraries.
                 await trio.to_thread.run_sync(import_quickly, "pxd.node")
                 from pxd import node as daemon
                 from pxd import startup
@@ -80,8 +79,9 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
                 if not is_known:
                     measured = await measure_devices(settings, unused.append)
                     devices = _with_executors(measured, settings)
-                executors = early or _prepare(devices, settings, nursery)
+                executors = _prepare(devices, settings, nursery)
                 memory.release()
+                nursery.start_soon(_return_memory)
             # An import in a thread goes on to its end, and nothing may be left to cancel after it.
             if not starting.cancel_called:
                 while node is None or node.is_copy:
@@ -92,6 +92,13 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
                         await node.run(started)
             nursery.cancel_scope.cancel()
     return node is not None and node.will_restart
+
+
+async def _return_memory() -> None:
+    """Give back what sending weights and large requests have freed, which glibc would keep."""
+    while True:
+        await trio.sleep(TRIM_EVERY_S)
+        await trio.to_thread.run_sync(memory.trim)
 
 
 def _with_executors(devices: tuple[Device, ...], settings: Settings) -> tuple[Device, ...]:
@@ -115,12 +122,9 @@ def _prepare(
 
     offload_directory = str(files.kv_offload) if settings.kv_offload else ""
     limited = settings.memory is not None
-    executors = ReadyExecutors(
+    return ReadyExecutors(
         devices, open_new, files.descriptions, nursery, offload_directory, limited=limited
     )
-    if not is_gguf_source(settings.model or ""):
-        nursery.start_soon(executors.prepare)
-    return executors
 
 
 def _for_people(group: BaseExceptionGroup[BaseException]) -> Exception | None:

@@ -25,6 +25,7 @@ from scripts.benchmarks import (
     hop,
     links,
     llama,
+    load,
     long_prompts,
     memory,
     one_node,
@@ -73,6 +74,8 @@ Examples
 
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
+  scripts/bench load FILE          how long a request waits for its model, beside llama.cpp
+
   scripts/bench weights DIR DIR    time per active weight, against the first model
 """
 
@@ -82,6 +85,7 @@ app.command()(agents.agents)
 app.command()(draft.draft)
 app.command()(groups.groups)
 app.command()(llama.llama)
+app.command()(load.load)
 app.command()(active_weights.weights)
 
 

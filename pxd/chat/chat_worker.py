@@ -32,6 +32,7 @@ from pxd.models.image_inputs import ImageInputs
 from pxd.patches import index_transformers, without_torch
 from pxd.process import memory
 from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.lean_imports import import_quickly
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.wire import ImageSpans, Limits
@@ -269,6 +270,13 @@ class TokenizerWorker:
         return Counted(len(tokens)) if command.count else Encoded(tokens, spans)
 
 
+def _import_tokenizers() -> None:
+    """Use the time until a model is named."""
+    for module in ("pxd.chat.gguf_tokenizer", "transformers.models.auto.tokenization_auto"):
+        import_quickly(module)
+    memory.release()
+
+
 def main(descriptor: int) -> None:
     # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -279,6 +287,8 @@ def main(descriptor: int) -> None:
     exit_with_parent(connection)
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)
     with suppress(EOFError, ConnectionError):
+        if not frames.wait(0):
+            _import_tokenizers()
         load, _ = frames.receive()
         try:
             worker = TokenizerWorker(load)

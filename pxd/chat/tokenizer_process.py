@@ -10,7 +10,7 @@ import math
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -101,6 +101,14 @@ class _Fork:
         self.done.set()
 
 
+async def start_process() -> ChildProcess:
+    """A process for any tokenizer, which imports its libraries until it is given one. Raises
+    `OSError`."""
+    # -P keeps the daemon's working directory out of the module search path.
+    command = [sys.executable, "-P", "-m", "pxd.chat.chat_worker"]
+    return await ChildProcess.start(command, "tokenizer", worker_environment())
+
+
 class TokenizerProcess:
     """Runs the processes of the model `name`, whose files are in `path`; `run` keeps them alive.
 
@@ -109,8 +117,16 @@ class TokenizerProcess:
 
     vocabulary: Vocabulary
 
-    def __init__(self, name: str, path: Path, *, run_code: bool = False) -> None:
-        """`run_code` lets the tokenizer run remote code."""
+    def __init__(
+        self,
+        name: str,
+        path: Path,
+        *,
+        run_code: bool = False,
+        start: Callable[[], Awaitable[ChildProcess]] = start_process,
+    ) -> None:
+        """`run_code` lets the tokenizer run remote code. `start` is like `start_process`."""
+        self._start = start
         self._name, self._path, self._run_code = name, path, run_code
         self._whose = f"the tokenizer and chat template of {name}"
         # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
@@ -340,10 +356,8 @@ class TokenizerProcess:
 
     @asynccontextmanager
     async def _process(self) -> AsyncIterator[ChildProcess]:
-        # -P keeps the daemon's working directory out of the module search path.
-        command = [sys.executable, "-P", "-m", "pxd.chat.chat_worker"]
         try:
-            child = await ChildProcess.start(command, "tokenizer", worker_environment())
+            child = await self._start()
         except OSError as error:
             raise TokenizerStopped(
                 f"cannot start the tokenizer of {self._name}: {error}"

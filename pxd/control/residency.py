@@ -19,9 +19,6 @@ from pxd.control.timers import Timers
 
 TURN_FACTOR, MIN_TURN_S = 2.0, 10.0
 """A model that is in use makes room after this multiple of its load time, and at least that."""
-LINGER_FACTOR = 0.25
-"""Before then, it makes room once it has been idle for this share of its load time. Clients pause
-between requests, for example to run a tool."""
 FAILED_S = 5.0
 """How long a load must have failed before that counts: the cause may be a node that has died."""
 RETRY_S = 30.0
@@ -203,11 +200,9 @@ class _Residency:
             is_first = use.waiting_since < (self._snapshot.use(waiter).waiting_since or math.inf)
             if load is None or is_first:
                 return False
-        if load is None:
+        if load is None or not use.busy:
             return True
-        seconds = load[1] - load[0]
-        end = load[1] + max(MIN_TURN_S, TURN_FACTOR * seconds)
-        return timers.is_past(end if use.busy else min(end, use.used_at + LINGER_FACTOR * seconds))
+        return timers.is_past(load[1] + max(MIN_TURN_S, TURN_FACTOR * (load[1] - load[0])))
 
     def _is_stopping(self, name: str) -> bool:
         return name in self._statuses and self._statuses[name].state == "stopping"

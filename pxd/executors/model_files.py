@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
-from huggingface_hub.errors import StrictDataclassError
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused
 from pxd.models.config import CONTEXT_NAMES, ModelConfig
@@ -15,12 +14,6 @@ from pxd.models.rope_scaling import yarn_for
 from pxd.models.vision import Vision, read_vision
 from pxd.units import layer_range
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
-
-UNREADABLE = (
-    ValueError, KeyError, TypeError, AttributeError, ArithmeticError, OSError, RecursionError,
-    StrictDataclassError,
-)  # fmt: skip
-"""What transformers raises for a configuration that it cannot read."""
 
 LISTED_NAMES = 5
 DEFAULT_CONTEXT = 4096

@@ -26,8 +26,10 @@ from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 log = logging.getLogger("pxd.executors")
 
-READY_S = 60.0
-"""How long to keep a process that nobody uses."""
+READY_S = 3600.0
+"""How long to keep a process after the last use of its kind."""
+SPARE_AFTER_S = 10.0
+"""How long after a stage's start to prepare the next process, so that it does not slow the load."""
 DESCRIBE_TIMEOUT_S = 180.0
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {ADD_LLAMA_CPP}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
@@ -43,8 +45,9 @@ def _inodes(model: Path) -> Inodes:
 class ReadyExecutors:
     """Opens executors, whose processes run in `nursery`.
 
-    The process of the last kind that has described a model is kept, to run a stage of it. It is of
-    no use for another, as its sandbox holds only that model's files. A GGUF model ends it.
+    One process of MLX or PyTorch is kept for `READY_S` after a use; llama.cpp starts quickly.
+    One that has described a model can only run a stage of that, as its sandbox holds only those
+    files. A GGUF model ends it.
     """
 
     def __init__(
@@ -72,7 +75,7 @@ class ReadyExecutors:
         self._ready: WorkerExecutor | None = None
         self._confined_to: Inodes | None = None
         """The files of the model that the ready process has described, if any."""
-        self._until, self._keeps_ready = 0.0, True
+        self._until, self._keeps_ready, self._renewing = 0.0, True, trio.Lock()
         self._refused: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self.borrow_memory: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
@@ -100,7 +103,7 @@ class ReadyExecutors:
 
     async def prepare(self) -> None:
         """Have a process import its libraries before anybody needs it."""
-        if not (self._keeps_ready and self._kind):
+        if not (self._keeps_ready and self._kind) or self._is_crowded:
             return
         # Whoever uses an executor next gets the same error.
         with suppress(ExecutorDied, ExecutorError):
@@ -119,13 +122,34 @@ class ReadyExecutors:
         no process, `ExecutorError` and `ModelError`."""
         executor = await self._take(kind, device, await trio.to_thread.run_sync(_inodes, path))
         self._stages += 1
+        is_kept, spare = (kind, device) == (self._kind, self._device), trio.CancelScope()
         try:
             if self._limited:
                 await self._end_ready()
+            elif is_kept:
+                self._nursery.start_soon(self._keep_spare, spare)
             yield executor
         finally:
             self._stages -= 1
+            spare.cancel()
             await executor.aclose()
+            if is_kept:
+                self._nursery.start_soon(self._renew)
+
+    async def _keep_spare(self, scope: trio.CancelScope) -> None:
+        """Keep a process ready while a stage runs: after a death, it loads other layers."""
+        with scope:
+            await trio.sleep(SPARE_AFTER_S)
+            self._nursery.start_soon(self._renew)
+            while True:
+                await trio.sleep(READY_S / 2)
+                self._until = trio.current_time() + READY_S
+
+    async def _renew(self) -> None:
+        self._until = trio.current_time() + READY_S
+        async with self._renewing:
+            if self._ready is None:
+                await self.prepare()
 
     async def describe(
         self, path: Path, variant: ModelVariant = DEFAULT_VARIANT

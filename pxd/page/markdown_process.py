@@ -3,6 +3,7 @@
 import html
 import logging
 import threading
+import time
 
 import msgspec
 
@@ -13,6 +14,7 @@ from pxd.wire import Limits
 log = logging.getLogger("pxd.page")
 
 FRAMES = Limits(header=4 << 20, body=0)
+IDLE_S = 30.0
 
 
 class Rendered(msgspec.Struct, frozen=True):
@@ -25,12 +27,14 @@ class Rendered(msgspec.Struct, frozen=True):
 
 
 class MarkdownRenderer:
-    """Starts its processes when they are first needed. Threads may share it."""
+    """Starts its processes when they are needed, and ends them after `IDLE_S`. Threads may share
+    it."""
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
         self._starting = threading.Lock()
         self._idle: list[FrameSocket[Rendered]] = []
+        self._used_at = 0.0
 
     def render(self, text: str) -> Rendered:
         """See `pxd.page.markdown.render`. A text that exceeds the limits is rendered without
@@ -55,8 +59,21 @@ class MarkdownRenderer:
 
     def _worker(self) -> FrameSocket[Rendered]:
         with self._starting:
+            self._used_at = time.monotonic()
             if self._idle:
                 return self._idle.pop()
+            if self._server is None:
+                threading.Thread(target=self._end_when_idle, daemon=True).start()
             if self._server is None or self._server.ended:
                 self._server = ForkServer("pxd.page.markdown_worker")
             return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAMES)
+
+    def _end_when_idle(self) -> None:
+        while True:
+            with self._starting:
+                if (left := self._used_at + IDLE_S - time.monotonic()) <= 0:
+                    self._server, idle, self._idle = None, self._idle, []
+                    break
+            time.sleep(left)
+        for worker in idle:
+            worker.close()

@@ -93,11 +93,11 @@ class Leader:
                 latest = min(latest, now + INTERRUPTED_S * has_suspect)
             if now >= min(quiet_since + QUIET_S, latest):
                 return
-            await trio.sleep(POLL_S)
             old_view, old_demand = self._planned_for
-            is_due = self._demand() != old_demand or trio.current_time() >= wake_at
-            if is_due and self._view() == old_view:
+            if view == old_view and (now >= wake_at or self._demand() != old_demand):
                 return
+            with trio.move_on_after(POLL_S):
+                await cluster.changed.event.wait()
 
     def _view(self) -> object:
         """The inputs whose change may move layers, except for measurements."""

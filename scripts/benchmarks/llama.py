@@ -59,8 +59,8 @@ def llama(
     """
     if not (files or split):
         raise typer.BadParameter("name GGUF files, or one with --split")
-    server = _find(programs, ["llama-server"])
-    rpc_server = _find(programs, RPC_SERVERS) if split else ""
+    server = find_program(programs, ["llama-server"])
+    rpc_server = find_program(programs, RPC_SERVERS) if split else ""
     print(f"pxd vs llama.cpp {_version(server)}; {report.machine()}")
     print("medians; ratios are pxd's speed as a multiple of llama.cpp's, with their extremes")
     short = 1, Load(SHORT, OUTPUT), max(rounds, SHORT_ROUNDS)
@@ -81,7 +81,7 @@ def llama(
         print(f"memory of all processes: {ours_mib:,.0f} MiB beside {theirs_mib:,.0f}", flush=True)
 
 
-def _find(directory: Path | None, names: Sequence[str]) -> str:
+def find_program(directory: Path | None, names: Sequence[str]) -> str:
     for name in names:
         if found := shutil.which(name, path=directory):
             return found

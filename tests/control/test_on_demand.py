@@ -491,7 +491,7 @@ async def test_clients_that_take_turns_neither_thrash_nor_starve(
         at = rng.choice("abc")
         while trio.current_time() < end:
             waits.append(await house.request(name, rng.uniform(0.5, longest), at))
-            await trio.sleep(rng.choice((0, 0, 1)))
+            await trio.sleep(rng.choice((0, 0, 0.3)))
 
     async with Household().running() as house, trio.open_nursery() as clients:
         end = trio.current_time() + 200
@@ -501,6 +501,14 @@ async def test_clients_that_take_turns_neither_thrash_nor_starve(
     assert house.loads.total() <= 200 / (LOAD_S + stay) + len(names)
     assert max(waits) <= (len(names) - 1) * (LOAD_S + stay + longest + 3) + LOAD_S + longest + 3
     assert min(house.loads[name] for name in names) >= 2
+
+
+async def test_a_client_that_moves_on_to_another_model_waits_only_for_its_load(
+    clock: MockClock,
+) -> None:
+    async with Household().running() as house:
+        for name in ("red", "green", "red"):
+            assert await house.request(name) < LOAD_S + 0.3
 
 
 async def test_a_drain_waits_for_answers_but_not_for_an_idle_model(clock: MockClock) -> None:

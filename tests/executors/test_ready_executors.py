@@ -56,8 +56,20 @@ async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
             assert executor.pid == described.context
             async with executors.open(model, 0, "mlx") as another:
                 assert another.pid != executor.pid
+            assert len(opened) == 2
         assert await executor.wait_died() == "it was stopped"
-        assert len(opened) == 2
+
+
+async def test_a_process_is_ready_for_the_next_stage_when_one_has_ended(
+    executors: ReadyExecutors, opened: list[WorkerExecutor], model: Path
+) -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with executors.open(model, 0, "mlx"):
+            pass
+        while executors._ready is None:
+            await trio.lowlevel.checkpoint()
+        async with executors.open(model, 0, "mlx") as executor:
+            assert opened[1:] == [executor]
 
 
 async def test_only_llama_cpp_gets_gguf_and_no_other_process_is_kept_then(

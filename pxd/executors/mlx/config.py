@@ -11,8 +11,8 @@ from typing import Any
 from mlx_lm.utils import load_config
 from transformers import CONFIG_MAPPING
 
+from pxd.executors.config_errors import UNREADABLE
 from pxd.executors.mlx.repack import format_of, is_mxfp8
-from pxd.executors.model_files import UNREADABLE
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.rope_scaling import Yarn

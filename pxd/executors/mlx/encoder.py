@@ -9,13 +9,14 @@ import numpy as np
 from mlx import nn
 from mlx.utils import tree_flatten
 
+from pxd.executors.config_errors import UNREADABLE
 from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, read_weights
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.attention_pieces import attend_in_pieces
 from pxd.executors.mlx.measure import check_device, free_memory
 from pxd.executors.mlx.vlm import import_vlm
-from pxd.executors.model_files import UNREADABLE, check_tensors
+from pxd.executors.model_files import check_tensors
 from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.models.config import Config, ModelConfig

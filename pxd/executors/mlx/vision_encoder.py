@@ -14,13 +14,14 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import infer_quant_config
 
 from pxd.executors.batch_images import ImageEmbeddings
+from pxd.executors.config_errors import UNREADABLE
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.repack import convert, format_of
 from pxd.executors.mlx.tensors import upcast
 from pxd.executors.mlx.vlm import import_vlm
-from pxd.executors.model_files import UNREADABLE, listed
+from pxd.executors.model_files import listed
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles

@@ -20,7 +20,8 @@ from transformers import AutoModelForImageTextToText
 from transformers.initialization import no_init_weights
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.model_files import UNREADABLE, check_tensors, listed
+from pxd.executors.config_errors import UNREADABLE
+from pxd.executors.model_files import check_tensors, listed
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.threads import ThreadCount, adapted

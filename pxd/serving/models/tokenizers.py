@@ -1,5 +1,6 @@
 """Keeps a tokenizer process for each model that this node takes requests for."""
 
+import logging
 from collections import defaultdict
 from functools import partial
 from pathlib import Path
@@ -7,16 +8,20 @@ from pathlib import Path
 import trio
 
 from pxd.chat.tokenizer import has_code
-from pxd.chat.tokenizer_process import TokenizerProcess
+from pxd.chat.tokenizer_process import TokenizerProcess, start_process
 from pxd.cluster.model_spec import Revision
+from pxd.cluster.records import ModelDemand
 from pxd.models import hugging_face
 from pxd.models.errors import (
     CodeRefused,
     ModelError,
 )
 from pxd.models.library import ModelLibrary
+from pxd.process.child_process import ChildProcess
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource, in_thread
+
+log = logging.getLogger("pxd.serving.models")
 
 
 class Tokenizers:
@@ -30,15 +35,51 @@ class Tokenizers:
         self._tokenizers: dict[tuple[str, Revision], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._spare: ChildProcess | None = None
 
     async def run(self) -> None:
-        """Stop a model's tokenizer process when the plan no longer has these files."""
-        while True:
-            change = self._cluster.changed.event
-            for name, revision in list(self._tokenizers):
-                if self._source.revision(name) != revision or self._cluster.planned(name) is None:
-                    self._tokenizers.pop((name, revision)).stop()
-            await change.wait()
+        """Load a tokenizer beside the model that this node's requests wait for. Stop it when the
+        plan no longer has these files. A spare process replaces the last one."""
+        cluster, awaited = self._cluster, set[str]()
+        try:
+            while True:
+                change, had_any = cluster.changed.event, bool(self._tokenizers)
+                for name, revision in list(self._tokenizers):
+                    if self._source.revision(name) != revision or cluster.planned(name) is None:
+                        self._tokenizers.pop((name, revision)).stop()
+                before = awaited
+                awaited = {each.name for each in cluster.record.demands if self._is_loading(each)}
+                for name in awaited - before:
+                    self._nursery.start_soon(self._load_early, name)
+                if had_any and not (self._tokenizers or awaited or self._spare):
+                    await self._start_spare()
+                await change.wait()
+        finally:
+            if self._spare is not None:
+                with trio.CancelScope(shield=True):
+                    await self._spare.reap()
+
+    def _is_loading(self, demand: ModelDemand) -> bool:
+        model = self._cluster.planned(demand.name)
+        return demand.waiting and model is not None and bool(model.pipelines)
+
+    async def _load_early(self, name: str) -> None:
+        try:
+            await self.tokenizer(name)
+        except ModelError as error:
+            log.debug("the tokenizer of %s is not loaded; its request will say so: %s", name, error)
+
+    async def _start_spare(self) -> None:
+        try:
+            self._spare = await start_process()
+        except OSError as error:
+            log.warning("no tokenizer process is kept ready: %s", error)
+
+    async def _take_process(self) -> ChildProcess:
+        spare, self._spare = self._spare, None
+        if spare is not None and spare.ended:
+            await spare.reap()
+        return await start_process() if spare is None or spare.ended else spare
 
     @property
     def optional_capabilities(self) -> dict[str, list[str]]:
@@ -73,7 +114,9 @@ class Tokenizers:
     async def _start_tokenizer(self, name: str, path: Path, revision: Revision) -> TokenizerProcess:
         is_code = await in_thread(has_code, path)
         allowed = await self._allowed_code(name, path, revision) if is_code else None
-        process = TokenizerProcess(name, allowed or path, run_code=allowed is not None)
+        process = TokenizerProcess(
+            name, allowed or path, run_code=allowed is not None, start=self._take_process
+        )
         try:
             await self._nursery.start(process.run)
         except ModelError as error:

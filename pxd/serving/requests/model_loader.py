@@ -40,6 +40,8 @@ PROGRESS_EVERY_S = 1.0
 HOLD_S = 0.5
 """A model counts as running for so long after a request, so that a client that sends one after the
 other does not change the record with each."""
+TOKENIZE_S = 5.0
+"""The same between a load and the prompt of a request that has waited for it."""
 STOP_GRACE_S = 3.0
 """How long running requests may go on after their model was stopped."""
 UNLOAD_TIMEOUT_S = 10.0
@@ -150,8 +152,8 @@ class ModelLoader:
                 if stored.name == name:
                     check_capability(name, stored.capabilities, capability)
         lease, hold = ModelLease(name), self.hold(name)
-        leases = self._touch(name, None if is_pinned else keep_alive).leases
-        leases.add(lease)
+        requests = self._touch(name, None if is_pinned else keep_alive)
+        requests.leases.add(lease)
         try:
             with lease.scope:
                 try:
@@ -164,7 +166,9 @@ class ModelLoader:
                     cluster.note_used(name)
                 yield lease
         finally:
-            leases.remove(lease)
+            requests.leases.remove(lease)
+            requests.held_until = min(requests.held_until, trio.current_time() + HOLD_S)
+            self._ended.notify()
         if lease.scope.cancelled_caught:
             raise GenerationFailed(f"{name} was stopped")
 
@@ -289,7 +293,8 @@ class ModelLoader:
         requests = self._requests.get(hold.model) or self._touch(hold.model, None)
         if hold.state == "released":
             requests.holds.remove(hold)
-            requests.held_until = trio.current_time() + HOLD_S
+            # Without tokens, it has only waited for the model, and its prompt is yet to come.
+            requests.held_until = trio.current_time() + (HOLD_S if hold.tokens else TOKENIZE_S)
             self._ended.notify()
         else:
             requests.holds.add(hold)
@@ -347,4 +352,7 @@ class ModelLoader:
         if any(hold.state == "running" for hold in requests.holds):
             return True
         is_held = trio.current_time() < requests.held_until
+        if is_held and not requests.leases:  # Its client may have moved on to another model.
+            holds = (hold for each in self._requests.values() for hold in each.holds)
+            is_held = not any(hold.state == "waiting" for hold in holds)
         return is_held and self._is_planned(name) and bool(self._use(name).keep_alive)
