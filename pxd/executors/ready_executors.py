@@ -28,8 +28,8 @@ log = logging.getLogger("pxd.executors")
 
 READY_S = 3600.0
 """How long to keep a process after the last use of its kind."""
-SPARE_AFTER_S = 10.0
-"""How long after a stage's start to prepare the next process, so that it does not slow the load."""
+REPLACED_S = 1.0
+"""A stage that another one follows so soon needs no process to be kept for it."""
 DESCRIBE_TIMEOUT_S = 180.0
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {ADD_LLAMA_CPP}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
@@ -75,7 +75,7 @@ class ReadyExecutors:
         self._ready: WorkerExecutor | None = None
         self._confined_to: Inodes | None = None
         """The files of the model that the ready process has described, if any."""
-        self._until, self._keeps_ready, self._renewing = 0.0, True, trio.Lock()
+        self._until, self._keeps_ready, self._renewal = 0.0, True, trio.CancelScope()
         self._refused: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self.borrow_memory: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
@@ -122,34 +122,25 @@ class ReadyExecutors:
         no process, `ExecutorError` and `ModelError`."""
         executor = await self._take(kind, device, await trio.to_thread.run_sync(_inodes, path))
         self._stages += 1
-        is_kept, spare = (kind, device) == (self._kind, self._device), trio.CancelScope()
+        self._renewal.cancel()
         try:
             if self._limited:
                 await self._end_ready()
-            elif is_kept:
-                self._nursery.start_soon(self._keep_spare, spare)
             yield executor
         finally:
             self._stages -= 1
-            spare.cancel()
             await executor.aclose()
-            if is_kept:
-                self._nursery.start_soon(self._renew)
+            if (kind, device) == (self._kind, self._device):
+                self._renewal.cancel()
+                self._renewal = trio.CancelScope()
+                self._nursery.start_soon(self._renew, self._renewal)
 
-    async def _keep_spare(self, scope: trio.CancelScope) -> None:
-        """Keep a process ready while a stage runs: after a death, it loads other layers."""
+    async def _renew(self, scope: trio.CancelScope) -> None:
         with scope:
-            await trio.sleep(SPARE_AFTER_S)
-            self._nursery.start_soon(self._renew)
-            while True:
-                await trio.sleep(READY_S / 2)
-                self._until = trio.current_time() + READY_S
-
-    async def _renew(self) -> None:
+            await trio.sleep(REPLACED_S)
         self._until = trio.current_time() + READY_S
-        async with self._renewing:
-            if self._ready is None:
-                await self.prepare()
+        if not scope.cancel_called and self._ready is None:
+            await self.prepare()
 
     async def describe(
         self, path: Path, variant: ModelVariant = DEFAULT_VARIANT

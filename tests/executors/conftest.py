@@ -42,8 +42,8 @@ def same_stage_is_checked_once(request: pytest.FixtureRequest) -> Iterator[None]
     """Except in tests that patch something, which may change the result."""
     with pytest.MonkeyPatch.context() as patch:
         is_plain = "monkeypatch" not in request.fixturenames
-        if is_plain and (loader := sys.modules.get("pxd.executors.torch.loader")):
-            patch.setattr(loader, "plan_stages", _once(loader.plan_stages, _skeleton))
+        if is_plain and (split := sys.modules.get("pxd.executors.torch.split")):
+            patch.setattr(split, "plan_stages", _once(split.plan_stages, _skeleton))
         if is_plain and (loader := sys.modules.get("pxd.executors.mlx.loader")):
             read_files = loader.read_files
 

@@ -61,8 +61,12 @@ async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
 
 
 async def test_a_process_is_ready_for_the_next_stage_when_one_has_ended(
-    executors: ReadyExecutors, opened: list[WorkerExecutor], model: Path
+    executors: ReadyExecutors,
+    opened: list[WorkerExecutor],
+    model: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(ready_executors, "REPLACED_S", 0)
     with trio.fail_after(DEADLINE_S):
         async with executors.open(model, 0, "mlx"):
             pass
