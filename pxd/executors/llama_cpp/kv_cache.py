@@ -26,6 +26,7 @@ from pxd.wire import MAX_DRAFT_TOKENS, Buffer, Step
 SPARE = 0
 """The sequence for health checks, and for blocks on their way in or out."""
 GROWTH = 1.5
+MAX_BORROWED = 1 << 30
 CELL_METADATA, LAYER_METADATA = 64, 256
 """Upper bounds of what llama.cpp saves beside the values."""
 _LENGTH_BYTES = 8
@@ -50,12 +51,13 @@ class LlamaKVCache(PagedKVCache):
         context: LlamaContext,
         sizes: CacheSizes,
         capacity: tuple[int, int],
-        with_batch: Callable[[ContextSize], ContextSize],
+        with_batch: Callable[[ContextSize, int], ContextSize],
         layout: str | None,
     ) -> None:
         """`capacity` counts blocks and states, and a state in `sizes` includes one snapshot.
-        `with_batch` completes a size for the context. Without a `layout` of saved bytes, sequences
-        cannot be cut: requests then run one at a time, without prefix caching or rollback."""
+        `with_batch` completes a size, and may use so many spare bytes for its batch.
+        Without a `layout` of saved bytes, sequences cannot be cut: requests then run one at a time,
+        without prefix caching or rollback."""
         super().__init__(capacity[0])
         self.context, self._sizes, self._with_batch = context, sizes, with_batch
         self._layout = layout
@@ -66,6 +68,7 @@ class LlamaKVCache(PagedKVCache):
         self._running: dict[int, _Sequence] = {}
         self._kept: list[_Sequence] = []  # the oldest first
         self._has_room, self._keeps_states = True, False
+        self._borrowed = 0  # what the context's batch may take of the budget for KV
 
     def _make_spec(self) -> CacheSpec:
         if self._layout is None:
@@ -211,12 +214,13 @@ class LlamaKVCache(PagedKVCache):
         self._evict(needed, size.cells)
         for sequence in [each for each in self._kept if each.number >= size.sequences]:
             self._cut(sequence, 0)
-        if size[:3] != now[:3]:
-            self.context.resize(self._with_batch(size))
+        if size[:3] != now[:3] or max(self._spare_bytes(size), 0) < self._borrowed:
+            self._borrowed = min(max(self._spare_bytes(size), 0) // 2, MAX_BORROWED)
+            self.context.resize(self._with_batch(size, self._borrowed))
         self._has_room = True
 
     def _next_size(self, num_blocks: int, sequences: int, snapshots: int) -> ContextSize:
-        now, sizes, limits = self.context.size, self._sizes, self.spec.capabilities
+        now, limits = self.context.size, self.spec.capabilities
         needed = _cells_for(num_blocks)
         cells = now.cells if needed <= now.cells else pad_cells(int(GROWTH * needed))
         cells = max(needed, min(cells, _cells_for(self.num_blocks)))
@@ -224,13 +228,16 @@ class LlamaKVCache(PagedKVCache):
         wanted = min(wanted, limits.max_requests + 1) if limits.max_requests else wanted
         highest = max((each.number for each in self._running.values()), default=SPARE)
         size = ContextSize(cells, max(wanted, highest + 1, sequences))
-        state = sizes.state_bytes // 2
-        budget = (_cells_for(self.num_blocks) - cells) * sizes.token_bytes
-        budget += limits.max_requests * sizes.state_bytes + state
         for count in (max(snapshots, now.snapshots), now.snapshots):
-            if size.sequences * (1 + count) * state <= budget:
+            if self._spare_bytes(size._replace(snapshots=count)) >= 0:
                 return size._replace(snapshots=count)
         return size
+
+    def _spare_bytes(self, size: ContextSize) -> int:
+        """How much of the budget a context leaves."""
+        states = 2 * self.spec.capabilities.max_requests + 1 - size.sequences * (1 + size.snapshots)
+        cells = _cells_for(self.num_blocks) - size.cells
+        return cells * self._sizes.token_bytes + states * (self._sizes.state_bytes // 2)
 
     def _evict(self, needed: set[int], cells: int) -> None:
         """Cut the oldest kept sequences until the others fit into `cells`, beside `needed`."""

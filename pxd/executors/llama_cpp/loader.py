@@ -1,6 +1,5 @@
 """Loads layers of a GGUF model."""
 
-from functools import partial
 from pathlib import Path
 
 from pxd.cluster.records import VISION_ENCODER
@@ -74,7 +73,10 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     # The rest of the working memory is for frames and sampling.
     budget = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
     image = projector.max_tokens if projector and projector.bidirectional else 0
-    with_batch = partial(with_largest_batch, simulated, options, budget=budget, min_batch=image)
+
+    def with_batch(size: ContextSize, spare: int = 0) -> ContextSize:
+        return with_largest_batch(simulated, options, size, budget, spare, min_batch=image)
+
     sequences, layout = min(max_requests, SEQUENCES_WITH_STATE) or SEQUENCES, None
     if header.architecture in UNDIVIDED:
         sequences = 1

@@ -77,17 +77,22 @@ def max_batch() -> int:
 
 
 def with_largest_batch(
-    model: LlamaModel, options: ContextOptions, size: ContextSize, budget: int, min_batch: int = 0
+    model: LlamaModel,
+    options: ContextOptions,
+    size: ContextSize,
+    budget: int,
+    spare: int = 0,
+    min_batch: int = 0,
 ) -> ContextSize:
-    """Give `size` the largest batch whose buffers fit into `budget` bytes, or else the smallest.
-    `model` is simulated."""
+    """Give `size` the largest batch whose buffers fit into `budget` and `spare` bytes, or else the
+    smallest. `model` is simulated."""
     # Logits are in the step's buffer, in llama.cpp's output, and in our copy of that.
     outputs = max(budget // (32 * model.vocab_size), MAX_DRAFT_TOKENS + 1)
     batch = max_batch()
     while True:
         size = size._replace(batch=batch, outputs=min(outputs, batch))
         is_smallest = batch // 2 < max(min_batch, MIN_BATCH)
-        if is_smallest or LlamaContext(model, size, options).compute_bytes <= budget:
+        if is_smallest or LlamaContext(model, size, options).compute_bytes <= budget + spare:
             return size
         batch //= 2
 

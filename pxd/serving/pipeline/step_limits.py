@@ -64,6 +64,8 @@ def step_limits(
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
     if prefill_work and not shared:
         work = max(work, timings.chunk_sizer.best(prefill_work))
+        if prefill_work <= 1.5 * work:
+            work = 2 * prefill_work  # The short rest would cost a whole step.
     return StepLimits(
         work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
