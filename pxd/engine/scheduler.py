@@ -95,9 +95,9 @@ class Scheduler:
 
     @property
     def prefill_work(self) -> float:
-        """The work of the running prompts from their cached prefixes on; 0 if any of them has left
-        prefill. See `batch.work_of`."""
-        running = self._running.values()
+        """The work of the running prompts, or else of the next one, from their cached prefixes on;
+        0 if any of them has left prefill. See `batch.work_of`."""
+        running = [*self._running.values()] or [*filter(None, [self._waiting.first()])]
         if not all(sequence.prefill_left > 0 for sequence in running):
             return 0.0
         spans = ((each.num_cached, each.num_sent + each.prefill_left) for each in running)
