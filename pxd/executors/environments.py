@@ -13,7 +13,6 @@ import pxd
 from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.protocol import ExecutorError
-from pxd.process.child_process import PACKAGE_ROOT, worker_environment
 
 _LIBRARIES = ("mlx", "mlx-lm", "mlx-vlm", "llama.cpp", "sglang", "torch", "transformers")
 _COMPLETE = ".pxd-installed"
@@ -57,6 +56,9 @@ def releases(kind: str) -> str:
 def python_for(kind: str) -> tuple[str, dict[str, str]]:
     """The interpreter of a kind's workers, and their environment variables. Raises `ExecutorError`
     if they would run another version of pxd, whose messages may differ."""
+    # Not at the top: workers need no trio, which takes a tenth of a second to import.
+    from pxd.process.child_process import PACKAGE_ROOT, worker_environment
+
     variables, prefix = worker_environment(), _separate_prefix(kind)
     if kind == LLAMA_CPP:
         # Its wheels for NVIDIA's GPUs lack CUDA's libraries, which come with PyTorch.

@@ -7,6 +7,7 @@ from importlib import metadata
 from pathlib import Path
 
 from pxd import hardware
+from pxd.executors.environments import is_in_this_environment
 from pxd.executors.protocol import GpuUnusable
 
 REQUIRED = "PXD_NEEDS_GPU"
@@ -44,7 +45,7 @@ def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
     if maker == "NVIDIA" and not hardware.nvidia_driver():
         why = "`nvidia-smi` does not reach it"
         return why, f"restart the machine or install its driver, then run {install}"
-    release = next((each.version for each in metadata.distributions(name="torch")), "")
+    release = metadata.version("torch") if is_in_this_environment("torch") else ""
     if release and not release.endswith("+cpu"):
         why = failure[: 2 * _MAX_REASON] or f"PyTorch {release} does not find it"
         return why, f"{install} installs a PyTorch that suits it, or names the driver that it needs"

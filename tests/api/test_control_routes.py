@@ -58,6 +58,7 @@ def test_files(server: LiveServer) -> None:
         "progress": 0.0,
         "reason": "",
         "notes": [],
+        "quantized": False,
     }
     post(server, "models/add", {"model": "other", "quantize": 8})
     assert server.daemon.downloads.names == ["other", "other-8bit"]

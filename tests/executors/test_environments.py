@@ -9,7 +9,6 @@ import pytest
 
 import pxd
 from pxd.cluster.records import Device
-from pxd.executors import environments
 from pxd.executors.environments import is_in_this_environment, is_installed, python_for, releases
 from pxd.executors.executor_choice import software, with_preferred
 from pxd.executors.protocol import ExecutorError
@@ -38,8 +37,7 @@ def prefix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (packages / "torch.py").write_text("__version__ = 'that of the daemon'")
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "env"))
     monkeypatch.delenv("SGLANG_USE_CPU_ENGINE", raising=False)
-    for module in (environments, child_process):
-        monkeypatch.setattr(module, "PACKAGE_ROOT", packages)
+    monkeypatch.setattr(child_process, "PACKAGE_ROOT", packages)
     return prefix
 
 

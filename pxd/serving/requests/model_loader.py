@@ -151,6 +151,10 @@ class ModelLoader:
             for stored in stored_models(cluster.live_records()):
                 if stored.name == name:
                     check_capability(name, stored.capabilities, capability)
+        if not self._is_planned(name):
+            # The client of a model without requests may be the one that has moved on to this one.
+            for other in (each for each in self._requests.values() if not each.leases):
+                other.held_until = -math.inf
         lease, hold = ModelLease(name), self.hold(name)
         requests = self._touch(name, None if is_pinned else keep_alive)
         requests.leases.add(lease)
@@ -352,7 +356,4 @@ class ModelLoader:
         if any(hold.state == "running" for hold in requests.holds):
             return True
         is_held = trio.current_time() < requests.held_until
-        if is_held and not requests.leases:  # Its client may have moved on to another model.
-            holds = (hold for each in self._requests.values() for hold in each.holds)
-            is_held = not any(hold.state == "waiting" for hold in holds)
         return is_held and self._is_planned(name) and bool(self._use(name).keep_alive)

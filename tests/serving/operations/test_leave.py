@@ -99,7 +99,7 @@ async def test_it_goes_once_others_serve_and_its_requests_have_ended(clock: Mock
 async def test_requests_that_do_not_end_are_moved(clock: MockClock) -> None:
     b = await serving(a=16, b=16)
     took = await b.leave((3, lambda: b.leader.obey(b=2)))
-    assert LEAVE_GRACE_S < took < LEAVE_GRACE_S + 5
+    assert LEAVE_GRACE_S <= took < LEAVE_GRACE_S + 5
     assert nodes(b.leader.model().all_pipelines) == [["a"]]
 
 

@@ -97,7 +97,7 @@ async def test_another_variant_is_loaded_again_from_the_same_files(
 ) -> None:
     fingerprints, variants = set(), []
 
-    async def directory(_: object, name: str, fingerprint: str, *__: object, hub: bool) -> Path:
+    async def directory(_: object, name: str, fingerprint: str, *__: object, **___: bool) -> Path:
         fingerprints.add(fingerprint)
         return Path(name)
 
