@@ -36,15 +36,17 @@ class ChunkSizer:
             self._fixed.append(max(seconds / slope - work, 0.0) if slope > 0 else math.inf)
         self._work, self._seconds = work, seconds
 
-    def best(self, total: float) -> float:
-        """The work for each step of prompts that have so much in `total`; 0 if not known yet."""
+    def best(self, total: float, decode_s: float = 0.0) -> float:
+        """The work for each step of prompts that have so much in `total`; 0 if not known yet.
+        `decode_s` is the pipeline's time for one token: no step takes less."""
         if not self._seconds:
             return 0.0
+        rate, bubbles = self._work / self._seconds / self._stages, self._stages - 1
         # Time grows at most in proportion, so this is safe, and rises with each larger step.
-        limit = MAX_STEP_S / self._stages * self._work / self._seconds
-        if not self._fixed:
+        limit = MAX_STEP_S * rate
+        if not (self._fixed or decode_s):
             return min(limit, TRIAL_GROWTH * self._work)
-        fixed, bubbles = median_low(self._fixed), self._stages - 1
+        fixed = max(median_low(self._fixed or [0.0]), decode_s * rate)
         limit = min(limit, fixed / MIN_FIXED_SHARE)
         # This minimises (total / chunk + bubbles) * (fixed + chunk).
         return min(limit, math.sqrt(total * fixed / bubbles)) if bubbles else limit

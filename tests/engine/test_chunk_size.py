@@ -47,3 +47,10 @@ def test_it_is_nearly_as_fast_as_with_the_best_fixed_chunk(machine: str, stages:
 
 def test_a_short_prompt_keeps_both_stages_busy() -> None:
     assert run("cpu", 2, 2000, ChunkSizer(2))[0] < 0.65 * run("cpu", 1, 2000, MAX_CHUNK)[0]
+
+
+def test_one_noisy_step_does_not_keep_chunks_small() -> None:
+    sizer = ChunkSizer(1)
+    for work, seconds in ((128, 2.0), (64, 0.9)):
+        sizer.add(work, seconds, was_idle=True)
+    assert sizer.best(7000, decode_s=0.1) > 300

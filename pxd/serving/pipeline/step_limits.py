@@ -63,7 +63,7 @@ def step_limits(
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
     if prefill_work and not shared:
-        work = max(work, timings.chunk_sizer.best(prefill_work))
+        work = max(work, timings.chunk_sizer.best(prefill_work, timings.token.value))
         if prefill_work <= 1.5 * work:
             work = 2 * prefill_work  # The short rest would cost a whole step.
     return StepLimits(
