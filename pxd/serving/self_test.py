@@ -35,7 +35,7 @@ log = logging.getLogger("pxd.serving.selftest")
 
 AGAIN_S = 10.0
 TIMEOUT_S = 300.0
-IDLE_S, MAX_DELAY_S = 5.0, 60.0
+IDLE_S, MAX_DELAY_S = 5.0, 1800.0
 """A pipeline that serves is tested once its model has been idle so long, or after so long."""
 LIKELIEST = 10
 MIN_RIGHT = 0.75
