@@ -9,9 +9,9 @@ import math
 from collections import deque
 from statistics import median_low
 
-MAX_STEP_S = 5.0
+MAX_STEP_S = 8.0
 """How long a step may occupy all stages together. A new request waits for about so long."""
-MIN_FIXED_SHARE = 0.02
+MIN_FIXED_SHARE = 0.01
 """Once `a` is so little of a step, a larger one is not worth that wait."""
 TRIAL_GROWTH, MIN_RATIO = 2, 1.5
 """`a` is found from two successive steps, one of them so much larger: a token's cost drifts."""
