@@ -11,17 +11,20 @@ import pytest
 
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec
-from tests.executors.llama_cpp.converted import converted
 from tests.executors.pipeline import new_engine
 
-_converted = cache(converted)
 LAYERS = 6
 Editor = Callable[[dict[str, mx.array]], dict[str, mx.array]]
 
 
+@cache
 def in_format_of(kind: str, path: Path) -> Path:
     """A model of safetensors, as the files that an executor runs."""
-    return _converted(path) if kind == "llama.cpp" else path
+    if kind != "llama.cpp":
+        return path
+    from tests.executors.llama_cpp.converted import converted  # SGLang's environment cannot.
+
+    return converted(path)
 
 
 def needs_safetensors(kind: str) -> None:
