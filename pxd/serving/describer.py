@@ -57,6 +57,11 @@ class Describer:
             finally:
                 self._asking.clear()
 
+    @property
+    def awaits_answers(self) -> bool:
+        """Whether some queries are answered, and others not yet."""
+        return bool(self.specs and self._asking.keys() - self.specs.keys())
+
     def keep_asking(self, queries: Collection[SpecQuery]) -> None:
         """Get answers to these, and forget all others."""
         self.specs = {query: spec for query, spec in self.specs.items() if query in queries}

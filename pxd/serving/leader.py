@@ -95,6 +95,8 @@ class Leader:
                 return
             old_view, old_demand = self._planned_for
             if view == old_view and (now >= wake_at or self._demand() != old_demand):
+                if self._describer.awaits_answers:
+                    await trio.sleep(POLL_S)  # Cached descriptions come together: plan them once.
                 return
             with trio.move_on_after(POLL_S):
                 await cluster.changed.event.wait()
