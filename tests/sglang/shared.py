@@ -14,7 +14,7 @@ from pxd.wire import Buffer, Step, Tensor
 from tests.sglang.remote import RemoteEngine
 
 MAX_PROCESSES = 5
-_loaded: "OrderedDict[LoadSpec, tuple[RemoteEngine, StageInfo]]" = OrderedDict()
+_loaded: "OrderedDict[str, tuple[RemoteEngine, StageInfo]]" = OrderedDict()
 _lives = itertools.count(1)
 
 
@@ -34,14 +34,15 @@ class SharedEngine:
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         if self._engine is not None:
             return self._engine.load(spec, progress)
-        if spec in _loaded and not _loaded[spec][0].process.is_alive():
-            _loaded.pop(spec)[0].close()
-        if spec not in _loaded:
-            _loaded[spec] = _open(spec, progress)
+        key = repr(spec)
+        if key in _loaded and not _loaded[key][0].process.is_alive():
+            _loaded.pop(key)[0].close()
+        if key not in _loaded:
+            _loaded[key] = _open(spec, progress)
         else:
             progress(1.0)
-        _loaded.move_to_end(spec)
-        self._engine, info = _loaded[spec]
+        _loaded.move_to_end(key)
+        self._engine, info = _loaded[key]
         self.release(())
         while len(_loaded) > MAX_PROCESSES:
             _loaded.popitem(last=False)[1][0].close()
