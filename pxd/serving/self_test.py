@@ -73,7 +73,7 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
     return LIKE_NOISE
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class SelfTestResult(msgspec.Struct, frozen=True):
     """Of a pipeline that could answer."""
 
     warning: str
@@ -106,19 +106,19 @@ class SelfTest:
         if not (planned := await self._until(key, self._is_reported)):
             return
         conditions = self._conditions(*planned)
-        if earlier := await self._results.get(conditions, Verdict):
+        if earlier := await self._results.get(conditions, SelfTestResult):
             self._stages.publish_test(key, passed=True, warning=earlier.warning)
             if not earlier.warning:
                 return  # The cause of a warning may be gone, on any of the nodes.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._let_clients_in, key)
-            verdict = await self._find_verdict(key)
+            result = await self._run_test(key)
             nursery.cancel_scope.cancel()
-        if verdict is not None and verdict != earlier:
-            await self._results.put(conditions, verdict)
+        if result is not None and result != earlier:
+            await self._results.put(conditions, result)
 
     def _conditions(self, model: ModelPlan, pipeline: PipelinePlan) -> str:
-        """The key for a verdict."""
+        """The key for a result."""
         members, stages = self._cluster.members, []
         for stage in pipeline.stages:
             for rank in stage.ranks:
@@ -170,7 +170,7 @@ class SelfTest:
                 if idle.cancelled_caught:
                     return
 
-    async def _find_verdict(self, key: str) -> Verdict | None:
+    async def _run_test(self, key: str) -> SelfTestResult | None:
         """Test and publish. None if the pipeline has ended."""
         failures = 0
         while planned := await self._until(key, self._is_loaded):
@@ -196,7 +196,7 @@ class SelfTest:
             if warning:
                 log.warning("%s is served, but %s", model.name, warning)
             self._stages.publish_test(key, passed=True, warning=warning)
-            return Verdict(warning)
+            return SelfTestResult(warning)
         return None
 
     async def _likeliest(

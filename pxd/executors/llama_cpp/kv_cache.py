@@ -214,8 +214,9 @@ class LlamaKVCache(PagedKVCache):
         self._evict(needed, size.cells)
         for sequence in [each for each in self._kept if each.number >= size.sequences]:
             self._cut(sequence, 0)
-        if size[:3] != now[:3] or max(self._spare_bytes(size), 0) < self._borrowed:
-            self._borrowed = min(max(self._spare_bytes(size), 0) // 2, MAX_BORROWED)
+        spare = max(self._spare_bytes(size), 0)
+        if size[:3] != now[:3] or spare < self._borrowed:
+            self._borrowed = min(spare // 2, MAX_BORROWED)
             self.context.resize(self._with_batch(size, self._borrowed))
         self._has_room = True
 
@@ -319,8 +320,8 @@ class LlamaKVCache(PagedKVCache):
 
     def free_memory(self) -> int:
         size, sizes = self.context.size, self._sizes
-        own = size.cells * sizes.token_bytes + (size.sequences - 1) * sizes.state_bytes // 2
-        return free_memory() + own - sum(self.usage()) * sizes.block_bytes
+        allocated = size.cells * sizes.token_bytes + (size.sequences - 1) * sizes.state_bytes // 2
+        return free_memory() + allocated - sum(self.usage()) * sizes.block_bytes
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
