@@ -63,7 +63,6 @@ class ChunkDelta(msgspec.Struct):
 class ChunkChoice(msgspec.Struct):
     delta: ChunkDelta = msgspec.field(default_factory=ChunkDelta)
     finish_reason: str | None = None
-    logprobs: msgspec.Raw = msgspec.Raw()
 
 
 class PromptTokenDetails(msgspec.Struct):
@@ -86,8 +85,6 @@ class ChatChunk(msgspec.Struct):
 
 class ListedModel(msgspec.Struct):
     id: str
-    max_model_len: TokenCount | None = None
-    """The context, as vLLM, SGLang and pxd name it."""
 
 
 class _ModelList(msgspec.Struct):

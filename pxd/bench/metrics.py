@@ -34,7 +34,7 @@ class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
 
     Failed requests count for `duration_s`, and for nothing else. Those that Ctrl-C left
     `unfinished` count with what had arrived. Counts that the server did not give are None.
-    `errors` counts the failures by their message, and `error_kinds` by `RequestFailed.kind`.
+    `errors` counts the failures by their message.
     `notes` say what qualifies the figures.
     """
 
@@ -58,7 +58,6 @@ class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
     tpot_ms: LatencyStats | None
     e2e_ms: LatencyStats | None
     errors: dict[str, int]
-    error_kinds: dict[str, int]
     notes: list[str]
 
 
@@ -112,7 +111,6 @@ def summarize(
         tpot_ms=latency_stats(each.tpot_s for each in completed),
         e2e_ms=latency_stats(each.ended - each.sent for each in completed),
         errors=dict(Counter(map(str, errors)).most_common(MAX_ERRORS)),
-        error_kinds=dict(Counter(error.kind for error in errors).most_common(MAX_ERRORS)),
         notes=[*_load_notes(run, sent), *_token_notes(completed, prompt_tokens, prefix_tokens)],
     )
 

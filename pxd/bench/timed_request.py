@@ -75,7 +75,6 @@ class RequestTiming(msgspec.Struct, kw_only=True):
     cached_tokens: int | None = None
     completion_tokens: int | None = None
     model: str = ""
-    has_reasoning: bool = False
 
     @property
     def output_tokens(self) -> int:
@@ -114,9 +113,6 @@ class RequestTiming(msgspec.Struct, kw_only=True):
             delta = choice.delta
             if delta.has_output:
                 self.chunks.append(now)
-                self.has_reasoning |= bool(delta.reasoning_text) or "<think>" in (
-                    delta.content or ""
-                )
             if choice.finish_reason:
                 self.finish_reason, self.finished = choice.finish_reason[:32], now
         if len(self.chunks) > CHUNKS_PER_TOKEN * self.max_tokens:

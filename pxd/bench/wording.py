@@ -1,4 +1,4 @@
-"""Puts a load's figures into words and table cells, for the screen and for the report."""
+"""Puts a load's figures into words and table cells."""
 
 from collections.abc import Iterator
 

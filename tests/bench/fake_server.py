@@ -33,8 +33,8 @@ def event(content: object) -> bytes:
     return b"data: " + json.dumps(content).encode() + b"\r\n\r\n"
 
 
-def piece(logprobs: object = None, **delta: object) -> bytes:
-    return event({"model": "fake", "choices": [{"delta": delta, "logprobs": logprobs}]})
+def piece(**delta: object) -> bytes:
+    return event({"model": "fake", "choices": [{"delta": delta}]})
 
 
 def ending(body: Body, tokens: int, cached: int = 0) -> Response:

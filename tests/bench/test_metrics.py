@@ -38,7 +38,6 @@ def test_figures_follow_their_definitions_and_failures_add_only_time() -> None:
     run = LoadRun(LoadPattern(streams=2), [timing(10, 11, 12, 15), timing(11, 14, 15), failed])
     result = summarize(run, prompt_tokens=100)
     assert (result.completed, result.failed, result.errors) == (2, 1, {"HTTP 502: oom": 1})
-    assert result.error_kinds == {"HTTP 502": 1}
     assert (result.output_tokens_per_s, result.prompt_tokens_per_s) == (0.5, 20)
     assert (result.ttft_ms.mean, result.tpot_ms.mean, result.e2e_ms.mean) == (2000, 1500, 4500)
     assert (result.itl_ms.samples, result.itl_ms.max) == (3, 3000)

@@ -1,17 +1,12 @@
-import getpass
 import json
 import os
 import signal
-import socket
 import threading
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from pxd.bench import standard_loads
-from pxd.cluster.records import FastPath, StageReport
-from pxd.views.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 from tests.bench import fake_server as fake
 from tests.bench.fake_server import Body, Response, fake_server
 from tests.cli.tools import pxd, write_daemon_file
@@ -128,53 +123,3 @@ def test_ctrl_c_prints_what_there_is() -> None:
 def test_bad_options_are_refused(arguments: str) -> None:
     done = pxd("bench", *arguments.split())
     assert (done.exit_code, done.stdout) == (2, "")
-
-
-PEER = "12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"
-PLANTED = ("zorro", "quux-box", "own-host", "192.168.7.7", "127.0.0.1", PEER[-8:], "k3y", "diary")
-LEAK = f"/home/zorro/x.so: quux-box, own-host, zorro, 192.168.7.7, {PEER}, k3y"
-
-
-def planted_status() -> ClusterStatus:
-    paths = (FastPath("flash attention"), FastPath("CUDA graphs", f"no kernel in {LEAK}"))
-    stage = StageReport(
-        model="fake", pipeline=PEER, start=0, end=8, state="ready", reason=LEAK, fast_paths=paths
-    )
-    devices = [DeviceView(label="cuda:0", name="NVIDIA RTX 4090", memory_gib=22)]
-    node = NodeView(
-        id=PEER, name="quux-box", state="alive", device="", memory_gib=22, stages=[stage],
-        problem=LEAK, files=[LEAK], devices=devices,
-    )  # fmt: skip
-    model = ModelView(
-        name="fake", state="serving", reason=LEAK, layers=8, pipelines=[], source=LEAK,
-        draft="/home/zorro/zorro-draft",
-    )  # fmt: skip
-    return ClusterStatus(
-        self_id=PEER, leader=PEER, term=1, epoch=PEER, nodes=[node], models=[model], hints=[LEAK]
-    )
-
-
-@pytest.mark.parametrize("form", [(), ("--json",)])
-@pytest.mark.parametrize("answers", [True, False])
-def test_a_report_has_the_facts_and_no_secrets(
-    form: tuple[str, ...], answers: bool, default_instance: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(getpass, "getuser", lambda: "zorro")
-    monkeypatch.setattr(socket, "gethostname", lambda: "own-host.lan")
-    (file := default_instance / "diary.jsonl").write_text('{"prompt": "Dear diary"}')
-
-    def respond(body: Body) -> Response:
-        if not answers or "diary" in str(body):
-            return fake.whole(502, {"error": f"{LEAK} {body['messages']}"})
-        return [fake.STREAM, fake.piece(content=LEAK), *fake.ending(body, 1)]
-
-    with fake_server(respond) as node:
-        node.pages["/cluster/status"] = msgspec.to_builtins(planted_status())
-        write_daemon_file(default_instance, node.url, token="k3y")
-        done = pxd("bench", "--report", "--conversations", str(file), *form)
-    assert done.exit_code == 1
-    assert [secret for secret in PLANTED if secret in done.stdout] == []
-    for fact in ("RTX 4090", "flash attention", "CUDA graphs", "no kernel in", "HTTP 502", "mlx"):
-        assert fact in done.stdout
-    assert ("0 of 8 easy questions" in done.stdout) == answers
-    assert "quux-box" in done.stderr

@@ -14,9 +14,8 @@ HELP = with_examples(
     "Measure throughput, time to first token (TTFT) and inter-token latency (ITL) of the running "
     "cluster, or of any OpenAI-compatible server. Without options for the load, it measures one "
     "stream, several streams and a long prompt, in about a minute. Ctrl-C prints what it has. "
-    "Exit code 1: a request or a check failed.",
+    "Exit code 1: a request failed.",
     ("pxd bench", "the standard loads"),
-    ("pxd bench --report > report.md", "the same with hardware and a check of answers, to share"),
     ("pxd bench --streams 8", "8 requests at all times"),
     ("pxd bench --rate 0.5 --duration 120", "a request every 2 s on average"),
     ("pxd bench --prompt-tokens 30000 --prefix-tokens 29000", "turns of a coding agent"),
@@ -71,14 +70,6 @@ def bench(
             help='Send each of these once: lines of {"messages": [...]}, or ShareGPT\'s JSON.',
         ),
     ] = None,
-    report: Annotated[
-        bool,
-        typer.Option(
-            "--report",
-            help="Also check answers, and print a Markdown page with hardware, versions and fast "
-            "paths. It has no names of machines or users, addresses, paths, keys or prompts.",
-        ),
-    ] = False,
     timeout: Annotated[float, _number("S", "A request fails after S seconds.")] = 600.0,
     model: Annotated[str, typer.Option(metavar="M", help="The model to ask.")] = "",
     url: Annotated[

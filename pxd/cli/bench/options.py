@@ -22,7 +22,6 @@ class BenchOptions:
     output_tokens: int | None
     prefix_tokens: int | None
     conversations: Path | None
-    report: bool
     timeout: float
     model: str
     url: str | None

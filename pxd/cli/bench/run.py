@@ -1,4 +1,4 @@
-"""Runs `pxd bench`: prints the results of its loads, or the report."""
+"""Runs `pxd bench`: prints the results of its loads."""
 
 import sys
 from collections.abc import Iterator
@@ -18,7 +18,6 @@ from pxd.cli.bench.options import (
     CONVERSATION_OUTPUT_TOKENS,
     BenchOptions,
 )
-from pxd.cli.bench.report import print_report
 from pxd.cli.bench.server import find_server, wait_until_warm
 from pxd.cli.options import UsageError, print_json
 from pxd.process import open_files
@@ -31,8 +30,7 @@ def run_bench(options: BenchOptions) -> int:
     try:
         conversations = _conversations(options)
         server = find_server(options)
-        run = print_report if options.report else _print_loads
-        return run(server, options, conversations)
+        return _print_loads(server, options, conversations)
     except* KeyboardInterrupt:
         print("pxd: interrupted", file=sys.stderr)
     return INTERRUPTED

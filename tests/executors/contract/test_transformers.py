@@ -1,6 +1,6 @@
 """A model that transformers has saved answers as it does there, whatever runs it.
 
-`scripts/compare` does the same with real models and real daemons.
+`pxd doctor --full` does the same with real models and real daemons.
 """
 
 from functools import partial
