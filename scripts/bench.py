@@ -18,7 +18,6 @@ from platformdirs import user_cache_path
 import pxd
 from scripts.benchmarks import (
     active_weights,
-    agents,
     draft,
     groups,
     head,
@@ -66,8 +65,6 @@ Examples
 
   scripts/bench plan               planning time for up to 1,000 nodes
 
-  scripts/bench agents DIR FILE    a recorded session of an agent, with the model in DIR
-
   scripts/bench draft DIR DIR      what the second model gains as a draft for the first
 
   scripts/bench groups DIR         two nodes as a group against one, and what pxd chooses
@@ -81,7 +78,6 @@ Examples
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 app.command()(planning.plan)
-app.command()(agents.agents)
 app.command()(draft.draft)
 app.command()(groups.groups)
 app.command()(llama.llama)

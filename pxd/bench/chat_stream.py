@@ -83,8 +83,19 @@ class ChatChunk(msgspec.Struct):
     error: Any = None
 
 
+class _LlamaMeta(msgspec.Struct):
+    n_ctx: TokenCount | None = None
+
+
 class ListedModel(msgspec.Struct):
     id: str
+    max_model_len: TokenCount | None = None
+    """The context, as vLLM, SGLang and pxd name it."""
+    meta: _LlamaMeta | None = None
+
+    @property
+    def context(self) -> int | None:
+        return self.max_model_len or (self.meta.n_ctx if self.meta else None)
 
 
 class _ModelList(msgspec.Struct):
@@ -166,8 +177,13 @@ async def stream_chat(
 
 async def list_models(server: ChatServer) -> list[ListedModel]:
     """Raises `RequestFailed`. It has no deadline."""
-    async with _request(server, "models", b"") as response:
-        return _decode(server, await response.read(), _ModelList).data
+    return (await get(server, "models", _ModelList)).data
+
+
+async def get(server: ChatServer, route: str, kind: type[DecodedT]) -> DecodedT:
+    """Raises `RequestFailed`. It has no deadline."""
+    async with _request(server, route, b"") as response:
+        return _decode(server, await response.read(), kind)
 
 
 def _decode(server: ChatServer, data: bytes, kind: type[DecodedT]) -> DecodedT:

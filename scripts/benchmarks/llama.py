@@ -1,5 +1,6 @@
 """pxd on CPUs beside llama.cpp's server, with the same GGUF files and the same cores."""
 
+import json
 import shutil
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from scripts.benchmarks.baselines import is_healthy
 from scripts.benchmarks.bench import Load, alternate, prompts, say
 from scripts.benchmarks.client import Client, Result
 from scripts.benchmarks.errors import BenchError
-from scripts.benchmarks.nodes import cluster
+from scripts.benchmarks.nodes import PXD, cluster
 from scripts.benchmarks.processes import Program, free_port, memory_of
 
 SHORT, OUTPUT, SPLIT_PROMPT = 64, 48, 2000
@@ -50,6 +51,12 @@ def llama(
     rounds: Annotated[
         int, typer.Option(min=1, help="How often the servers take turns at long loads.")
     ] = 1,
+    agent: Annotated[
+        int,
+        typer.Option(
+            metavar="CONTEXT", min=0, help="Instead, `pxd bench --agent` with default options."
+        ),
+    ] = 0,
     quick: Annotated[bool, typer.Option("--quick", help="Tiny loads, to try it out.")] = False,
 ) -> None:
     """pxd beside llama-server, in turns, without prefix caching or speculation.
@@ -71,8 +78,13 @@ def llama(
         loads = [(streams, QUICK, 1) for streams, _, _ in loads] if quick else loads
         context = max(streams * (load.prompt + 256) for streams, load, _ in loads)
         try:
-            with _servers(file.resolve(), server, rpc, context) as (ours, theirs, memory):
-                rows = [row for each in loads for row in _compare(ours, theirs, *each)]
+            servers = _servers(file.resolve(), server, rpc, None if agent else context)
+            with servers as (ours, theirs, memory):
+                if agent:
+                    rows = _compare_sessions(ours, theirs, agent, rounds)
+                else:
+                    clients = Client(ours, cached=False), Client(theirs, cached=False)
+                    rows = [row for each in loads for row in _compare(*clients, *each)]
                 ours_mib, theirs_mib = memory()
         except BenchError as error:
             sys.exit(f"{file.name}: {error}")
@@ -96,10 +108,11 @@ def _version(server: str) -> str:
 
 @contextmanager
 def _servers(
-    file: Path, server: str, rpc_server: str, context: int
-) -> Iterator[tuple[Client, Client, Callable[[], tuple[float, float]]]]:
-    """pxd and llama.cpp, and a function that returns the PSS of each in MiB. With an `rpc_server`,
-    each has half of the layers on a second core."""
+    file: Path, server: str, rpc_server: str, context: int | None
+) -> Iterator[tuple[str, str, Callable[[], tuple[float, float]]]]:
+    """The URLs of pxd and llama.cpp, and a function that returns the PSS of each in MiB. With an
+    `rpc_server`, each has half of the layers on a second core. Without a `context`, both keep their
+    defaults for caching and speculation."""
     say("starting the servers")
     layers = read_header(file).setting("block_count")
     cores = psutil.cpu_count(logical=False) or 1
@@ -123,12 +136,22 @@ def _servers(
             devices = ["--rpc", f"127.0.0.1:{rpc_port}", "--device", "RPC0"]
             devices += ["--gpu-layers", layers // 2 + 1]  # `lm_head` counts as one
         port = free_port()
-        command = [server, "--model", file, "--port", port, "--cache-ram", 0, *devices]
-        command += ["--parallel", slots, "--ctx-size", context, "--kv-unified"]
+        command = [server, "--model", file, "--port", port, *devices]
+        options = ["--executor", "llama.cpp", "--devices", "cpu"]
+        if context:
+            command += [
+                "--cache-ram",
+                0,
+                "--parallel",
+                slots,
+                "--ctx-size",
+                context,
+                "--kv-unified",
+            ]
+            options += ["--speculate", "off"]
         theirs, url = start("llama-server", command, 0), f"http://127.0.0.1:{port}"
         # pxd measures the machine when it starts, so that must be quiet by then.
         theirs.wait_for(partial(is_healthy, url), "starting")
-        options = ["--executor", "llama.cpp", "--devices", "cpu", "--speculate", "off"]
         ours = stack.enter_context(
             cluster(root, file, layers, nodes, options=options, cores=2 if rpc_server else None)
         )
@@ -137,7 +160,7 @@ def _servers(
         def memory() -> tuple[float, float]:
             return _memory([node.program for node in ours.nodes]), _memory(programs)
 
-        yield Client(ours.url(), cached=False), Client(url, cached=False), memory
+        yield ours.url(), url, memory
 
 
 def _memory(programs: Sequence[Program]) -> float:
@@ -147,6 +170,30 @@ def _memory(programs: Sequence[Program]) -> float:
 def _listens(program: Program) -> bool | None:
     sockets = (each for process in program.family() for each in process.net_connections())
     return any(each.status == psutil.CONN_LISTEN for each in sockets) or None
+
+
+def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list[report.Row]:
+    def replay(url: str, _: int) -> dict[str, float]:
+        say(f"replaying an agent's session on {url}")
+        command = [sys.executable, *PXD, "bench", "--agent", "--json", "--url", url]
+        done = subprocess.run(
+            [*command, f"--context={context}"], stdout=subprocess.PIPE, check=False
+        )
+        if done.returncode:
+            raise BenchError("pxd bench --agent failed")
+        session = json.loads(done.stdout)
+        for note in session["notes"]:
+            say(note)
+        return {**session["median_s"], "total": session["total_s"]}
+
+    both = alternate(rounds, partial(replay, ours), partial(replay, theirs))
+    return [
+        report.compare(
+            "llama", kind, kind, "s", *([each[kind] for each in side] for side in both),
+            more_is_better=False,
+        )
+        for kind in both[0][0]
+    ]  # fmt: skip
 
 
 def _compare(

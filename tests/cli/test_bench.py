@@ -123,3 +123,43 @@ def test_ctrl_c_prints_what_there_is() -> None:
 def test_bad_options_are_refused(arguments: str) -> None:
     done = pxd("bench", *arguments.split())
     assert (done.exit_code, done.stdout) == (2, "")
+
+
+@pytest.mark.parametrize(
+    "pages",
+    [
+        {"/v1/models": {"data": [{"id": "fake", "meta": {"n_ctx": 8192}}]}},
+        {
+            "/v1/models": {"data": [{"id": "fake"}]},
+            "/api/ps": {"models": [{"name": "fake", "context_length": 8192}]},
+        },
+    ],
+)
+def test_an_agents_session_fits_the_context_and_edits_what_it_has_read(
+    pages: dict[str, object],
+) -> None:
+    def respond(body: Body) -> Response:
+        return fake.plain(body | {"max_tokens": min(body["max_tokens"], 20)})
+
+    with fake_server(respond) as server:
+        server.pages = pages
+        session = json.loads(pxd("bench", "--agent", "--json", "--url", server.url).stdout)
+    turns, bodies = session["turns"], server.bodies[-7:]
+    assert [turn["kind"] for turn in turns] == ["first", *("read", "tool", "edit") * 2]
+    assert 6000 < turns[-1]["prompt_tokens"] + bodies[-1]["max_tokens"] <= 8192
+    assert all(turn["seconds"] > turn["measured_s"] for turn in turns[1:])
+    history = bodies[-1]["messages"]
+    assert all(body["messages"] == history[: len(body["messages"])] for body in bodies)
+    read, edited = history[3]["content"], history[8]["content"]
+    assert "given_" in edited
+    assert edited.replace("given_", "").strip("`").removeprefix("python") in read
+
+
+def test_a_server_that_cuts_an_agents_session_is_not_measured() -> None:
+    def respond(body: Body) -> Response:
+        return fake.plain(body | {"messages": body["messages"][:2]})
+
+    with fake_server(respond) as server:
+        done = pxd("bench", "--agent", "--context", "2048", "--url", server.url)
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert "turn 2: the server cut the conversation" in done.stderr

@@ -6,7 +6,13 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.bench.options import DURATION_S, OUTPUT_TOKENS, PROMPT_TOKENS, BenchOptions
+from pxd.cli.bench.options import (
+    DURATION_S,
+    MIN_SESSION_CONTEXT,
+    OUTPUT_TOKENS,
+    PROMPT_TOKENS,
+    BenchOptions,
+)
 from pxd.cli.options import DataDir, Json, Node, with_examples
 from pxd.wire import MAX_CONTEXT
 
@@ -18,7 +24,7 @@ HELP = with_examples(
     ("pxd bench", "the standard loads"),
     ("pxd bench --streams 8", "8 requests at all times"),
     ("pxd bench --rate 0.5 --duration 120", "a request every 2 s on average"),
-    ("pxd bench --prompt-tokens 30000 --prefix-tokens 29000", "turns of a coding agent"),
+    ("pxd bench --agent", "a coding agent's session; on a CPU, add --context 8192"),
     ("pxd bench --conversations chats.jsonl --streams 4", "your own prompts"),
     ("pxd bench --url http://127.0.0.1:8080/v1", "another server, such as llama.cpp's"),
 )
@@ -68,6 +74,19 @@ def bench(
         typer.Option(
             metavar="FILE",
             help='Send each of these once: lines of {"messages": [...]}, or ShareGPT\'s JSON.',
+        ),
+    ] = None,
+    agent: Annotated[
+        bool,
+        typer.Option("--agent", help="Replay a coding session that reads, calls tools and edits."),
+    ] = False,
+    context: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=MIN_SESSION_CONTEXT,
+            max=MAX_CONTEXT,
+            help="Fit that session into N tokens; by default into the server's context.",
         ),
     ] = None,
     timeout: Annotated[float, _number("S", "A request fails after S seconds.")] = 600.0,

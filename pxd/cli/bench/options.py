@@ -8,6 +8,7 @@ from pxd.cli.options import UsageError
 PROMPT_TOKENS, OUTPUT_TOKENS = 512, 128
 CONVERSATION_OUTPUT_TOKENS = 256
 DURATION_S = 30.0
+MIN_SESSION_CONTEXT, MAX_SESSION_CONTEXT = 2048, 65_536
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,6 +23,8 @@ class BenchOptions:
     output_tokens: int | None
     prefix_tokens: int | None
     conversations: Path | None
+    agent: bool
+    context: int | None
     timeout: float
     model: str
     url: str | None
@@ -33,6 +36,10 @@ class BenchOptions:
     def __post_init__(self) -> None:
         if self.streams and self.rate:
             raise UsageError("give either --streams or --rate")
+        if self.agent and self.names_a_load:
+            raise UsageError("--agent has its own requests; only --context changes their size")
+        if self.context and not self.agent:
+            raise UsageError("--context is the size of an agent's session: add --agent")
         if self.url is not None and (self.node or self.data_dir):
             raise UsageError("--url names another server: leave out --node and --data-dir")
         if self.conversations and (self.prompt_tokens or self.prefix_tokens):

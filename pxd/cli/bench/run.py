@@ -13,6 +13,7 @@ from pxd.bench.conversations import BadConversations, read_conversations
 from pxd.bench.metrics import LoadResult
 from pxd.bench.timed_request import BenchRequest
 from pxd.cli import output, progress
+from pxd.cli.bench.agent import print_session
 from pxd.cli.bench.loads import INTERRUPTED, measure
 from pxd.cli.bench.options import (
     CONVERSATION_OUTPUT_TOKENS,
@@ -30,6 +31,8 @@ def run_bench(options: BenchOptions) -> int:
     try:
         conversations = _conversations(options)
         server = find_server(options)
+        if options.agent:
+            return print_session(server, options)
         return _print_loads(server, options, conversations)
     except* KeyboardInterrupt:
         print("pxd: interrupted", file=sys.stderr)
