@@ -183,12 +183,7 @@ class Node:
         )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
         served_models = ServedModels(
-            cluster,
-            self._model_manager,
-            settings.model,
-            self.model_settings.store,
-            settings.vision,
-            settings.prefer,
+            cluster, self._model_manager, settings.model, self.model_settings.store
         )
         self.api_keys = ApiKeys(self.network, cluster, self.access)
         self.operations = Operations(

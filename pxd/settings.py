@@ -17,7 +17,7 @@ import msgspec
 import platformdirs
 
 from pxd.units import parse_duration, parse_signed_duration, parse_size
-from pxd.wire import MAX_DEVICES, MAX_TIMEOUT_S
+from pxd.wire import MAX_DEVICES
 
 DEFAULT_HTTP = "127.0.0.1:8470"
 DEFAULT_LISTEN = "*:8471"
@@ -110,7 +110,6 @@ class Option(msgspec.Struct, frozen=True):
     flag: str = ""
     default: str = ""
     env: str | None = None
-    hidden: bool = False
     parse: Callable[[str], float] | None = None
 
 
@@ -124,15 +123,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     model: Annotated[
         str | None,
-        Option("Load and pin this model; takes the same names as `pxd models use`.", "M"),
-    ] = None
-    vision: Annotated[
-        bool | None,
-        Option("With --model, as in `pxd models use`.", flag="--vision/--no-vision"),
-    ] = None
-    prefer: Annotated[
-        Literal["latency", "throughput"] | None,
-        Option("With --model, as in `pxd models use`.", "latency|throughput"),
+        Option("Load and pin this model; takes the same names as `pxd pin`.", "M"),
     ] = None
     join: Annotated[
         str | None,
@@ -230,7 +221,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     layers: Annotated[
         str | None,
         Option(
-            "Hold exactly these layers of each pinned model (`pxd models use`), counted from 1 as "
+            "Hold exactly these layers of each pinned model (`pxd pin`), counted from 1 as "
             "in `pxd status`: 1-16, or 17- up to the last. This machine's devices share them. "
             "Only machines with this option then hold such a model, so their ranges must cover "
             "it; the status says what is missing. Encoders and models that load on demand are "
@@ -264,17 +255,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             max=1e6,
         ),
     ] = DEFAULT_KV_OFFLOAD
-    request_timeout: Annotated[
-        float,
-        Option(
-            "Abort API requests that take longer than this: 90s, 10m, 2h.",
-            "TIME",
-            parse=parse_duration,
-            default="24h",
-            min=0.001,
-            max=MAX_TIMEOUT_S,
-        ),
-    ] = MAX_TIMEOUT_S
     keep_alive: Annotated[
         float,
         Option(

@@ -119,7 +119,14 @@ def min_memory(inputs: PlanInputs, nodes: int, *, equal: bool) -> list[int]:
     return limits
 
 
-def plan_inputs(root: Path, options: list[str], use: list[str]) -> PlanInputs:
+def pin(node: Node, model: Path, context: int) -> None:
+    """Raises `BenchError` if the model does not fit."""
+    node.command("pull", str(model))
+    node.command("set", str(model), "--context", str(context or "auto"))
+    node.command("pin", "--only", str(model))
+
+
+def plan_inputs(root: Path, options: list[str], model: Path, context: int) -> PlanInputs:
     """Have a node that is too small for any stage measure the machine and describe the model."""
     node = Node(root, "small", [*options, "--memory", "0.01"])
 
@@ -130,12 +137,12 @@ def plan_inputs(root: Path, options: list[str], use: list[str]) -> PlanInputs:
             if response.is_success
             else None
         )
-        return inputs if inputs and inputs.settings.min_kv_tokens >= int(use[-1]) else None
+        return inputs if inputs and inputs.settings.min_kv_tokens >= context else None
 
     try:
         node.url()
         with suppress(BenchError):  # It reports that the model does not fit.
-            node.command(*use)
+            pin(node, model, context)
         return node.program.wait_for(planned, "planning")
     finally:
         node.program.stop()
@@ -176,12 +183,11 @@ def main(
     memory: Annotated[float, typer.Option(help="Give each node so many GiB instead.")] = 0.0,
 ) -> None:
     options = ["--executor", executor]
-    use = ["models", "use", "--only", str(model), "--context", str(context or "auto")]
     with ExitStack() as stack:
         root = Path(stack.enter_context(TemporaryDirectory(prefix="pxd-memory-")))
         limits = [int(memory * GIB)] * nodes
         if not memory:
-            limits = min_memory(plan_inputs(root, options, use), nodes, equal=equal)
+            limits = min_memory(plan_inputs(root, options, model, context), nodes, equal=equal)
         members: list[LimitedNode] = []
         done = threading.Event()
 
@@ -201,7 +207,7 @@ def main(
             ticket = ticket or member.node.command("ticket")
         stack.callback(done.set)
         try:
-            members[0].node.command(*use)
+            pin(members[0].node, model, context)
             serve(members, prompt)
             for member in members:
                 member.report()

@@ -67,7 +67,7 @@ echo ${PXD_TORCH:-} "$@" ${PXD_RESOLVE:-} >>"$HOME/setups"
 [ -z "${PXD_RESOLVE:-}" ] || exit 0
 mkdir -p "$PXD_VENV/bin"
 [ "$*" != sglang ] || [ ! -e "$HOME/no-network" ] || exit 1
-printf '#!/bin/sh\\n[ "$1" != service ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
+printf '#!/bin/sh\\n[ "$1" != status ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
 chmod +x "$PXD_VENV"/bin/*
 """
 TOOLS = "awk cat chmod cp fold head ln mkdir mktemp rm sed sort tail tee"

@@ -60,14 +60,14 @@ def test_the_first_start_unpacks_and_later_ones_do_not(
         each.mkdir(parents=True)
     command = ["sh", "-c", "read line", str(running)]
     with subprocess.Popen(command, cwd=running, stdin=subprocess.PIPE):
-        first = run(file, "chat", "two words", env=environment)
-    assert first.stdout == f"{file} runs -P -m pxd chat two words\n", first.stderr
+        first = run(file, "run", "two words", env=environment)
+    assert first.stdout == f"{file} runs -P -m pxd run two words\n", first.stderr
     assert "unpacking" in first.stderr
     assert running.exists()
     assert not old.exists()
     assert len(list(cache.iterdir())) == 2
 
-    second = run(file, "chat", "two words", env=environment)
+    second = run(file, "run", "two words", env=environment)
     assert (second.stdout, second.stderr) == (first.stdout, "")
 
 

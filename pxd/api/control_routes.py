@@ -4,7 +4,7 @@ All of them need the control token, or a browser that is signed in.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -23,12 +23,11 @@ from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
-from pxd.serving.operations.model_settings import checked_settings
 from pxd.views.operation_types import Bits, DrainSeconds, ModelChoiceResult
 from pxd.views.sharing import with_address
 from pxd.views.status_types import MAX_FOUND, Leaving
 from pxd.views.stored import removal_sentences
-from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, Identifier, KvBits, ModelOptions, Preference
+from pxd.wire import DECODE_ERRORS, Identifier
 
 BodyT = TypeVar("BodyT")
 
@@ -90,18 +89,13 @@ class NamedBody(ModelBody):
     """Make a copy with this many bits per weight."""
 
 
-class UseBody(NamedBody):
+class UseBody(ModelBody):
     only: bool = False
     """Whether to stop serving the other models once this one is served."""
     trust_remote_code: bool | None = None
     """Whether the tokenizer's own code may run on this node; None leaves that as it is."""
     draft: Annotated[str, Meta(max_length=256)] = ""
     """Its draft model for speculative decoding, `auto` or `off`; empty changes nothing."""
-    context: Annotated[int, Meta(ge=0, le=MAX_CONTEXT)] | None = None
-    """As in `ModelSettings`, like the next three. 0 unsets it, and None changes nothing."""
-    kv_bits: KvBits | None = None
-    vision: Literal["on", "off"] | None = None
-    prefer: Preference | None = None
 
 
 class SettingsBody(ModelBody):
@@ -206,33 +200,34 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         return daemon.sharing.status()
 
     async def use(body: UseBody) -> object:
-        options = {field: getattr(body, field) for field in ModelOptions.__struct_fields__}
-        changes = {field: value or None for field, value in options.items() if value is not None}
         return await daemon.operations.served_models.use(
             resolve(body.model),
             only=body.only,
-            wanted=body.name,
             trust_code=body.trust_remote_code,
             drafter=body.draft if body.draft in (AUTO, OFF) else resolve(body.draft),
-            bits=body.quantize,
-            changes=checked_settings(changes),
         )
 
     async def add(body: NamedBody) -> object:
         return await daemon.downloads.add(resolve(body.model), body.quantize, body.name)
 
-    async def stop_model(body: ModelBody) -> object:
-        asked = resolve(body.model)
-        name = await daemon.loader.find(asked)
+    async def without_pin(name: str) -> ModelChoiceResult:
         if daemon.operations.served_models.is_pinned(name):
-            result = await daemon.operations.served_models.stop(name)
-        else:
-            models = daemon.status().models
-            pinned = [model.name for model in models if not model.on_demand]
-            was_loaded = any(model.name == name for model in models)
-            result = ModelChoiceResult(name, pinned, [], was_loaded, on_demand=True)
+            return await daemon.operations.served_models.stop(name)
+        pinned = [model.name for model in daemon.status().models if not model.on_demand]
+        return ModelChoiceResult(name, pinned, [], changed=False, on_demand=True)
+
+    async def unpin(body: ModelBody) -> object:
+        name = await daemon.loader.find(resolve(body.model))
+        if daemon.operations.served_models.is_pinned(name):
+            daemon.loader.keep(name)
+        return await without_pin(name)
+
+    async def stop_model(body: ModelBody) -> object:
+        name = await daemon.loader.find(resolve(body.model))
+        was_loaded = any(model.name == name for model in daemon.status().models)
+        result = await without_pin(name)
         daemon.loader.stop(name)
-        return result
+        return msgspec.structs.replace(result, changed=result.changed or was_loaded)
 
     async def configure(body: SettingsBody) -> object:
         return await daemon.model_settings.change(
@@ -281,6 +276,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
         ),
         change("models/use", UseBody, use),
+        change("models/unpin", ModelBody, unpin),
         change("models/stop", ModelBody, stop_model),
         change("models/show", ModelBody, lambda body: daemon.model_settings.show(body.model)),
         change("models/set", SettingsBody, configure, rule=CONFIGURE),

@@ -97,7 +97,7 @@ class PullAndDelete:
             raise ApiError(404, message, code="model_not_found")
         raise forbidden(
             "without the control token, pull takes only the hub's models, as OWNER/NAME or "
-            "OWNER/NAME:QUANTISATION; choose files on this machine with `pxd models add`"
+            "OWNER/NAME:QUANTISATION; choose files on this machine with `pxd pull`"
         )
 
 

@@ -1,4 +1,4 @@
-"""How large an image may be. The page and `pxd chat` read this, too, so it imports nothing."""
+"""How large an image may be. The page and `pxd run` read this, too, so it imports nothing."""
 
 MAX_FILE_BYTES = 64 << 20
 MAX_PIXELS = 52_000_000

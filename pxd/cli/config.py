@@ -60,7 +60,7 @@ def config(
     options = {
         each: (field, kind, option)
         for each, (field, kind, option) in config_options().items()
-        if name == each or (name is None and (field in kept or not option.hidden))
+        if name in (each, None)
     }
     if as_json:
         print_json({each: kept[field] for each, (field, *_) in options.items() if field in kept})

@@ -156,10 +156,12 @@ class Client:
         found = find_daemon(self._node, self._data_dir)
         return msgspec.structs.replace(found, api_key=self._api_key)
 
-    def get(self, path: str, kind: type[ResponseT], body: object = None) -> ResponseT:
+    def get(
+        self, path: str, kind: type[ResponseT], body: object = None, *, no_timeout: bool = False
+    ) -> ResponseT:
         """Ask a route that needs no token: by a GET, or with a `body` by a POST."""
         found = self._find()
-        with _response(found, path, body, TIMEOUT_S) as response:
+        with _response(found, path, body, None if no_timeout else TIMEOUT_S) as response:
             return _parse(response.read(MAX_RESPONSE), kind, found.url)
 
     def model(self, name: str) -> ModelEntry:

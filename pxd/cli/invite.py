@@ -4,9 +4,8 @@ import shlex
 import time
 
 from pxd.cli import progress
-from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
-from pxd.cli.join import start_here
+from pxd.cli.join import start_if_needed
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
 from pxd.identity import InvitationStatus
 from pxd.views.formats import clean, format_code, listed, plural
@@ -24,12 +23,8 @@ ARRIVES_S = 300.0
 
 
 def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
-    client = Client(node, data_dir)
-    try:
-        code = client.control("invite", InvitationStatus, {})
-    except NotRunning:
-        start_here(data_dir, None)
-        code = client.control("invite", InvitationStatus, {})
+    client = start_if_needed(node, data_dir)
+    code = client.control("invite", InvitationStatus, {})
     if as_json:
         print_json(code)
         return

@@ -12,7 +12,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.config import checked_option, save_option
 from pxd.cli.detach import start_detached
-from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled
+from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled, find_daemon
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, UsageError, fail, with_examples
 from pxd.cli.start import build_settings, command_line, read_config
@@ -66,14 +66,25 @@ def join(
     if runs:
         client.control("join", dict[str, str], {"ticket": ticket})
     else:
-        start_here(data_dir, ticket)
+        _start_here(data_dir, ticket)
     progress.wait_for_peers(client)
     if memory is not None:
         print(f"`--memory` is saved; `pxd config memory --unset{which}` undoes that.")
-    print(f"\n  chat    pxd chat{which}\n  status  pxd status{which}")
+    print(f"\n  chat    pxd run{which}\n  status  pxd status{which}")
 
 
-def start_here(data_dir: Path | None, ticket: str | None) -> None:
+def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
+    """A client for the node that the options name, which is started if it is a local one."""
+    try:
+        find_daemon(node, data_dir)
+    except NotRunning as error:
+        _start_here(data_dir, None)
+        stop = f"pxd stop{data_dir_option(error.data_dir)}"
+        print(f"Started a node in the background. `{stop}` stops it.", file=sys.stderr)
+    return Client(node, data_dir)
+
+
+def _start_here(data_dir: Path | None, ticket: str | None) -> None:
     """Start a node in the background, with the options that `pxd config` keeps."""
     root = expand_home(data_dir or data_dir_of_environment()).absolute()
     settings = build_settings(**read_config(root) | {"data_dir": root, "join": ticket})

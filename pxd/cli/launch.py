@@ -160,7 +160,7 @@ def _choose_model(client: Client, asked: str | None) -> str:
     for entry in entries:
         if entry.can_chat:
             return entry.id
-    raise CommandError("there is no model for a chat; `pxd models` recommends some")
+    raise CommandError("there is no model for a chat; `pxd search` recommends some")
 
 
 def _loaded(client: Client, name: str) -> ModelView | None:

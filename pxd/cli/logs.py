@@ -54,8 +54,8 @@ def logs(
     root = local_data_dir(data_dir)
     path, runs = DataFiles(root).log, _runs(root)
     start = f"`pxd start{data_dir_option(root)}` starts one"
-    if data_dir is None and not runs and service_manager().definition.exists():
-        start = "`pxd service logs` may say more, and `pxd service restart` starts it"
+    if data_dir is None and not runs and (manager := service_manager()).definition.exists():
+        start = f"`pxd restart` starts the service, and `{manager.log_command}` may show more"
     if name is not None and (runs or name != read_config(root).get("name", default_name())):
         read: Read = partial(_ask, Client(None, root), name)
     elif follow or runs or os.path.exists(path):

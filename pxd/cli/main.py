@@ -1,7 +1,9 @@
 """Defines the `pxd` command. Subcommands delay most imports until they run."""
 
 import io
+import os
 import sys
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
@@ -21,7 +23,6 @@ from pxd.cli import (
     join,
     launch,
     logs,
-    ollama_commands,
     open_page,
     plan,
     restart,
@@ -33,31 +34,80 @@ from pxd.cli import (
 )
 from pxd.cli.bench import command as bench
 from pxd.cli.chat import command as chat
-from pxd.cli.models import commands as models
-from pxd.cli.models import listing, settings
+from pxd.cli.models import listing, pin, pull, search, settings
 from pxd.cli.options import CommandError, fail, with_examples
+from pxd.cli.other_names import check_known, translated
 from pxd.patches import without_torch
 from pxd.settings import NoHome
 from pxd.views.formats import clean
 
-GROUPS = {
-    "Models": "run chat launch open pull list ps rm models",
-    "This machine": "start stop restart config service update uninstall version",
-    "More machines": "invite join ticket drain resume forget kick cluster-key plan",
-    "Other people": "share key",
-    "What is going on": "status events logs doctor bench",
+
+def version() -> None:
+    print(f"pxd {pxd.__version__}")
+
+
+COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
+    "Models": [
+        ("run", chat.run, "Chat with a model.", chat.HELP),
+        ("launch", launch.launch, "Start a coding agent.", launch.HELP),
+        ("search", search.search, "Find models that fit your machines.", search.HELP),
+        ("pull", pull.pull, "Download a model.", pull.HELP),
+        ("list", listing.list_models, "List the models on disk.", listing.LIST_HELP),
+        ("ps", listing.ps, "List the loaded models.", listing.PS_HELP),
+        ("show", settings.show_model, "Show a model's details and settings.", settings.SHOW_HELP),
+        ("set", settings.set_settings, "Change a model's settings.", settings.SET_HELP),
+        ("pin", pin.pin, "Load a model and keep it loaded.", pin.HELP),
+        ("unpin", pin.unpin, "Let a pinned model unload when idle.", pin.UNPIN_HELP),
+        ("rm", pull.rm, "Remove models from all machines.", pull.RM_HELP),
+    ],
+    "This machine": [
+        ("start", start.start, "Start a node.", start.HELP),
+        ("stop", stop.stop, "Stop the node, or unload a model.", stop.HELP),
+        ("restart", restart.restart, "Restart a node.", restart.HELP),
+        ("config", config.config, "Show or save options for `pxd start`.", config.HELP),
+        ("service", service.app, "Run the node as a system service.", ""),
+        ("update", installation.update, "Update pxd.", installation.UPDATE_HELP),
+        ("uninstall", installation.uninstall, "Uninstall pxd.", installation.UNINSTALL_HELP),
+        ("version", version, "Show the version.", ""),
+    ],
+    "Cluster": [
+        ("invite", invite.invite, "Show a code for another machine to join with.", invite.HELP),
+        ("join", join.join, "Join a cluster with a code.", join.HELP),
+        ("ticket", access.ticket, "Print a reusable ticket for joining.", access.TICKET_HELP),
+        ("drain", drain.drain, "Move all models off a machine.", drain.HELP),
+        ("resume", drain.resume, "Put a drained machine back in service.", drain.RESUME_HELP),
+        ("forget", forget.forget, "Remove an offline machine from the status.", forget.HELP),
+        ("kick", access.kick, "Ban a machine from the cluster.", access.KICK_HELP),
+        ("cluster-key", access.cluster_key, "Rotate the cluster key.", ""),
+        ("plan", plan.plan, "Preview how a model would be split across machines.", plan.HELP),
+    ],
+    "Sharing": [
+        ("share", share.share, "Open the API and the web page to your network.", share.HELP),
+        ("key", api_keys.key, "Manage API keys.", ""),
+    ],
+    "Monitoring": [
+        ("status", status.status, "Show the cluster's machines and models.", status.HELP),
+        ("open", open_page.open_page, "Open the web page in a browser.", open_page.HELP),
+        ("events", events.events, "Show recent cluster events.", events.HELP),
+        ("logs", logs.logs, "Show a node's log.", logs.HELP),
+        ("doctor", doctor.doctor, "Diagnose problems and suggest fixes.", doctor.HELP),
+        ("bench", bench.bench, "Measure throughput and latency.", bench.HELP),
+    ],
 }
-"""How `pxd --help` lists the commands."""
+"""By section of `pxd --help`: name, function or group, summary, and help if that is longer."""
 
 
 class _Pxd(TyperGroup):
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
         width = max(map(len, self.commands))
-        for title, names in GROUPS.items():
+        for title, commands in COMMANDS.items():
             with formatter.section(title):
-                formatter.write_dl(
-                    [(n.ljust(width), self.commands[n].get_short_help_str()) for n in names.split()]
-                )
+                formatter.write_dl([(name.ljust(width), text) for name, _, text, _ in commands])
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if not ctx.resilient_parsing:
+            check_known(args[0], args[1:])
+        return super().resolve_command(ctx, translated(args[0], args[1:]))
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -76,19 +126,15 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
     help=with_examples(
-        "One model, several machines: every machine runs the same daemon, and any of them serves "
-        "the API.",
-        ("pxd start --detach", "start this machine's node"),
-        ("pxd run qwen3:8b", "download a model and talk to it"),
-        ("pxd invite", "show a code with which another machine joins"),
-        ("pxd join CODE", "there: start a node in that cluster"),
-        ("pxd launch claude", "start a coding agent against the cluster"),
+        "Run large language models on one machine or across several. Each machine runs a node, and "
+        "every node serves the API.",
+        ("pxd search", "see which models fit"),
+        ("pxd run qwen3:8b", "download a model and chat with it"),
+        ("pxd invite", "show a code for adding another machine"),
+        ("pxd join CODE", "run this on the other machine"),
+        ("pxd launch claude", "start a coding agent that uses the cluster"),
     ),
 )
-
-
-def version() -> None:
-    print(f"pxd {pxd.__version__}")
 
 
 def _print_version(wanted: bool) -> None:
@@ -101,76 +147,25 @@ def _print_version(wanted: bool) -> None:
 def _options(
     _: Annotated[
         bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version."),
+        typer.Option(
+            "--version", "-v", callback=_print_version, is_eager=True, help="Show the version."
+        ),
     ] = False,
 ) -> None:
     pass
 
 
-app.command("start", help=start.HELP, short_help="Run a node here.")(start.start)
-app.command(
-    "config",
-    help=config.HELP,
-    short_help="Save options for `pxd start`.",
-    # Numbers may be negative.
-    context_settings={"ignore_unknown_options": True},
-)(config.config)
-app.command("status", help=status.HELP, short_help="Show the cluster.")(status.status)
-app.command("plan", help=plan.HELP, short_help="Plan a model for machines.")(plan.plan)
-app.command("bench", help=bench.HELP, short_help="Measure the speed.")(bench.bench)
-app.command("chat", help=chat.HELP, short_help="Talk to the model.")(chat.chat)
-app.command("launch", help=launch.HELP, short_help="Start a coding agent.")(launch.launch)
-app.command("open", help=open_page.HELP, short_help="Open the page in a browser.")(
-    open_page.open_page
-)
-app.command("doctor", help=doctor.HELP, short_help="Run diagnostics.")(doctor.doctor)
-app.command("invite", help=invite.HELP, short_help="Let another machine join.")(invite.invite)
-app.command("join", help=join.HELP, short_help="Join a cluster with its code.")(join.join)
-app.command("ticket", help=access.TICKET_HELP, short_help="Print a ticket for joining.")(
-    access.ticket
-)
-app.add_typer(models.app, name="models", help="Recommend, search, pin and set up models.")
-app.command("run", help=ollama_commands.RUN_HELP, short_help="Download a model and chat.")(
-    ollama_commands.run
-)
-app.command("pull", help=ollama_commands.PULL_HELP, short_help="Download a model.")(
-    ollama_commands.pull
-)
-app.command("list", help=listing.LIST_HELP, short_help="Show models and disks.")(
-    listing.list_models
-)
-app.command("ls", help=listing.LIST_HELP, hidden=True)(listing.list_models)
-app.command("ps", help=listing.PS_HELP, short_help="Show the loaded models.")(listing.ps)
-app.command("show", help=settings.SHOW_HELP, hidden=True)(settings.show_settings)
-app.command("rm", help=ollama_commands.RM_HELP, short_help="Remove models.")(ollama_commands.rm)
-for verb, instead in ollama_commands.EQUIVALENTS.items():
-    app.command(
-        verb,
-        help=f"{instead}.",
-        hidden=True,
-        context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
-    )(ollama_commands.name_equivalent)
-app.command("drain", help=drain.HELP, short_help="Have a machine's memory back.")(drain.drain)
-app.command("resume", help=drain.RESUME_HELP, short_help="Undo a drain.")(drain.resume)
-app.command("share", help=share.HELP, short_help="Open the API to the network.")(share.share)
-app.command("forget", help=forget.HELP, short_help="Forget a machine that is offline.")(
-    forget.forget
-)
-app.add_typer(api_keys.key, name="key", help="Manage API keys.")
-app.add_typer(access.cluster_key, name="cluster-key", help="Manage the cluster key.")
-app.command("kick", help=access.KICK_HELP, short_help="Ban a machine from the cluster.")(
-    access.kick
-)
-app.command("stop", help=stop.HELP, short_help="Stop the node on this machine.")(stop.stop)
-app.command("restart", help=restart.HELP, short_help="Restart a node.")(restart.restart)
-app.command("events", help=events.HELP, short_help="Show what has happened.")(events.events)
-app.command("logs", help=logs.HELP, short_help="Show a node's log.")(logs.logs)
-app.add_typer(service.app, name="service", help="Run pxd as a system service.")
-app.command("update", help=installation.UPDATE_HELP, short_help="Update pxd.")(installation.update)
-app.command("uninstall", help=installation.UNINSTALL_HELP, short_help="Remove pxd.")(
-    installation.uninstall
-)
-app.command("version", help=with_examples("Show the version.", ("pxd version", "")))(version)
+_EXTRAS: dict[str, dict[str, Any]] = {
+    "start": {"cls": start.BriefHelp},
+    "config": {"context_settings": {"ignore_unknown_options": True}},  # Values may be negative.
+}
+for section in COMMANDS.values():
+    for name, command, summary, text in section:
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name, help=summary)
+        else:
+            extras = _EXTRAS.get(name, {})
+            app.command(name, help=text or summary, short_help=summary, **extras)(command)
 
 
 def main() -> None:
@@ -180,4 +175,11 @@ def main() -> None:
             stream.reconfigure(errors="replace")
     # The daemon needs only tokenizers; models run in processes of their own.
     without_torch()
-    app()
+    try:
+        app()
+    finally:
+        try:
+            print(end="", flush=True)
+        except BrokenPipeError:
+            # The reader, such as `head`, has gone. Python would complain when it flushes at exit.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)

@@ -6,9 +6,8 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from pxd.cli.context_option import context_tokens
 from pxd.cli.http_client import Client
-from pxd.cli.models.options import Prefer, WithVision, checked_preference
+from pxd.cli.models.options import Context, Prefer, WithVision, context_tokens
 from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, with_examples
 from pxd.cli.output import screen_width, show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
@@ -45,7 +44,7 @@ def plan(
         str | None,
         typer.Option(
             metavar="MODEL",
-            help="A name of `pxd models` or `pxd list`, a directory, a hub id, or a .json file: a "
+            help="A name of `pxd search` or `pxd list`, a directory, a hub id, or a .json file: a "
             "config.json or plain cost fields. By default what the cluster has loaded.",
         ),
     ] = None,
@@ -59,14 +58,7 @@ def plan(
             "of the tokens/s for a second pipeline, which survives the loss of a node."
         ),
     ] = "auto",
-    context: Annotated[
-        str,
-        typer.Option(
-            metavar="TOKENS|auto",
-            help="The tokens that a request must be able to have, such as 32768 or 32k. auto is "
-            "the model's own context, or the longest that fits.",
-        ),
-    ] = "auto",
+    context: Context = None,
     vision: WithVision = None,
     prefer: Prefer = None,
     param_ratio: Annotated[
@@ -105,8 +97,7 @@ def plan(
     from pxd.views.plan import PlanView
     from pxd.views.plan_report import make_report, to_json
 
-    wanted, tokens = _wanted(what_if or []), context_tokens(context)
-    checked_preference(prefer)
+    wanted, tokens = _wanted(what_if or []), context_tokens(context or "auto")
     if cluster is not None:
         query = query_from_file(cluster, model)
     else:

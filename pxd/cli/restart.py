@@ -8,8 +8,9 @@ import typer
 
 from pxd.cli import progress
 from pxd.cli.find_daemon import NotRunning, find_controlled, is_running, local_data_dir
-from pxd.cli.http_client import Client, DaemonError
+from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, print_wrapped, with_examples
+from pxd.cli.service import await_node
 from pxd.cli.service_managers import STARTS_S, service_manager
 from pxd.cli.stop import GOODBYE_S, POLL_S, waiting_for
 from pxd.settings import data_dir_option
@@ -37,15 +38,17 @@ def restart(
     try:
         pid = find_controlled(None, data_dir).pid
     except NotRunning:
-        if data_dir is None and service_manager().definition.exists():
-            raise CommandError(
-                "the service does not run; `pxd service restart` starts it"
-            ) from None
-        raise
+        manager = service_manager()
+        if name or data_dir or not manager.definition.exists():
+            raise
+        manager.restart()
+        await_node(manager, local_data_dir(None))
+        print("Started the service.")
+        return
     client, which = Client(None, data_dir), data_dir_option(local_data_dir(data_dir))
     with progress.exit_on_ctrl_c(), progress.shown() as show:
         show("checking that the node can start again")
-        begun = _begin(client, name, now=now)
+        begun = client.control("restart", Restarting, {"node": name, "now": now}, no_timeout=True)
         logs = f"`pxd logs{which}`" if name is None else "`pxd logs` on that machine"
         seconds = begun.within + GOODBYE_S + STARTS_S
         deadline = time.monotonic() + seconds
@@ -62,18 +65,6 @@ def restart(
             f"It was started with {options}, which takes precedence over `pxd config`. To change "
             "that, stop it and start it without, or run `pxd service install` again."
         )
-
-
-def _begin(client: Client, name: str | None, *, now: bool) -> Restarting:
-    try:
-        return client.control("restart", Restarting, {"node": name, "now": now}, no_timeout=True)
-    except DaemonError as error:
-        if error.code != "unknown_url":
-            raise
-        raise CommandError(
-            "the node runs an earlier pxd, which cannot restart itself; this once, use `pxd stop` "
-            "and `pxd start`, or `pxd service restart`"
-        ) from error
 
 
 def _back(client: Client, begun: Restarting, show: progress.Show) -> NodeView | None:

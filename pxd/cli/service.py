@@ -6,7 +6,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 import typer
@@ -14,11 +14,13 @@ import typer
 from pxd.cli import progress
 from pxd.cli.find_daemon import FOR_ROOT, NotRunning, read_daemon_file
 from pxd.cli.installation import SINGLE_FILE
-from pxd.cli.models import commands as models
+from pxd.cli.models.pin import pin
 from pxd.cli.options import CommandError, UsageError, fail, print_wrapped, with_examples
 from pxd.cli.service_managers import LEAVE_S, STARTS_S, ServiceManager, service_manager
 from pxd.cli.start import (
     CONTEXT,
+    HELP_ALL,
+    BriefHelp,
     build_settings,
     command_line,
     explicit_options,
@@ -48,13 +50,14 @@ def _installed() -> ServiceManager:
 
 
 def install(context: typer.Context, **options: Any) -> None:
+    del options["help_all"]
     machine = os.getuid() == 0 and sys.platform != "darwin"
     settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if machine else None)
     if settings.leave_timeout >= LEAVE_S:
         raise UsageError(f"--leave-timeout: the system ends a service after {LEAVE_S} s")
     # The cluster remembers its models. This command would choose that one again at each start,
     # whatever people have chosen since.
-    lasting = msgspec.structs.replace(settings, model=None, vision=None, prefer=None)
+    lasting = msgspec.structs.replace(settings, model=None)
     command = command_line(lasting, explicit_options(context, options) - {"model"})
     if machine and not all(path.stat().st_mode & 0o001 for path in Path(command[0]).parents):
         remedy = "install pxd with `sudo scripts/install`"
@@ -79,17 +82,11 @@ def install(context: typer.Context, **options: Any) -> None:
     if note:
         print_wrapped(note)
     if settings.model:
-        _await_node(settings.data_dir)
-        models.use(
-            settings.model,
-            only=True,
-            vision=settings.vision,
-            prefer=settings.prefer,
-            data_dir=settings.data_dir,
-        )
+        await_node(manager, settings.data_dir)
+        pin(settings.model, only=True, data_dir=settings.data_dir)
 
 
-def _await_node(data_dir: Path) -> None:
+def await_node(manager: ServiceManager, data_dir: Path) -> None:
     """Wait until the service's node can be asked; launchd does not do that."""
     deadline = time.monotonic() + STARTS_S
     with progress.shown() as show:
@@ -99,14 +96,16 @@ def _await_node(data_dir: Path) -> None:
                 read_daemon_file(data_dir)
                 return
             time.sleep(progress.EVERY_S)
-    fail("the node does not start; `pxd service logs` may say why")
+    fail(f"the node did not start; see `{manager.log_command}`")
 
 
 # Typer reads the options from the signature. The data directory is where all commands look.
 install.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
-    [CONTEXT, *(parameter for parameter in parameters() if parameter.name != "data_dir")]
+    [CONTEXT, *(parameter for parameter in parameters() if parameter.name != "data_dir"), HELP_ALL]
 )
-app.command("install", help=INSTALL_HELP, short_help="Run a node as a service.")(install)
+app.command("install", cls=BriefHelp, help=INSTALL_HELP, short_help="Run a node as a service.")(
+    install
+)
 
 
 @app.command("uninstall")
@@ -118,30 +117,10 @@ def uninstall() -> None:
     )
 
 
-@app.command("restart")
-def restart() -> None:
-    """Restart the service."""
-    _installed().restart()
-
-
 @app.command("status")
 def status() -> None:
     """Say whether the service runs. Exit code 0: it does."""
-    pid = _installed().pid()
-    if pid is None:
-        fail("the service does not run; `pxd service logs` may say why")
+    manager = _installed()
+    if (pid := manager.pid()) is None:
+        fail(f"the service is not running; see `{manager.log_command}`. `pxd restart` starts it")
     print(f"The service runs (process {pid}).")
-
-
-@app.command("logs")
-def logs(
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Follow the log until Ctrl-C.")
-    ] = False,
-) -> None:
-    """Show what the service manager has logged. `pxd logs` shows the node's own log."""
-    command = _installed().log_command(follow=follow)
-    try:
-        os.execvp(command[0], command)
-    except OSError as error:
-        fail(f"cannot run {command[0]}: {error.strerror}")

@@ -4,6 +4,7 @@ import getpass
 import os
 import plistlib
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -83,6 +84,8 @@ class ServiceManager(Protocol):
 
     definition: Path
     """The file that describes the service; it exists while the service is installed."""
+    log_command: str
+    """Shows what the manager has logged, which includes crashes before pxd's own log opens."""
 
     def install(self, command: Sequence[str], ticket: str | None) -> str:
         """Define the service, start it, and return what else its user should know."""
@@ -93,8 +96,6 @@ class ServiceManager(Protocol):
 
     def pid(self) -> int | None:
         """The daemon's process, if it runs."""
-
-    def log_command(self, *, follow: bool) -> list[str]: ...
 
 
 def service_manager() -> ServiceManager:
@@ -131,6 +132,7 @@ class Systemd:
         units = SERVICE_UNIT.parent if self._machine else own / "systemd/user"
         self.definition = units / SERVICE_UNIT.name
         self._environment = (Path("/etc") if self._machine else own) / "pxd/pxd.env"
+        self.log_command = f"journalctl {'' if self._machine else '--user '}-u pxd -n 100"
 
     def unit(self, command: Sequence[str]) -> str:
         return _UNIT.format(
@@ -172,7 +174,7 @@ class Systemd:
         try:
             _run(*self._systemctl, "restart", "pxd")
         except CommandError as error:
-            raise CommandError("the service does not start; `pxd service logs` says why") from error
+            raise CommandError(f"the service did not start; see `{self.log_command}`") from error
 
     def uninstall(self) -> None:
         _run(*self._systemctl, "disable", "--now", "pxd")
@@ -182,10 +184,6 @@ class Systemd:
 
     def pid(self) -> int | None:
         return int(_run(*self._systemctl, "show", "--value", "-p", "MainPID", "pxd")) or None
-
-    def log_command(self, *, follow: bool) -> list[str]:
-        whose = [] if self._machine else ["--user"]
-        return ["journalctl", *whose, "-u", "pxd", "-n", "100", *(["-f"] if follow else [])]
 
 
 def _quoted(word: str) -> str:
@@ -209,6 +207,7 @@ class Launchd:
         self._home = Path(f"~{self._user}").expanduser() if is_root else Path.home()
         self.definition = folder / f"{self.label}.plist"
         self._log = self._home / "Library/Logs/pxd.log"
+        self.log_command = f"tail -n 100 {shlex.quote(str(self._log))}"
 
     def job(self, command: Sequence[str], ticket: str | None) -> dict[str, object]:
         """The job as launchd reads it. pxd leaves its cluster on SIGTERM and exits with 0."""
@@ -253,9 +252,6 @@ class Launchd:
         found = re.search(r"^\s*pid = (\d+)$", self._state() or "", re.MULTILINE)
         return int(found[1]) if found else None
 
-    def log_command(self, *, follow: bool) -> list[str]:
-        return ["tail", "-n", "100", *(["-F"] if follow else []), str(self._log)]
-
     def _state(self) -> str | None:
         """What launchd says of the job; None if it does not know it."""
         try:
@@ -271,5 +267,5 @@ class Launchd:
         deadline = time.monotonic() + LEAVE_S
         while self._state() is not None:
             if time.monotonic() > deadline:
-                raise CommandError("the service does not end; `pxd service logs` says why")
+                raise CommandError(f"the service did not stop; see `{self.log_command}`")
             time.sleep(0.2)

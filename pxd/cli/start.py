@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 import typer
+from typer.core import TyperCommand
 
 from pxd.cli import welcome
 from pxd.cli.detach import run_detached
@@ -39,22 +40,19 @@ from pxd.units import parse_layers
 from pxd.views.status_types import Started
 
 _JOIN = "PXD_JOIN"
-_OF_THE_MODEL = ("model", "vision", "prefer")
-"""Options that are given once, as the cluster remembers them."""
+_COMMON = {
+    *("model", "join", "detach", "memory", "name", "devices", "keep_alive"),
+    *("http", "listen", "announce", "data_dir", "log_level", "help", "help_all"),
+}
+"""The options that `--help` shows."""
 
 HELP = with_examples(
-    "Run a node here, in the foreground, until Ctrl-C or `pxd stop`. "
-    "Keys and the cluster are remembered: from the second time on, `pxd start` is enough.",
-    ("pxd start", "start a cluster, or rejoin the last one"),
-    ("pxd start --join TICKET", "join the cluster of that ticket"),
-    ("pxd start --model Qwen/Qwen3-8B", "start, and pin this model"),
-    ("pxd start --memory 8GB", "use at most that much memory"),
-    ("pxd config memory 8GB", "the same, for every later start"),
-    ("pxd start --memory 0", "offer nothing, only answer clients"),
-    ("pxd start --layers 1-16", "and `--layers 17-` on another machine"),
-    ("pxd start --max-requests 2", "two requests at once; more wait"),
-    ("pxd start --announce my.example.org", "behind a router that forwards 8471 and 8472"),
+    "Start a node on this machine. It runs in the foreground until Ctrl-C or `pxd stop`. A node "
+    "remembers its cluster and rejoins it on later starts. `pxd config` saves options.",
     ("pxd start --detach", "run in the background"),
+    ("pxd start --join TICKET", "join a cluster"),
+    ("pxd start --memory 8GB", "use at most 8 GB"),
+    ("pxd start --model qwen3:8b", "also pin this model"),
 )
 
 CRASHED = "the node has crashed; this is a bug in pxd"
@@ -63,8 +61,34 @@ _DETACH = inspect.Parameter(
     "detach",
     inspect.Parameter.KEYWORD_ONLY,
     default=False,
-    annotation=Annotated[bool, typer.Option("--detach", help="Run in the background.")],
+    annotation=Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")],
 )
+
+
+class BriefHelp(TyperCommand):
+    """A command whose `--help` shows the common options, and `--help-all` the others too."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[Any]] = {"Options": [], "Advanced options": []}
+        for parameter in self.get_params(ctx):
+            title = "Options" if parameter.name in _COMMON else "Advanced options"
+            sections[title].append(parameter.get_help_record(ctx))
+        for title in sections if ctx.meta.get("help_all") else ["Options"]:
+            with formatter.section(title):
+                formatter.write_dl(sections[title])
+
+
+def _print_all_help(context: typer.Context, wanted: bool) -> None:
+    if wanted:
+        context.meta["help_all"] = True
+        print(context.get_help())
+        raise typer.Exit
+
+
+_SHOWS_ALL = typer.Option(
+    "--help-all", callback=_print_all_help, is_eager=True, help="Also show the advanced options."
+)
+HELP_ALL = _DETACH.replace(name="help_all", annotation=Annotated[bool, _SHOWS_ALL])
 
 
 def parameters() -> Iterator[inspect.Parameter]:
@@ -79,7 +103,6 @@ def parameters() -> Iterator[inspect.Parameter]:
             help=option.help + (f"  [default: {option.default}]" if option.default else ""),
             envvar=option.env,
             parser=partial(_with_unit, _flag(name, option), option) if option.parse else None,
-            hidden=option.hidden,
             show_default=default is not None and kind is not bool and not option.default,
         )
         yield inspect.Parameter(
@@ -106,17 +129,15 @@ def config_options() -> dict[str, tuple[str, Any, Option]]:
             hint.__metadata__[0],
         )
         for field, hint in get_type_hints(Settings, include_extras=True).items()
-        if field not in ("data_dir", "join", *_OF_THE_MODEL)
+        if field not in ("data_dir", "join", "model")
     }
 
 
 def config_option(name: str) -> tuple[str, Any, Option]:
     """Raises `UsageError` for an unknown name."""
     known = config_options()
-    if name in _OF_THE_MODEL:
-        raise UsageError(
-            f"{name} is not a saved option, as all nodes remember it: `pxd models use` chooses one"
-        )
+    if name == "model":
+        raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
     if name not in known:
         [near] = difflib.get_close_matches(name, known, 1, 0.0)
         raise UsageError(f"there is no setting {name!r}; the nearest is {near!r}")
@@ -232,10 +253,6 @@ def build_settings(**options: Any) -> Settings:
         complete = partial(complete_endpoint, default=default)
         options[name] = _checked(f"--{name}", complete, options.get(name))
     _checked("--join", Ticket.parse, options.get("join"))
-    if options.get("vision") is not None and not options.get("model"):
-        raise UsageError("--vision and --no-vision go with --model; `pxd models set` has them, too")
-    if options.get("prefer") and not options.get("model"):
-        raise UsageError("--prefer goes with --model; `pxd models use` has it, too")
     if options.get("tls_key") and not options.get("tls_cert"):
         raise UsageError("--tls-key: the certificate is missing, which --tls-cert names")
     settings = Settings(
@@ -293,10 +310,11 @@ def command_line(settings: Settings, given: Container[str] = ()) -> list[str]:
 
 
 def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
+    del options["help_all"]
     purpose = os.environ.pop(self_restart.PURPOSE, None)
     if purpose:
         # The cluster remembers its models, and people may have chosen others since.
-        options |= dict.fromkeys(_OF_THE_MODEL)
+        options["model"] = None
     given = explicit_options(context, options)
     kept = read_config(expand_home(options["data_dir"] or data_dir_of_environment()))
     settings = build_settings(**options | {name: kept[name] for name in kept.keys() - given})
@@ -306,7 +324,7 @@ def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
     if settings.join:
         hide(settings.join)
     if detach:
-        run_detached(settings, [part for part in sys.orig_argv if part != "--detach"])
+        run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
     else:
         _run(settings)
 
@@ -316,7 +334,7 @@ CONTEXT = inspect.Parameter(
 )
 # Typer reads the options from the signature.
 start.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
-    [CONTEXT, *parameters(), _DETACH]
+    [CONTEXT, _DETACH, *parameters(), HELP_ALL]
 )
 
 

@@ -1,4 +1,4 @@
-"""`pxd stop`: stop a daemon on this machine gracefully."""
+"""`pxd stop`: stop the node on this machine gracefully, or unload a model."""
 
 import time
 from contextlib import suppress
@@ -9,18 +9,18 @@ import typer
 from pxd.cli import progress
 from pxd.cli.find_daemon import find_controlled, is_running
 from pxd.cli.http_client import Client
-from pxd.cli.models import commands as models
-from pxd.cli.options import CommandError, DataDir, Node, fail, with_examples
+from pxd.cli.models.pin import unload
+from pxd.cli.options import CommandError, DataDir, Json, Node, fail, say, with_examples
 from pxd.views.formats import clean
 from pxd.views.status_types import ClusterStatus, Leaving
 
 HELP = with_examples(
-    "Stop the node on this machine. It waits until others have taken over and running requests "
-    "have finished, but no longer than `pxd start --leave-timeout`.",
-    ("pxd stop", "the default instance"),
-    ("pxd stop --now", "without waiting"),
-    ("pxd stop --data-dir DIR", "another one"),
-    ("pxd stop qwen3:8b", "only that model: `pxd models stop`"),
+    "Stop the node on this machine. It first waits for other nodes to take over and for running "
+    "requests to finish, by default for up to 20 seconds.\n\n"
+    "With MODEL, unload and unpin that model instead, and cancel its requests. It stays on disk, "
+    "and the next request loads it again.",
+    ("pxd stop", "stop the node"),
+    ("pxd stop qwen3:8b", "unload a model"),
 )
 
 GOODBYE_S = 15.0
@@ -31,14 +31,15 @@ POLL_S = 0.2
 def stop(
     model: Annotated[
         str | None,
-        typer.Argument(metavar="[MODEL]", help="Unload this model instead; the node goes on."),
+        typer.Argument(metavar="[MODEL]", help="A name from `pxd ps`."),
     ] = None,
-    now: Annotated[bool, typer.Option("--now", help="Do not wait for others.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Do not wait.")] = False,
     node: Node = None,
     data_dir: DataDir = None,
+    as_json: Json = False,
 ) -> None:
     if model is not None:
-        models.stop(model, no_wait=now, node=node, data_dir=data_dir)
+        unload(Client(node, data_dir), model, wait=not now, as_json=as_json)
         return
     found, client = find_controlled(node, data_dir), Client(node, data_dir)
     seconds = client.control("stop", Leaving, {"now": now}).within + GOODBYE_S
@@ -51,7 +52,8 @@ def stop(
                 if text := waiting_for(client.status()):
                     show(text)
             time.sleep(POLL_S)
-    print(f"The node at {found.url} is stopped; `pxd start` brings it back.")
+    text = f"The node at {found.url} is stopped. `pxd start` starts it again."
+    say({"stopped": found.url}, text, as_json=as_json)
 
 
 def waiting_for(status: ClusterStatus) -> str:

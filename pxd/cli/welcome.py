@@ -19,11 +19,11 @@ def welcome(settings: Settings, started: Started, end: str) -> None:
         lines.append(f"  model   {DEMO_MODEL}, a toy that can do little more than sums")
         if started.better:
             command = f"pxd run {started.better}{which}"
-            lines.append(f"  better  {command}  fits here; `pxd models` has more")
+            lines.append(f"  better  {command}  fits here; `pxd search` has more")
     elif started.serves:
         lines.append(f"  models  {', '.join(map(clean, started.serves))}")
     lines += [
-        f"  chat    pxd chat{which}",
+        f"  chat    pxd run{which}",
         f"  status  pxd status{which}",
         f"  others  pxd invite{which}  lets another machine join",
         f"  API     {started.http}/v1",

@@ -69,7 +69,7 @@ class ModelSettings(
 ):
     """What people have set for a model. None leaves a value to the model's files.
 
-    The options of `pxd models set`, the rows of `show` and the page's form are derived from these
+    The options of `pxd set`, the rows of `show` and the page's form are derived from these
     fields. One that `Sampling` has too is the default of requests.
     """
 

@@ -74,7 +74,7 @@ def models(facts: Facts) -> list[Finding]:
 
 def _model(view: ModelView) -> Finding:
     text = model_sentence(view) + (f": {view.reason}" if view.reason else "")
-    more_memory = "add a machine, or choose a smaller model with `pxd models use --only M`"
+    more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     match view.state:
         case "serving" if view.warning:
             remedy = "compare its files with those of the model that it was made from"
@@ -89,5 +89,5 @@ def _model(view: ModelView) -> Finding:
         case "no_memory":
             return findings.warning("model", text, more_memory)
         case "failed":
-            remedy = "the reason says what is wrong; choose another with `pxd models use --only M`"
+            remedy = "the reason says what is wrong; choose another with `pxd pin --only M`"
             return findings.problem("model", text, remedy)

@@ -50,7 +50,7 @@ def models(facts: Facts) -> list[Finding]:
             found.append(findings.ok("model-files", text))
             continue
         text = f"the files of {model_name} differ between nodes, which cannot serve it together"
-        remedy = f"copy the same files to all nodes, then `pxd models use {model_name}`"
+        remedy = f"copy the same files to all nodes, then `pxd pin {model_name}`"
         details = tuple(
             f"{fingerprint[:12]}: {formats.listed(on)}" for fingerprint, on in revisions.items()
         )
@@ -76,7 +76,7 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
             if not holders:
                 remedy = (
                     "put the model there on one node at least, or choose one by its hub id: "
-                    "`pxd models use M`"
+                    "`pxd pin M`"
                 )
                 found.append(findings.problem("model-files", str(error), remedy))
                 continue

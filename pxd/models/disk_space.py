@@ -10,7 +10,7 @@ from pathlib import Path
 from pxd.models.disk_usage import existing_parent
 from pxd.models.errors import DiskFull, ModelError
 
-IN_DATA_DIRECTORY = "free some (see `pxd models remove`), or put `--data-dir` on a larger disk"
+IN_DATA_DIRECTORY = "free some (see `pxd rm`), or put `--data-dir` on a larger disk"
 IN_HUB_CACHE = "free some, or set HF_HOME to a larger disk"
 
 _unwritten: dict[object, tuple[int, int]] = {}

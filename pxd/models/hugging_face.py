@@ -234,7 +234,7 @@ def local_directory(name: str) -> Path | None:
             f"there is no file {name} on this machine; if it was moved, `pxd pull` its new path"
         )
     raise NoSuchModel(
-        f"there is no model {name!r}: it is neither a name from `pxd models`, nor a directory on "
+        f"there is no model {name!r}: it is neither a name from `pxd search`, nor a directory on "
         "this machine, nor a hub id such as Qwen/Qwen3-0.6B"
     )
 

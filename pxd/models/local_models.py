@@ -28,7 +28,7 @@ _PART = re.compile(r"(.+-)00001(-of-(\d{5})\.gguf)")
 
 class LocalModel(msgspec.Struct, frozen=True):
     name: str
-    """What `pxd models use` takes."""
+    """What `pxd pin` takes."""
     source: str
     """A hub id, a directory, a GGUF file, or Ollama's manifest of one."""
     program: str

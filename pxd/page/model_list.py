@@ -24,6 +24,7 @@ class ModelListItem(msgspec.Struct, frozen=True):
     progress: Progress
     """Of its download or load."""
     can_pin: bool
+    can_unpin: bool
     can_stop: bool
     removal: str
     """What to ask before it is removed; empty if it cannot be."""
@@ -73,6 +74,7 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         note=note,
         progress=status.progress.get(model.name, Progress()),
         can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
+        can_unpin=is_pinned,
         can_stop=is_staying,
         removal=stored.removal_question(status, model.stored) if removable else "",
     )

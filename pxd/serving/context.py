@@ -61,7 +61,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     """Sentences on why the context is not the model's own, and what to do; empty if it is.
     `earlier` is a context that the model has had."""
     tokens, own = context_limits(model, members).advertised, model.spec.context
-    use = f"pxd models use {model.name} --context"
+    use = f"pxd set {model.name} --context"
     if not tokens or model.state == "stopped":
         return ""
     if tokens >= model.max_context:

@@ -204,13 +204,11 @@ def context_warning(agent: Agent, model: ModelView) -> str:
     """How to get the context that agents need, and at what price; empty if the model has it."""
     if model.context >= AGENT_CONTEXT:
         return ""
-    # `use` would pin it.
-    verb, name = "set" if model.on_demand else "use", shlex.quote(model.name)
-    more = f"`pxd models {verb} {name} --context {AGENT_CONTEXT >> 10}k`"
+    more = f"`pxd set {shlex.quote(model.name)} --context {AGENT_CONTEXT >> 10}k`"
     price, is_set = model.agent_context_price, 0 < model.options.context < AGENT_CONTEXT
     if model.max_context < AGENT_CONTEXT and not is_set:
         remedy = (
-            f"The model's own is {model.max_context:,}; `pxd models` recommends others. If its "
+            f"The model's own is {model.max_context:,}; `pxd search` recommends others. If its "
             f"makers allow rope scaling, {more} extends it"
         )
     else:

@@ -44,7 +44,7 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
             why = f": {_shortage(cause, model, members)}" if cause.shortage else pinned
             return (
                 f"there is no room for it beside {others}{why}. Add a machine, or make room "
-                f"with `pxd models stop {one}`"
+                f"with `pxd unpin {one}`"
             )
         case "unsupported":
             reasons = {_problem(each) for each in cause.support}
@@ -55,17 +55,17 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
         case "text-model":
             return NO_ENCODER
         case "vision-off":
-            undo = f"`pxd models unset {model} vision` undoes that"
+            undo = f"`pxd set {model} --unset vision` undoes that"
             return f"its vision encoder is switched off; {undo}"
         case "vision-no-memory":
             return (
                 "its vision encoder is left out to make room for its layers; add a machine, or put "
-                f"images first with `pxd models set {model} --vision`"
+                f"images first with `pxd set {model} --vision`"
             )
         case "vision-not-fetched":
             return (
                 "no online machine has the weights of its vision encoder; "
-                f"`pxd models add {model}` fetches them"
+                f"`pxd pull {model}` fetches them"
             )
         case "vision-refused":
             return cause.detail

@@ -1,4 +1,4 @@
-"""Lists the models that `pxd chat` and the page's chat offer."""
+"""Lists the models that `pxd run` and the page's chat offer."""
 
 from pxd.views.status_text import condition
 from pxd.views.status_types import ClusterStatus

@@ -72,7 +72,7 @@ class Overview:
         if not (models := (*self._status.models, *self._status.pending)):
             if self._status.epoch is None:
                 return _state("waiting", "no plan yet")
-            return Text("no model is loaded; a request or `pxd models use NAME` loads one")
+            return Text("no model is loaded; a request or `pxd pin NAME` loads one")
         return Group(*(part for model in models for part in self._model(model)))
 
     def _heading(self) -> Text:

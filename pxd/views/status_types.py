@@ -294,7 +294,7 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AddedView(msgspec.Struct, frozen=True, kw_only=True):
-    """A model that was added to this node with `pxd models add`. `progress` is from 0 to 1;
+    """A model that was added to this node with `pxd pull`. `progress` is from 0 to 1;
     `reason` says where it comes from, or why it cannot. `notes` are sentences for the user who
     has just added it. A `quantized` one is made from another model."""
 

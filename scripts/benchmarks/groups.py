@@ -147,7 +147,7 @@ class _Run:
         say("    loading, to see what pxd chooses")
         self._links.delay_s = next(iter(speeds.grouped)) / 1e3
         with self._cluster("choice", 2, _are_ready, links=self._links) as served:
-            served.nodes[0].command("models", "use", str(self._model), "--prefer", "latency")
+            served.nodes[0].command("set", str(self._model), "--prefer", "latency")
             for delay, rates in speeds.grouped.items():
                 began = time.monotonic()
                 is_grouped, rate = self._chosen(served, delay)

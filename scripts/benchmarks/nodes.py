@@ -137,7 +137,7 @@ class Cluster:
     def use(self, model: str, draft: Path) -> None:
         """Use `draft` as the draft model, and wait until it is loaded."""
         node = self.nodes[0]
-        node.command("models", "use", model, "--draft", str(draft))
+        node.command("pin", model, "--draft", str(draft))
         self._asked.program.wait_for(self._drafts, "loading the draft")
 
     def _drafts(self) -> bool | None:

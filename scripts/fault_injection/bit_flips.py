@@ -129,7 +129,8 @@ class _Flips:
             flips.append(await self._try("an executor's memory", "health-check", self._memory))
         # Only of a copy does each node have its own files.
         _write_adapter(adapter := self._healthy.env.data_dir.parent / COPY)
-        await self._healthy.command("models", "use", "--only", BUNDLED, "--adapter", str(adapter))
+        await self._healthy.command("pull", BUNDLED, "--adapter", str(adapter))
+        await self._healthy.command("pin", "--only", COPY)
         await self._serve(COPY)
         for name in (WEIGHTS, "tokenizer.json", f".pxd/{WEIGHTS}.chunks"):
             flips.append(await self._try(name, "model-file", partial(self._model_file, name)))

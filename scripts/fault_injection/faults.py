@@ -205,23 +205,23 @@ class FaultInjector:
 
     @asynccontextmanager
     async def _model(self, _: list[Node]) -> AsyncIterator[None]:
-        await self._command("models", "use", "--no-wait", self._other_model)
+        await self._command("pin", "--no-wait", self._other_model)
         yield
-        await self._command("models", "stop", "--no-wait", self._other_model)
+        await self._command("stop", "--now", self._other_model)
 
     @asynccontextmanager
     async def _weights(self, _: list[Node]) -> AsyncIterator[None]:
-        """After another `models use`, only the new weights may serve requests."""
+        """After another `pxd pin`, only the new weights may serve requests."""
         name = str(self._changing.directory)
         await trio.to_thread.run_sync(self._changing.begin)
-        await self._command("models", "use", "--no-wait", name)
+        await self._command("pin", "--no-wait", name)
         yield
         try:
             await trio.to_thread.run_sync(self._changing.finish)
-            await self._command("models", "use", name)
+            await self._command("pin", name)
             await self._check_answer(name)
         finally:
-            await self._command("models", "stop", "--no-wait", name)
+            await self._command("stop", "--now", name)
 
     async def _check_answer(self, model: str) -> None:
         """Raises `BenchError` unless a copy of the demo model answers as that does."""

@@ -216,6 +216,9 @@ class FakeLoader:
     def stop(self, name: str) -> None:
         self.calls.append({"stop": name})
 
+    def keep(self, name: str) -> None:
+        self.calls.append({"keep": name})
+
     async def unload(self, asked: str | None) -> None:
         self.calls.append({"unload": asked})
 
@@ -374,20 +377,15 @@ class FakeChoices:
         name: str,
         *,
         only: bool = False,
-        wanted: str = "",
         trust_code: bool | None = None,
         drafter: str = "",
-        bits: int | None = None,
         hub_only: bool = False,
-        changes: dict[str, int] | None = None,
     ) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
-        name = (wanted or name) + (f"-{bits}bit" if bits else "")
         self.asked.append((name, hub_only))
         if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense cannot be served: no such model")
         choice = use(self.choice, "a", name, only=only)
-        await self._settings.store(name, changes or {})
         return self._chosen(name, draft(choice, "a", name, drafter) if drafter else choice)
 
     async def stop(self, name: str) -> ModelChoiceResult:

@@ -1,4 +1,4 @@
-"""`pxd chat`: one-shot in this process, conversations at a real pseudo-terminal."""
+"""`pxd run`: one-shot in this process, conversations at a real pseudo-terminal."""
 
 import os
 import pty
@@ -21,6 +21,7 @@ from pxd.cli.chat import conversation as conversation_module
 from pxd.cli.chat.conversation import Conversation
 from pxd.cli.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, StreamFailed
+from pxd.cli.other_names import translated
 from pxd.serving.requests.generation import Delta, GenerationFailed, Message, NotReady
 from tests.api.fakes import DEADLINE_S, FakeAnswer, LiveServer
 
@@ -28,14 +29,14 @@ from .tools import command, pxd
 
 
 def test_one_completion_and_nothing_else(server: LiveServer) -> None:
-    result = pxd("chat", "--node", server.url, "What is", "2 + 3?")
+    result = pxd("run", "--node", server.url, "What is", "2 + 3?")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "What is 2 + 3?\n", "")
     assert server.daemon.ingress.calls[0][1] == (Message("user", "What is 2 + 3?"),)
 
 
 def test_options_reach_the_model(server: LiveServer) -> None:
-    options = ["--model", "demo", "--max-tokens", "9", "--temperature", "0", "--seed", "4"]
-    result = pxd("chat", "--node", server.url, *options, "--system", "Be kind.", "hi")
+    options = ["demo", "--max-tokens", "9", "--temperature", "0", "--seed", "4"]
+    result = pxd("run", "--node", server.url, *options, "--system", "Be kind.", "hi")
     assert result.exit_code == 0
     [(model, messages, generation)] = server.daemon.ingress.calls
     assert model == "demo"
@@ -44,9 +45,19 @@ def test_options_reach_the_model(server: LiveServer) -> None:
     assert generation.sampling.default_temperature == 0.7
 
 
+def test_the_options_of_ollama_are_honoured(server: LiveServer) -> None:
+    options = ["--verbose", "--think=false", "--keepalive", "1h", "--format", "json"]
+    result = pxd("run", "demo", "--node", server.url, *options, "--hidethinking", "hi")
+    assert (result.stdout, result.stderr[:8]) == ("hi\n", "prompt: ")
+    assert server.daemon.loader.calls[-1]["keep_alive"] == 3600
+    assert translated("run", ["--think", "m", "--think", "low"])[1:] == [
+        *("--reasoning=on", "m", "--reasoning=low")
+    ]
+
+
 def test_a_question_on_the_standard_input(server: LiveServer) -> None:
-    assert pxd("chat", "--node", server.url, stdin="hello\n").stdout == "hello\n"
-    assert pxd("chat", "--node", server.url, stdin="\n").exit_code == 2
+    assert pxd("run", "--node", server.url, stdin="hello\n").stdout == "hello\n"
+    assert pxd("run", "--node", server.url, stdin="\n").exit_code == 2
 
 
 @pytest.fixture
@@ -61,28 +72,28 @@ def images_sent(server: LiveServer) -> list[tuple[str, list[bytes]]]:
 
 
 def test_only_images_that_the_user_names_are_attached(server: LiveServer, photo: Path) -> None:
-    result = pxd("chat", "--node", server.url, f"Who? '{photo}'")
+    result = pxd("run", "--node", server.url, f"Who? '{photo}'")
     assert (result.stdout.strip(), f"Attached {photo}" in result.stderr) == ("Who?", True)
     assert images_sent(server) == [("Who?", [photo.read_bytes()])]
-    pxd("chat", "--node", server.url, stdin=str(photo))
+    pxd("run", "--node", server.url, stdin=str(photo))
     assert images_sent(server) == [(str(photo), [])]
     pxd("run", "demo", "--node", server.url, "--image", str(photo), "Do:", stdin=str(photo))
     assert images_sent(server) == [(f"Do:\n\n{photo}", [photo.read_bytes()])]
     photo.write_text("a secret")
-    assert "not a PNG" in pxd("chat", "--node", server.url, str(photo)).stderr
-    assert "no file ./none.png" in pxd("chat", "--node", server.url, "./none.png").stderr
+    assert "not a PNG" in pxd("run", "--node", server.url, "demo", str(photo)).stderr
+    assert "no file ./none.png" in pxd("run", "--node", server.url, "demo", "./none.png").stderr
     assert len(server.daemon.ingress.calls) == 3
 
 
 def test_control_characters_are_not_passed_on(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("a\x1b[2Jb", 1, "stop")])
-    assert pxd("chat", "--node", server.url, "hi").stdout == "a\ufffd[2Jb\n"
+    assert pxd("run", "--node", server.url, "demo", "hi").stdout == "a\ufffd[2Jb\n"
 
 
 def test_not_ready_is_waited_for(server: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conversation_module, "DEFAULT_RETRY_S", 0.01)
     server.daemon.ingress.refusals += [NotReady("ben is loading")] * 3
-    result = pxd("chat", "--node", server.url, "hi")
+    result = pxd("run", "--node", server.url, "demo", "hi")
     assert (result.exit_code, result.stdout) == (0, "hi\n")
     assert result.stderr == "  waiting: ben is loading\n"
 
@@ -92,21 +103,18 @@ def test_not_ready_is_not_waited_for_forever(
 ) -> None:
     monkeypatch.setattr(chat_module, "NOT_READY_TIMEOUT_S", 0.0)
     server.daemon.ingress.refusals += [NotReady("4 GiB are missing")] * 2
-    result = pxd("chat", "--node", server.url, "hi")
+    result = pxd("run", "--node", server.url, "demo", "hi")
     assert (result.exit_code, result.stdout) == (1, "")
     assert "pxd: 4 GiB are missing\n" in result.stderr
 
 
 def test_failures_in_plain_words(server: LiveServer) -> None:
-    result = pxd("chat", "--node", server.url, "--model", "other", "hi")
-    assert result.exit_code == 1
-    assert result.stderr == "pxd: The model 'other' is not served by this cluster\n"
     server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads are gone")])
-    result = pxd("chat", "--node", server.url, "hi")
+    result = pxd("run", "--node", server.url, "demo", "hi")
     assert (result.exit_code, result.stdout) == (1, "so\n")
     assert result.stderr == "pxd: all heads are gone\n"
     server.__exit__()
-    result = pxd("chat", "--node", server.url, "hi")
+    result = pxd("run", "--node", server.url, "demo", "hi")
     assert result.exit_code == 1
     assert "no pxd daemon answers" in result.stderr
 
@@ -167,7 +175,7 @@ def test_closing_a_stream_cancels_it_and_remembers_its_beginning(server: LiveSer
 
 
 class Terminal:
-    """A person at `pxd chat`."""
+    """A person at `pxd run`."""
 
     def __init__(self, *arguments: str) -> None:
         self._primary, secondary = pty.openpty()
@@ -211,7 +219,7 @@ class Terminal:
 
 @pytest.fixture
 def terminal(server: LiveServer) -> Iterator[Terminal]:
-    with closing(Terminal("chat", "--node", server.url)) as terminal:
+    with closing(Terminal("run", "--node", server.url)) as terminal:
         yield terminal
 
 
@@ -305,6 +313,6 @@ def test_waiting_at_a_terminal_can_be_stopped(server: LiveServer, terminal: Term
 
 def test_a_conversation_needs_a_daemon(server: LiveServer) -> None:
     server.__exit__()
-    with closing(Terminal("chat", "--node", server.url)) as terminal:
+    with closing(Terminal("run", "--node", server.url)) as terminal:
         terminal.expect("no pxd daemon answers")
         assert terminal.process.wait(DEADLINE_S) == 1

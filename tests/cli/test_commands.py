@@ -210,7 +210,7 @@ def test_version() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["start", "status", "doctor", "chat", "ticket", "kick", "stop", "version"]
+    "name", ["start", "status", "doctor", "run", "ticket", "kick", "stop", "pin"]
 )
 def test_every_command_has_help_with_examples(name: str) -> None:
     assert name in pxd("--help").stdout
@@ -226,11 +226,35 @@ def test_no_command_is_a_question_for_help() -> None:
     assert sorted(listed) == sorted(name for name, each in commands.items() if not each.hidden)
 
 
+def test_start_shows_few_options_unless_asked_for_all() -> None:
+    brief, full = (
+        re.findall(r"^  (?:-\w, )?(--[\w-]+)", pxd("start", flag).stdout, re.MULTILINE)
+        for flag in ("--help", "--help-all")
+    )
+    assert len(brief) <= 15
+    assert len(full) == len(typer.main.get_group(app).commands["start"].params) + 1
+
+
+def test_every_hint_names_a_command_and_options_that_exist() -> None:
+    root, wrong = typer.main.get_group(app), []
+    kinds = (".py", ".html", ".js")
+    for path in (each for each in Path(package.__file__).parent.rglob("*") if each.suffix in kinds):
+        for hint in re.findall(r"`pxd ([a-z][^`\n]*)`", path.read_text()):
+            parts, target = hint.split(), root
+            while parts and parts[0].partition("{")[0] in getattr(target, "commands", ()):
+                target = target.commands[parts.pop(0).partition("{")[0]]
+            flags = {flag for each in target.params for flag in (*each.opts, *each.secondary_opts)}
+            named = set(re.findall(r"(?<= )--[a-z-]+", hint))
+            if target is root or named - flags - {"--help"}:
+                wrong.append(f"{path.name}: {hint}")
+    assert not wrong
+
+
 HEAVY = {"libp2p", "mlx", "mlx_lm", "transformers", "trio", "starlette", "hypercorn", "numpy"}
 
 
 @pytest.mark.parametrize(
-    "arguments", [["--help"], ["start", "--help"], ["status"], ["doctor"], ["chat", "hi"]]
+    "arguments", [["--help"], ["start", "--help"], ["status"], ["doctor"], ["run", "demo", "hi"]]
 )
 def test_commands_import_little(
     server: LiveServer, default_instance: Path, arguments: list[str]
@@ -269,7 +293,7 @@ def test_no_recommended_name_or_number_is_cut_at_80_columns(
     monkeypatch.setattr(FakeDaemon, "recommendations", recommendations)
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
     monkeypatch.setenv("COLUMNS", "80")
-    lines = Text.from_ansi(pxd("models").stdout).plain.splitlines()
+    lines = Text.from_ansi(pxd("search").stdout).plain.splitlines()
     assert {each.name for each in found} <= {line.partition(" ")[0] for line in lines}
     assert not [line for line in lines if "…" in line[:-1] and "needs …" not in line]
     assert max(map(len, lines)) <= 80

@@ -56,7 +56,7 @@ def test_the_command_line_beats_the_file_and_the_file_the_defaults(
         (("http", "a b"), "not HOST:PORT"),
         (("tp", "9"), "not between 1 and 8"),
         (("join", "pxd1"), "there is no setting 'join'"),
-        (("model", "demo"), "`pxd models use` chooses one"),
+        (("model", "demo"), "use `pxd pin MODEL`"),
     ],
 )
 def test_what_start_would_refuse_is_not_kept(

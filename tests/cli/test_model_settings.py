@@ -1,4 +1,4 @@
-"""`pxd models set`, `unset` and `show`, and the aliases that they make."""
+"""`pxd set` and `pxd show`, and the aliases that they make."""
 
 import json
 import re
@@ -20,7 +20,7 @@ def running(server: LiveServer, default_instance: Path) -> None:
 
 
 def shown(name: str) -> dict[str, list[str]]:
-    rows = (re.split(r"\s{2,}", line) for line in pxd("models", "show", name).stdout.splitlines())
+    rows = (re.split(r"\s{2,}", line) for line in pxd("show", name).stdout.splitlines())
     return {row[0]: row[1:] for row in rows}
 
 
@@ -28,18 +28,20 @@ def test_values_are_shown_with_their_origins_until_they_are_unset(tmp_path: Path
     prompt = "Be \x1b[31mbrief.\n\n" + "é" * 60_000
     (tmp_path / "prompt").write_text(prompt + "\n")
     options = ("--system-file", str(tmp_path / "prompt"), "--top-k", "0", "--stop", "\n\n")
-    assert pxd("models", "set", "DEMO", *options, "--alias", "gpt-4o").exit_code == 0
-    assert pxd("models", "set", "gpt-4o", "--context", "1k").exit_code == 0
+    assert pxd("set", "DEMO", *options, "--alias", "gpt-4o").exit_code == 0
+    assert pxd("set", "gpt-4o", "--context", "1k", "--no-wait").exit_code == 0
     rows = shown("gpt-4o")
     assert "demo, also called gpt-4o" in rows
     assert rows["system"][0].startswith("Be \ufffd[31mbrief. é")
     assert rows["top-k"] == ["0", "set for this model"]
     assert (rows["context"][0], rows["stop"][0]) == ("1,024", '"\\n\\n"')
     assert (rows["temperature"], rows["min-p"]) == (["0.6", "the model's files"], ["0", "default"])
-    assert pxd("models", "show", "demo", "--system").stdout == prompt + "\n"
-    pxd("models", "unset", "demo", "top-k")
+    assert pxd("show", "demo", "--system").stdout == prompt + "\n"
+    pxd("set", "demo", "--unset", "top-k")
     assert shown("demo")["top-k"] == ["20", "the model's files"]
-    left = json.loads(pxd("models", "unset", "demo", "--all", "--json").stdout)
+    left = json.loads(
+        pxd("set", "demo", "--unset", "all", "--unalias", "gpt-4o", "--no-wait", "--json").stdout
+    )
     assert (left["settings"], left["aliases"]) == ({}, [])
 
 
@@ -53,18 +55,18 @@ def test_values_are_shown_with_their_origins_until_they_are_unset(tmp_path: Path
         ("set demo --alias qwen3:8b", "already names the model"),
         ("set demo --alias Qwen/Qwen3-8B", "cannot be an alias"),
         ("set nothing --top-k 1", "there is no model 'nothing'"),
-        ("unset demo --alias nothing", "is no alias of demo"),
-        ("unset demo topk", "there is no setting 'topk'"),
+        ("set demo --unalias nothing", "is no alias of demo"),
+        ("set demo --unset topk", "unknown setting 'topk'"),
     ],
 )
 def test_bad_input_changes_nothing(server: LiveServer, line: str, words: str) -> None:
-    done = pxd("models", *line.split())
+    done = pxd(*line.split())
     assert (done.exit_code > 0, words in done.stderr) == (True, True), done.stderr
     assert not server.daemon.model_settings.table.all_entries
 
 
 def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> None:
-    pxd("models", "set", "demo", "--alias", "coder")
+    pxd("set", "demo", "--alias", "coder")
     key = json.loads(pxd("key", "create", "guest", "--models", "coder", "--json").stdout)["key"]
 
     def ask(model: str) -> int:
@@ -73,7 +75,7 @@ def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> 
         return httpx.post(url, json=body, headers={"x-api-key": key}).status_code
 
     assert ask("Coder:latest") == 200
-    assert "coder no longer means demo" in pxd("models", "set", "other", "--alias", "coder").stdout
+    assert "coder no longer refers to demo" in pxd("set", "other", "--alias", "coder").stdout
     assert (ask("coder"), ask("demo")) == (403, 200)
     server.daemon.access.view.update(models=(HeldModel("coder"), HeldModel("other")))
     assert server.daemon.model_settings.resolve("coder") == "coder"
@@ -83,5 +85,5 @@ def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> 
 def test_command_and_page_list_aliases(server: LiveServer) -> None:
     daemon = server.daemon
     daemon.cluster = msgspec.structs.replace(daemon.cluster, aliases={"coder": "demo"})
-    assert "coder is an alias of demo" in pxd("models", "list").stdout
+    assert "coder is an alias of demo" in pxd("list").stdout
     assert "also called coder" in httpx.get(f"{server.url}/page/cluster").text

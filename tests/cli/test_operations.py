@@ -1,4 +1,4 @@
-"""`pxd drain`, `pxd resume` and `pxd models`, against a served fake daemon."""
+"""`pxd drain`, `pxd resume` and the commands for models, against a served fake daemon."""
 
 import json
 import re
@@ -112,70 +112,76 @@ def test_for_programs(server: LiveServer) -> None:
         "forced": False,
         "until": None,
     }
-    used = json.loads(pxd("models", "use", "--no-wait", "--json", "other").stdout)
+    used = json.loads(pxd("pin", "--no-wait", "--json", "other").stdout)
     assert used["names"] == ["demo", "other"]
-    listed = json.loads(pxd("models", "list", "--json").stdout)
+    listed = json.loads(pxd("list", "--json").stdout)
     assert [each["name"] for each in listed["models"]] == ["demo"]
 
 
-def test_use_waits_until_the_model_is_served(server: LiveServer) -> None:
+def test_pin_waits_until_the_model_is_served(server: LiveServer) -> None:
     served = model("other", "serving", pipelines=[pipeline(("anna", 0, 8))])
     show(server, models=[*serving_status().models, served])
-    done = pxd("models", "use", "other")
+    done = pxd("pin", "other")
     assert done.exit_code == 0, done.stderr
-    assert "Pinned: demo, other" in done.stdout
+    assert "Pinned other. Also pinned: demo." in done.stdout
     assert "other is loaded" in done.stdout
 
 
-def test_use_says_why_a_model_is_not_served(server: LiveServer) -> None:
+def test_pin_says_why_a_model_is_not_served(server: LiveServer) -> None:
     crowded = model("other", "waiting", "there is no room for it beside demo")
     show(server, models=[*serving_status().models, crowded])
-    done = pxd("models", "use", "other")
+    done = pxd("pin", "other")
     assert done.exit_code == 1
     assert "no room for it beside demo" in done.stderr
-    assert "no such model" in pxd("models", "use", "nonsense").stderr
-    assert pxd("models", "use", "./nowhere").exit_code == 2
+    assert "no such model" in pxd("pin", "nonsense").stderr
+    assert pxd("pin", "./nowhere").exit_code == 2
 
 
 @pytest.mark.parametrize(
-    ("given", "tokens"), [("32k", 32768), ("1000", 1000), ("auto", 0), ("32", None), ("1.5k", None)]
+    ("given", "tokens"), [("2k", 2048), ("1000", 1000), ("auto", 0), ("32", None), ("1.5k", None)]
 )
-def test_use_takes_a_context(server: LiveServer, given: str, tokens: int | None) -> None:
-    pxd("models", "use", "--no-wait", "other", "--context", "500", "--kv-bits", "8")
-    done = pxd("models", "use", "--no-wait", "other", "--context", given)
+def test_set_takes_a_context(server: LiveServer, given: str, tokens: int | None) -> None:
+    pxd("set", "--no-wait", "demo", "--context", "500", "--kv-bits", "8")
+    done = pxd("set", "--no-wait", "demo", "--context", given)
     assert done.exit_code == (2 if tokens is None else 0)
     expected = ModelOptions(context=500 if tokens is None else tokens, kv_bits=8)
-    assert server.daemon.model_settings.table.of("other").options == expected
+    assert server.daemon.model_settings.table.of("demo").options == expected
 
 
-def test_use_and_status_show_the_context_and_why_it_is_short(server: LiveServer) -> None:
+def test_pin_and_status_show_the_context_and_why_it_is_short(server: LiveServer) -> None:
     short = {"context": 4096, "context_note": "Add a machine.", "context_warning": True}
     served = model("other", "serving", pipelines=[pipeline(("anna", 0, 8))], **short)
     show(server, models=[served])
     last = ["Warning: Add a machine.", "other is loaded with 4,096 tokens of context."]
-    assert pxd("models", "use", "other").stdout.splitlines()[-2:] == last
+    assert pxd("pin", "other").stdout.splitlines()[-2:] == last
     listed = pxd("status").stdout
     assert "4,096 tokens of context" in listed
     assert "! Add a machine." in listed
-    show(server, models=[msgspec.structs.replace(served, options=ModelOptions(context=8192))])
-    done = pxd("models", "use", "other", "--context", "8k")
-    assert (done.exit_code, "lacks the context" in done.stderr) == (1, True)
+    wanted = {"name": "demo", "context": 512, "options": ModelOptions(context=1024)}
+    show(server, models=[msgspec.structs.replace(served, **wanted)])
+    done = pxd("set", "demo", "--context", "1k")
+    assert (done.exit_code, "did not get the requested context" in done.stderr) == (1, True)
 
 
-def test_use_fails_if_a_served_model_cannot_have_the_context(server: LiveServer) -> None:
-    short = model("other", "serving", "2 GiB are missing", retiring=[pipeline(("anna", 0, 8))])
-    show(server, models=[msgspec.structs.replace(short, options=ModelOptions(context=65536))])
-    done = pxd("models", "use", "other", "--context", "64k")
+def test_set_fails_if_a_served_model_cannot_have_the_context(server: LiveServer) -> None:
+    short = model("demo", "serving", "2 GiB are missing", retiring=[pipeline(("anna", 0, 8))])
+    show(server, models=[msgspec.structs.replace(short, options=ModelOptions(context=2048))])
+    done = pxd("set", "demo", "--context", "2k")
     assert done.exit_code == 1
     assert "2 GiB are missing" in done.stderr
 
 
 def test_stop_waits_until_it_is_gone(server: LiveServer) -> None:
     show(server, models=[])
-    done = pxd("models", "stop", "demo")
+    done = pxd("stop", "demo")
     assert done.exit_code == 0, done.stderr
-    assert "No model is pinned" in done.stdout
-    assert "demo is unloaded" in done.stdout
+    assert done.stdout == "Unloaded demo. It is no longer pinned.\n"
+
+
+def test_unpin_leaves_the_model_loaded(server: LiveServer) -> None:
+    assert "Unpinned demo" in pxd("unpin", "demo").stdout
+    assert "demo is not pinned" in pxd("unpin", "demo").stdout
+    assert server.daemon.loader.calls == [{"keep": "demo"}]
 
 
 def test_status_says_who_holds_what_and_what_retires(server: LiveServer) -> None:
@@ -198,51 +204,41 @@ def added(server: LiveServer, **fields: object) -> None:
     server.daemon.cluster = msgspec.structs.replace(serving_status(), added=[view])
 
 
-def test_add_waits_until_it_is_here(server: LiveServer) -> None:
+def test_pull_waits_until_it_is_here(server: LiveServer) -> None:
     added(server, state="here", progress=1.0)
-    done = pxd("models", "add", "acme/other")
+    done = pxd("pull", "acme/other")
     assert done.exit_code == 0, done.stderr
     assert server.daemon.downloads.names == ["acme/other"]
-    assert "acme/other is on this node. Requests load it" in done.stdout
-    assert "on its way" in pxd("models", "add", "--no-wait", "acme/other").stdout
+    assert "Pulled acme/other." in done.stdout
+    assert "in the background" in pxd("pull", "--no-wait", "acme/other").stdout
 
 
-def test_add_says_why_it_does_not_come(server: LiveServer) -> None:
+def test_pull_says_why_it_does_not_come(server: LiveServer) -> None:
     added(server, state="failed", reason="no space left for acme/other")
-    done = pxd("models", "add", "acme/other")
+    done = pxd("pull", "acme/other")
     assert done.exit_code == 1
-    assert "cannot be fetched: no space left for acme/other" in done.stderr
-    assert "no such model" in pxd("models", "add", "nonsense").stderr
-    assert pxd("models", "add", "./nowhere").exit_code == 2
+    assert "cannot pull acme/other: no space left for acme/other" in done.stderr
+    assert "no such model" in pxd("pull", "nonsense").stderr
+    assert pxd("pull", "./nowhere").exit_code == 2
 
 
-def test_a_quantised_copy_is_made_before_it_is_served(server: LiveServer) -> None:
-    served = model("acme/other-4bit", "serving", pipelines=[pipeline(("anna", 0, 8))])
-    show(server, models=[served])
+def test_a_quantised_copy_is_made_by_pull(server: LiveServer) -> None:
     here = [AddedView(name="acme/other-4bit", state="here")]
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, added=here)
-    done = pxd("models", "use", "acme/other", "--quantize", "4")
-    assert done.exit_code == 0, done.stderr
-    assert server.daemon.served_models.choice.names == ("demo", "acme/other-4bit")
-    done = pxd("models", "add", "acme/other", "--quantize", "4")
-    assert "acme/other-4bit is on this node" in done.stdout
-    refused = pxd("models", "add", "acme/other", "--quantize", "7")
+    done = pxd("pull", "acme/other", "--quantize", "4")
+    assert "Pulled acme/other-4bit" in done.stdout
+    refused = pxd("pull", "acme/other", "--quantize", "7")
     assert (refused.exit_code, "MLX supports 2, 3, 4, 5, 6, 8 bits" in refused.stderr) == (2, True)
-    for option in ("--no-wait", "--trust-remote-code"):
-        assert pxd("models", "use", "acme/other", "--quantize", "4", option).exit_code == 2
 
 
-def test_a_model_is_used_with_an_adapter(server: LiveServer, tmp_path: Path) -> None:
-    show(server, models=[model("sql", "serving", pipelines=[pipeline(("anna", 0, 8))])])
+def test_a_model_is_pulled_with_an_adapter(server: LiveServer, tmp_path: Path) -> None:
     given = ("acme/other", "--adapter", str(tmp_path))
-    done = pxd("models", "use", *given, "--name", "sql")
-    assert done.exit_code == 0, done.stderr
-    assert server.daemon.served_models.choice.names == ("demo", "sql")
-    assert pxd("models", "add", "--no-wait", *given).exit_code == 0
-    assert server.daemon.downloads.names == [with_adapter("acme/other", str(tmp_path))]
-    assert pxd("models", "use", "acme/other", "--name", "sql").exit_code == 2
+    assert pxd("pull", "--no-wait", *given).exit_code == 0
+    assert "Pulling sql" in pxd("pull", "--no-wait", *given, "--name", "sql").stdout
+    assert server.daemon.downloads.names[0] == with_adapter("acme/other", str(tmp_path))
+    assert pxd("pull", "acme/other", "--name", "sql").exit_code == 2
     for missing in ("./nowhere", "nowhere"):
-        assert pxd("models", "use", "acme/other", "--adapter", missing).exit_code == 2
+        assert pxd("pull", "acme/other", "--adapter", missing).exit_code == 2
 
 
 def test_what_takes_long_is_waited_for_and_explained(
@@ -272,8 +268,8 @@ def test_remove_says_what_is_freed_and_what_is_left(server: LiveServer) -> None:
         "Freed 3.0 GiB on ben.",
         "On ben, /hub/cache stays: pxd did not put it there.",
     ]
-    assert "is pinned" in pxd("models", "remove", "needed").stderr
-    assert json.loads(pxd("models", "remove", "--json", "other").stdout)["model"] == "other"
+    assert "is pinned" in pxd("rm", "needed").stderr
+    assert json.loads(pxd("rm", "--json", "other").stdout)["model"] == "other"
 
 
 def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
@@ -308,6 +304,7 @@ def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
 
 def test_ollamas_commands(server: LiveServer) -> None:
     assert "`pxd start`" in pxd("serve", "--verbose").stderr
+    assert "`pxd set MODEL`" in pxd("show", "demo", "--modelfile").stderr
     assert pxd("stop", "demo", "--now").exit_code == 0
     assert server.daemon.served_models.choice.names == ()
     assert pxd("run", "demo:latest", "Hi").exit_code == 0
@@ -319,9 +316,9 @@ def test_ollamas_commands(server: LiveServer) -> None:
 
 def test_the_list_says_what_is_on_its_way_here(server: LiveServer) -> None:
     added(server, state="failed", progress=0.4, reason="no space left")
-    assert "acme/other: no space left" in pxd("models", "list").stdout
+    assert "acme/other: no space left" in pxd("list").stdout
     added(server, state="here", progress=1.0)
-    assert "no space left" not in pxd("models", "list").stdout
+    assert "no space left" not in pxd("list").stdout
 
 
 def test_the_status_says_where_layers_come_from(server: LiveServer) -> None:

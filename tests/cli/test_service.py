@@ -16,6 +16,8 @@ TICKET = str(Ticket(bytes(range(32)), ("/ip4/192.0.2.1/tcp/8471",)))
 
 
 class FakeManager:
+    log_command = "journalctl"
+
     def __init__(self, definition: Path) -> None:
         self.definition = definition
         self.command: Sequence[str] = ()

@@ -97,7 +97,7 @@ def test_a_service_of_systemd(script: Script, tmp_path: Path) -> None:
     assert TICKET in environment.read_text()
 
     script("systemctl", "case $* in *restart*) exit 1 ;; esac")
-    with pytest.raises(CommandError, match="pxd service logs"):
+    with pytest.raises(CommandError, match="journalctl"):
         manager.restart()
     manager.uninstall()
     assert not manager.definition.exists()
@@ -127,7 +127,7 @@ def test_a_service_of_launchd(script: Script, tmp_path: Path) -> None:
     assert job["EnvironmentVariables"] == {"HOME": str(tmp_path), "PXD_JOIN": TICKET}
     assert job["UserName"] == "anna"
     assert Path(job["StandardErrorPath"]).parent.is_dir()
-    assert manager.log_command(follow=True)[-1] == job["StandardErrorPath"]
+    assert manager.log_command.endswith(job["StandardErrorPath"])
     # Only in the domain "system" may it use the local network without a permission.
     assert any(re.fullmatch(r"sudo .* launchctl bootstrap system .*", c) for c in calls(tmp_path))
     manager.uninstall()

@@ -61,9 +61,9 @@ def test_every_option_becomes_a_setting(
         *("start", "--model", str(tmp_path), "--join", TICKET, "--data-dir", str(tmp_path)),
         *("--http", "127.0.0.1:0", "--listen", "[::]:9000", "--name", "ben", "--memory", "7.5"),
         *("--max-layers", "4", "--kv-offload", "20", "--priority", "-5", "--no-mdns", "--relay"),
-        *("--leave-timeout", "5", "--request-timeout", "90.5"),
+        *("--leave-timeout", "5"),
         *("--speculate", "off", "--executor", "sglang", "--tp", "2"),
-        *("--log-format", "json", "--log-requests", "--prefer", "latency"),
+        *("--log-format", "json", "--log-requests"),
         *("--open", "--known-hosts", "pxd", "--cors", "*", "--fetch-images"),
         *("--tls-cert", "cert.pem", "--tls-key", "key.pem"),
     )
@@ -72,14 +72,12 @@ def test_every_option_becomes_a_setting(
         data_dir=tmp_path,
         name="ben",
         model=str(tmp_path),
-        prefer="latency",
         join=TICKET,
         http="127.0.0.1:0",
         listen="[::]:9000",
         memory=7.5,
         max_layers=4,
         kv_offload=20.0,
-        request_timeout=90.5,
         leave_timeout=5.0,
         speculate="off",
         executor="sglang",
@@ -162,7 +160,7 @@ main()
 """
 
 
-@pytest.mark.parametrize("command", ["start", "status", "chat hi", "doctor", "ticket", "stop"])
+@pytest.mark.parametrize("command", ["start", "status", "run demo hi", "doctor", "ticket", "stop"])
 def test_without_a_home_one_line_says_what_to_set(command: str) -> None:
     kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
     result = subprocess.run(
@@ -212,11 +210,9 @@ def test_an_interrupt_before_the_daemon_is_up(node: FakeNode) -> None:
         ("--listen", "[::1]:70000", "not HOST:PORT"),
         ("--kv-offload", "2e6", "not between"),
         ("--kv-offload", "inf", "not a size"),
-        ("--request-timeout", "0", "not between"),
         ("--leave-timeout", "-1", "not a length of time"),
         ("--leave-timeout", "3601", "not between"),
-        ("--request-timeout", "nan", "not a length of time"),
-        ("--request-timeout", "86401", "not between"),
+        ("--leave-timeout", "nan", "not a length of time"),
         ("--memory", "2e6", "not between"),
         ("--max-requests", "0", "not between"),
         ("--memory", "-1", "not a size"),

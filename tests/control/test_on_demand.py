@@ -300,7 +300,7 @@ async def test_unloading_waits_for_an_answer_at_another_node_however_long(clock:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("green", "no room for it beside red, which is pinned.*pxd models stop red"),
+        ("green", "no room for it beside red, which is pinned.*pxd unpin red"),
         ("huge", "huge cannot be loaded: .*GiB"),
         ("unreadable", "config.json is empty"),
     ],

@@ -181,7 +181,7 @@ def test_revisions_of_a_model() -> None:
         versions_and_files.models(facts(holding(BEN, "bbb"), holding(CARL, "aaa"), own=own))
     )
     assert differ.level == "warning"
-    assert "`pxd models use demo`" in differ.remedy
+    assert "`pxd pin demo`" in differ.remedy
     assert differ.details == ("aaa: this node and carl", "bbb: ben")
     assert versions_and_files.models(facts(BEN)) == []
 

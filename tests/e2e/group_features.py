@@ -209,19 +209,11 @@ def prompt_lookup(client: Client) -> Any:
     return client.complete(prompt, logit_bias=bias, temperature=0.5, seed=1, max_tokens=30)
 
 
-def draft_model(client: Client) -> Any:
-    client.pxd("models", "use", client.model, "--draft", str(client.path.with_name("draft")))
-    client.wait(lambda model: model["draft"])
-    response = client.complete(text(21, 70), max_tokens=30)
-    client.pxd("models", "use", client.model, "--draft", "off")
-    return response
-
-
 def resized_cache(client: Client) -> Any:
     """The cache has room for `MAX_RUNNING` contexts at most, so it shrinks while requests run."""
 
     def set_context(context: str, *, small: bool) -> None:
-        client.pxd("models", "use", client.model, "--context", context)
+        client.pxd("set", client.model, "--no-wait", "--context", context)
         client.wait(lambda _: (client.kv_tokens() < limit) == small)
 
     limit = 2 * MAX_RUNNING * 256  # with blocks for checkpoints of state
@@ -261,7 +253,7 @@ def preemption(client: Client) -> Any:
 
 def kv_in_8_bits(client: Client) -> Any:
     before = {each["pipeline"] for each in client.reports()}
-    client.pxd("models", "use", client.model, "--kv-bits", "8")
+    client.pxd("set", client.model, "--kv-bits", "8")
     client.wait(lambda _: before.isdisjoint(each["pipeline"] for each in client.reports()))
     response = client.complete(text(26, 150), echo=True, max_tokens=1, logprobs=0)
     return response["choices"][0]["logprobs"]["token_logprobs"][:-1]
@@ -269,7 +261,8 @@ def kv_in_8_bits(client: Client) -> Any:
 
 def lora(client: Client) -> Any:
     adapter = client.path.with_name("adapted")
-    client.pxd("models", "use", str(client.path), "--adapter", str(adapter), "--only")
+    client.pxd("pull", str(client.path), "--adapter", str(adapter))
+    client.pxd("pin", adapter.name, "--only")
     client.model = adapter.name
     client.wait()
     return client.complete(text(0, 150))
@@ -279,7 +272,7 @@ FEATURES = {
     feature.__name__: feature
     for feature in (
         *(logprobs, seeded_samples, structured_output, tools, embeddings, images, prompt_lookup),
-        *(long_prompt, many_at_once, resized_cache, preemption, offloaded_prefix, draft_model),
+        *(long_prompt, many_at_once, resized_cache, preemption, offloaded_prefix),
         *(kv_in_8_bits, lora),
     )
 }

@@ -33,9 +33,9 @@ def test_one_clear_error_each_and_the_demo_is_served(tmp_path: Path) -> None:
     (torn / "model-00002-of-00003.safetensors").unlink()
     with cluster(tmp_path, ["anna"], "--model", str(mute), serving=False) as (anna,):
         wait_reason(anna, mute, "has no tokenizer")
-        refused = anna.pxd("models", "use", str(torn))
+        refused = anna.pxd("pin", str(torn))
         assert refused.returncode == 1
         assert "lacks model-00002-of-00003.safetensors" in " ".join(refused.stderr.split())
-        assert anna.pxd("models", "use", "demo").returncode == 0
+        assert anna.pxd("pin", "demo").returncode == 0
         anna.wait_status(serving_on(1), "the demo is served")
         assert anna.answer("What is 17 + 25?", model="demo") == "42"

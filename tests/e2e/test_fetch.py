@@ -95,13 +95,13 @@ def test_no_byte_travels_that_a_stage_does_not_need(three: list[Daemon], model: 
 
 
 def test_the_list_shows_who_has_files(three: list[Daemon]) -> None:
-    listed = json.loads(three[2].pxd("models", "list", "--json").stdout)
+    listed = json.loads(three[2].pxd("list", "--json").stdout)
     assert {name: "tiny" in files for name, files in listed["files"].items()} == dict.fromkeys(
         NAMES, True
     )
-    refused = three[2].pxd("models", "remove", MODEL)
+    refused = three[2].pxd("rm", MODEL)
     assert refused.returncode == 1
-    assert "`pxd models stop tiny` first" in refused.stderr
+    assert "`pxd stop tiny` first" in refused.stderr
 
 
 def test_an_adapter_answers_like_the_model_that_mlx_lm_fuses(
@@ -111,12 +111,14 @@ def test_an_adapter_answers_like_the_model_that_mlx_lm_fuses(
     command = [sys.executable, "-m", "tests.without_torch", "mlx_lm", "fuse", "--model", str(model)]
     paths = ["--adapter-path", str(adapter), "--save-path", str(fused)]
     subprocess.run([*command, *paths], check=True, capture_output=True, timeout=300)
-    done = three[1].pxd("models", "use", MODEL, "--adapter", str(adapter))
+    done = three[1].pxd("pull", MODEL, "--adapter", str(adapter))
+    assert done.returncode == 0, done.stderr
+    done = three[1].pxd("pin", "sql")
     assert done.returncode == 0, done.stderr
     answers = [daemon.answer(QUESTION, max_tokens=12, model="sql") for daemon in three]
     assert answers == [reference(fused)] * 3
     assert answers[0] != three[0].answer(QUESTION, max_tokens=12, model="tiny")
-    assert three[0].pxd("models", "stop", "sql").returncode == 0
+    assert three[0].pxd("stop", "sql").returncode == 0
 
 
 def test_flipped_bytes_are_noticed_and_another_source_is_used(
@@ -124,11 +126,11 @@ def test_flipped_bytes_are_noticed_and_another_source_is_used(
 ) -> None:
     """As a disk flips them: in files that were described and hashed before, with no new time."""
     anna, ben, carl = three
-    done = anna.pxd("models", "add", MODEL)
+    done = anna.pxd("pull", MODEL)
     assert done.returncode == 0, done.stderr
     rotten = ben.data_dir.parent / "home-ben" / "hub" / "models--acme--tiny" / "snapshots" / COMMIT
     flip_all(rotten)
-    done = carl.pxd("models", "add", MODEL)
+    done = carl.pxd("pull", MODEL)
     flip_all(rotten)
     assert done.returncode == 0, done.stderr
     assert "ben has damaged bytes of" in carl.log

@@ -116,11 +116,11 @@ def test_from_nothing_to_a_shared_model_with_four_commands(tmp_path: Path) -> No
             invite.send_signal(signal.SIGINT)
             assert invite.wait(DEADLINE_S) == 130
 
-            used, said = anna.run("pxd models use demo")
+            used, said = anna.run("pxd pin demo")
             assert not used, said
             for person in people:
                 wait_for(lambda at=person: _shared(at), f"{person.machine.name} sees it shared")
-                assert "42" in person.run('pxd chat "What is 17 + 25?"')[1]
+                assert "42" in person.run('pxd run "What is 17 + 25?"')[1]
         finally:
             for person in people:
                 person.end()

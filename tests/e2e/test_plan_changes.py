@@ -216,7 +216,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
     with cluster(tmp_path, NAMES[:2], ready=all_hold(2)) as daemons:
         anna, ben = daemons
         demo = answers_of(anna)
-        used = control(anna, "models", "use", tiny)
+        used = control(anna, "pin", tiny)
         assert (used["names"], used["changed"]) == (["demo", "tiny"], True)
         for daemon in daemons:
             daemon.wait_status(served("demo", "tiny"), "both are served")
@@ -224,7 +224,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         other = answers_of(anna, model="tiny")
         assert answers_of(ben, model=tiny) == other != demo
 
-        stopped = control(ben, "models", "stop", "tiny")
+        stopped = control(ben, "stop", "tiny")
         assert stopped["names"] == ["demo"]
         for daemon in daemons:
             daemon.wait_status(served("demo"), "one is served")
@@ -237,7 +237,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         either = {question: {demo[question], other[question]} for question in QUESTIONS}
         with Load([anna], either) as load:
             load.wait_more(4)
-            assert control(ben, "models", "use", "--only", tiny)["outgoing"] == ["demo"]
+            assert control(ben, "pin", "--only", tiny)["outgoing"] == ["demo"]
             assert served("tiny")(ben.status())
             for daemon in daemons:
                 daemon.wait_status(
@@ -273,7 +273,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         assert [daemon.id for daemon in daemons] == peers
         assert peers[0] not in [stage["node"] for line in pipelines(status) for stage in line]
         assert answers_of(anna) == other
-        wrong = anna.pxd("models", "use", "no/such-model-anywhere")
+        wrong = anna.pxd("pin", "no/such-model-anywhere")
         assert wrong.returncode == 1
         assert "cannot be loaded" in wrong.stderr
         assert served("tiny")(anna.status())

@@ -44,7 +44,7 @@ def test_greedy_answers_are_those_of_mlx_lm(tmp_path: Path) -> None:
     options = ("--model", "demo", "--max-layers", "3", "--speculate", "on")
     with cluster(tmp_path, NAMES, *options) as daemons:
         for path in made:
-            used = daemons[0].pxd("models", "use", "--no-wait", str(path))
+            used = daemons[0].pxd("pin", "--no-wait", str(path))
             assert used.returncode == 0, used.stderr
         status = daemons[-1].wait_status(served, "all models are served")
         lines = [line for model in status["models"] for line in model["pipelines"]]

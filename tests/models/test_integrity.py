@@ -44,7 +44,7 @@ def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: ModelLi
     assert verify(copy) == f"{UP} in {file.name}"
     assert library.find_layers("copy", "", 0, 1) == copy
     assert library.find_layers("copy", "", 1, 2) is None
-    assert "`pxd models remove copy`" in library.advice("copy")
+    assert "`pxd rm copy`" in library.advice("copy")
     last = ChunkedFile(max(copy.glob("*.safetensors")))
     chunk = next(last.chunks_of({"model.layers.3.mlp.weight"}))
     flip(journal_path(last.path), chunk.number * DIGEST_BYTES)

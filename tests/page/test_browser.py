@@ -169,7 +169,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         expect(page.locator("#toast")).to_contain_text("demo is unloaded")
         assert choices.choice.names == ()
         page.get_by_role("button", name="What fits these machines?").press("Enter")
-        page.get_by_role("button", name="Download and pin qwen3:8b").press("Enter")
+        page.get_by_role("button", name="Pull and pin qwen3:8b").press("Enter")
         expect(page.locator("#toast")).to_contain_text("being downloaded")
         assert choices.choice.names == ("qwen3:8b",)
         page.get_by_label("From Hugging Face").fill("nonsense")
@@ -177,7 +177,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         expect(page.locator("#toast")).to_contain_text("no such model")
         page.get_by_label("Model", exact=True).last.fill("big")
         page.get_by_label("Bits per weight").select_option("8 bits")
-        page.get_by_role("button", name="Quantise").press("Enter")
+        page.get_by_role("button", name="Quantize").press("Enter")
         expect(page.locator("#toast")).to_contain_text("is being made")
         assert server.daemon.downloads.names == ["big-8bit"]
         check_for_all(page)

@@ -218,7 +218,7 @@ class ModelRoutes:
         await read_json_body(request)
         raise ApiError(
             400,
-            "pxd does not copy or create models; `pxd models set NAME --alias OTHER` gives one "
+            "pxd does not copy or create models; `pxd set NAME --alias OTHER` gives one "
             "another name, and `--system TEXT` a system prompt",
         )
 

@@ -55,7 +55,7 @@ def base_url(given: str) -> str:
 def wait_until_warm(
     server: ChatServer, options: BenchOptions, show: Callable[[str], None]
 ) -> WarmServer:
-    """Wait for a server that is still loading, as `pxd chat` does. Raises `CommandError`."""
+    """Wait for a server that is still loading, as `pxd run` does. Raises `CommandError`."""
     until = time.monotonic() + (math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
     show("warming up")
     while True:

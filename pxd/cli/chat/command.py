@@ -1,11 +1,13 @@
-"""`pxd chat`: talk to the model from any node."""
+"""`pxd run`: chat with a model from any node."""
 
+import json
 import math
+import os
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from rich.console import Console
@@ -13,58 +15,127 @@ from rich.console import Console
 from pxd.cli import progress
 from pxd.cli.chat.conversation import Conversation
 from pxd.cli.chat.user_message import AttachedImage, UserMessage, read_image, with_images
-from pxd.cli.http_client import Client
+from pxd.cli.http_client import Client, DaemonError, ModelEntry
+from pxd.cli.join import start_if_needed
+from pxd.cli.models.options import known_model, resolved_model
+from pxd.cli.models.pull import fetch
 from pxd.cli.options import DataDir, Node, UsageError, with_examples
+from pxd.cluster.model_settings import Reasoning
 from pxd.views.progress import Progress
 from pxd.views.tables import GREY
 
 HELP = with_examples(
-    "Talk to the model. With a question, print only the reply. The path of an image in a message "
-    "attaches it, unless it is in backticks or comes from the standard input.",
-    ("pxd chat", "a conversation, until Ctrl-D; /help lists the commands"),
-    ('pxd chat "What is 2 + 3?"', "one reply"),
-    ("pxd chat < question.txt", "the same, from a file"),
-    ('pxd chat "What is this? ./cat.jpg"', "ask about an image"),
-    ("pxd chat --image a.png < task.txt", "attach one to the first message"),
-    ("pxd chat --node http://ben:8470", "ask another node"),
+    "Chat with a model, or print its response to one prompt. Pulls the model and starts a node if "
+    "needed. The model is unloaded when idle.",
+    ("pxd run qwen3:8b", "chat until Ctrl-D"),
+    ("pxd run", "chat with the default model"),
+    ('pxd run "What is 2 + 3?"', "print one response"),
+    ('pxd run qwen3:8b "Summarize:" < notes.txt', "append stdin to the prompt"),
+    ('pxd run qwen3.5:9b "Describe ./cat.jpg"', "attach an image by its path"),
 )
 
 # How long a program waits for a cluster that is not ready. A person can press Ctrl-C.
 NOT_READY_TIMEOUT_S = 60.0
 REASONING_CHARS = 60
 
-Images = Annotated[
-    list[str] | None,
-    typer.Option("--image", metavar="PATH", help="Attach a PNG, JPEG, WebP or GIF; repeatable."),
-]
 
-
-def chat(
-    question: Annotated[
-        list[str] | None, typer.Argument(metavar="QUESTION", help="What to ask.")
-    ] = None,
-    node: Node = None,
-    data_dir: DataDir = None,
-    model: Annotated[
+def run(
+    name: Annotated[
         str | None,
-        typer.Option(
-            "--model", "-m", metavar="M", help="The model to ask; it is loaded if need be."
-        ),
+        typer.Argument(metavar="[MODEL]", help="Any name that `pxd pull` takes, or an alias."),
     ] = None,
-    system: Annotated[str | None, typer.Option(metavar="TEXT", help="The system prompt.")] = None,
+    prompt: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[PROMPT]", help="Without one, the chat is interactive."),
+    ] = None,
+    system: Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")] = None,
+    images: Annotated[
+        list[str] | None,
+        typer.Option("--image", metavar="PATH", help="Attach an image. Repeatable."),
+    ] = None,
     max_tokens: Annotated[
         int | None, typer.Option(metavar="N", min=1, help="Max tokens to generate.")
     ] = None,
     temperature: Annotated[
-        float | None, typer.Option(metavar="T", min=0, max=2, help="0 is greedy decoding.")
+        float | None, typer.Option(metavar="T", min=0, max=2, help="Temperature; 0 is greedy.")
     ] = None,
-    seed: Annotated[int | None, typer.Option(metavar="N", help="The seed for sampling.")] = None,
-    images: Images = None,
+    seed: Annotated[int | None, typer.Option(metavar="N", help="Sampling seed.")] = None,
+    reasoning: Annotated[
+        Reasoning | None,
+        typer.Option(metavar="LEVEL", help="Reasoning: off, on, low, medium or high."),
+    ] = None,
+    hide_reasoning: Annotated[bool, typer.Option("--hidethinking", hidden=True)] = False,
+    output_format: Annotated[
+        str | None,
+        typer.Option(
+            "--format", metavar="json|SCHEMA", help="Output JSON, or JSON that matches a schema."
+        ),
+    ] = None,
+    keep_alive: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Keep the model loaded this long afterwards: 30m, 2h."),
+    ] = None,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Print token counts and timings to stderr.")
+    ] = False,
+    node: Node = None,
+    data_dir: DataDir = None,
 ) -> None:
-    options = {"model": model, "max_tokens": max_tokens, "temperature": temperature, "seed": seed}
-    conversation = Conversation(Client(node, data_dir), options, system)
-    piped = "" if any(question or ()) else read_piped()
-    talk(conversation, first_message(question, images, piped), data_dir)
+    if name and " " in name and not os.path.exists(os.path.expanduser(name)):
+        name, prompt = None, [name, *(prompt or ())]
+    options: dict[str, object] = {
+        "max_tokens": max_tokens,
+        "temperature": temperature,
+        "seed": seed,
+        "keep_alive": keep_alive,
+        "response_format": output_format and _response_format(output_format),
+    }
+    if reasoning in ("on", "off"):
+        options["enable_thinking"] = reasoning == "on"
+    else:
+        options["reasoning_effort"] = reasoning
+    # A mistyped path starts no node.
+    source, first = name and resolved_model(name), first_message(prompt, images, read_piped())
+    client = start_if_needed(node, data_dir)
+    if name and source:
+        model = _pulled(client, name, source)
+        options["model"] = model.id
+        if not model.can_chat and "embedding" in model.capabilities:
+            _print_embedding(client, {"model": model.id, "keep_alive": keep_alive}, first)
+            return
+    conversation = Conversation(client, options, system)
+    conversation.is_verbose, conversation.shows_reasoning = verbose, not hide_reasoning
+    _talk(conversation, first, data_dir)
+
+
+def _response_format(text: str) -> dict[str, object]:
+    if text == "json":
+        return {"type": "json_object"}
+    try:
+        return {
+            "type": "json_schema",
+            "json_schema": {"name": "output", "schema": json.loads(text)},
+        }
+    except ValueError as error:
+        raise UsageError(f"--format must be `json` or a JSON schema: {error}") from error
+
+
+def _pulled(client: Client, name: str, source: str) -> ModelEntry:
+    """The model called `name`, after pulling it if no machine has it."""
+    try:
+        return client.model(known_model(name))
+    except DaemonError as error:
+        if error.code != "model_not_found":
+            raise
+    return client.model(fetch(client, {"model": source}, wait=True, quiet=False).name)
+
+
+def _print_embedding(client: Client, request: dict[str, Any], text: object) -> None:
+    if not isinstance(text, UserMessage) or text.images:
+        raise UsageError(f"{request['model']} is an embedding model; give it a text to embed")
+    body = request | {"input": text.text}
+    response = client.get("/v1/embeddings", dict[str, Any], body, no_timeout=True)
+    print(json.dumps(response["data"][0]["embedding"]))
 
 
 def read_piped() -> str:
@@ -72,7 +143,7 @@ def read_piped() -> str:
     try:
         return "" if sys.stdin.isatty() else sys.stdin.read().strip().encode().decode()
     except UnicodeError as error:
-        raise UsageError("the standard input is not text; --image attaches an image") from error
+        raise UsageError("stdin is not text; use --image to attach an image") from error
 
 
 def first_message(
@@ -88,7 +159,7 @@ def first_message(
         if sys.stdin.isatty():
             return attached
         if not attached:
-            raise UsageError("there is no question on the standard input")
+            raise UsageError("no prompt: pass one as an argument or on stdin")
     message = with_images(typed, attached, _note)
     return message._replace(text="\n\n".join(filter(None, (message.text, piped))))
 
@@ -97,7 +168,7 @@ def _note(text: str) -> None:
     Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(text, style=GREY)
 
 
-def talk(
+def _talk(
     conversation: Conversation, first: UserMessage | list[AttachedImage], data_dir: Path | None
 ) -> None:
     """Print the reply to a `first_message`, or hold a conversation."""
@@ -111,7 +182,9 @@ def talk(
         _say(conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
-    if sys.stdout.isatty():
+    if conversation.is_verbose:
+        _note(conversation.summary.in_full())
+    elif sys.stdout.isatty():
         Console(highlight=False).print(str(conversation.summary), style=GREY)
 
 

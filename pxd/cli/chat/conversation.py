@@ -22,6 +22,8 @@ class CompletionStats(msgspec.Struct):
     """Timings of a completion in seconds. `tokens` is 0 until it has finished."""
 
     tokens: int = 0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
     ttft: float = 0.0
     total: float = 0.0
     finish: str = ""
@@ -38,8 +40,13 @@ class CompletionStats(msgspec.Struct):
             parts.append(f"{rate(self.rate)} tokens/s")
         parts.append(f"first token after {short_time(self.ttft)}")
         if self.finish == "length":
-            parts.append("cut at the length limit")
+            parts.append("stopped at the token limit")
         return " · ".join(parts)
+
+    def in_full(self) -> str:
+        """For `--verbose`."""
+        prompt = f"{plural(self.prompt_tokens, 'token')} ({self.cached_tokens} cached)"
+        return f"prompt: {prompt}\noutput: {self}\ntotal:  {short_time(self.total)}"
 
 
 class Conversation:
@@ -56,6 +63,7 @@ class Conversation:
         self._history: list[tuple[UserMessage, str]] = []
         """Each message with its reply."""
         self.summary = CompletionStats()
+        self.is_verbose, self.shows_reasoning = False, True
         self.on_reasoning: Callable[[str], None] = lambda _: None
         self.on_wait: Callable[[str | Progress], None] = lambda _: None
 
@@ -114,6 +122,8 @@ class Conversation:
         summary.total = time.monotonic() - began
         if usage := chunk.get("usage"):
             summary.tokens = int(usage["completion_tokens"])
+            summary.prompt_tokens = int(usage["prompt_tokens"])
+            summary.cached_tokens = usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
         text = reasoning = ""
         for choice in chunk.get("choices", ()):
             reasoning += choice["delta"].get("reasoning_content") or ""
@@ -121,7 +131,7 @@ class Conversation:
             summary.finish = choice.get("finish_reason") or summary.finish
         if (reasoning or text) and not summary.ttft:
             summary.ttft = summary.total
-        if reasoning:
+        if reasoning and self.shows_reasoning:
             self.on_reasoning(clean_output(reasoning))
         return clean_output(text)
 

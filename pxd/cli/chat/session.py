@@ -37,7 +37,9 @@ COMMANDS = {
     "/save [FILE]": "write the conversation to a new file",
     "/bye": "leave, as Ctrl-D does",
 }
-_COMMAND = re.compile(r"/[a-z]+(?=\s|$)")
+_COMMAND = re.compile(r"/([a-z]+|\?)(?=\s|$)")
+_PROMPT = FormattedText([(f"{BLUE} bold", "> ")])
+_QUOTES = '"""'
 
 
 def _history(data_dir: Path | None) -> History:
@@ -64,7 +66,6 @@ def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
         event.current_buffer.insert_text("\n")
 
     return PromptSession(
-        FormattedText([(f"{BLUE} bold", "> ")]),
         prompt_continuation="  ",
         history=_history(data_dir),
         key_bindings=keys,
@@ -73,6 +74,16 @@ def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
         reserve_space_for_menu=0,
         output=create_output(always_prefer_tty=True),
     )
+
+
+def _read_message(prompt: PromptSession[str]) -> str:
+    """One input, or as in Ollama all lines between triple quotes."""
+    text = prompt.prompt(_PROMPT).strip()
+    if not text.startswith(_QUOTES):
+        return text
+    while text.count(_QUOTES) < 2:
+        text += "\n" + prompt.prompt("  ")
+    return text.replace(_QUOTES, "", 2).strip()
 
 
 class ChatSession:
@@ -91,7 +102,7 @@ class ChatSession:
         while True:
             print()
             try:
-                message = prompt.prompt().strip()
+                message = _read_message(prompt)
             except EOFError:
                 return
             except KeyboardInterrupt:
@@ -99,7 +110,7 @@ class ChatSession:
                 continue
             try:
                 if command := _COMMAND.match(message):
-                    if command[0] == "/bye":
+                    if command[0] in ("/bye", "/exit"):
                         return
                     self._run_command(command[0], message[command.end() :].strip())
                 elif message:
@@ -124,7 +135,7 @@ class ChatSession:
         heading = Text.assemble(("pxd ", f"bold {BLUE}"), (served or "no model yet", "bold"))
         Console(highlight=False).print(heading.append(f" at {name}"))
         if asked == DEMO_MODEL:
-            _note("demo is a toy that can do sums. `pxd models` recommends real ones.")
+            _note("demo is a toy that can do sums. `pxd search` recommends real ones.")
         _note("Ctrl-C stops a reply, Alt-Enter starts a new line, /help lists the commands.")
         if status.aliases.get(asked, asked) in vision_models(status):
             _note("This model sees images: drop one here, or write its path.")
@@ -142,7 +153,8 @@ class ChatSession:
                     self._images = []  # They are in the history now.
                     view.add(piece)
         self._images = []
-        _note(f"\n{conversation.summary}")
+        summary = conversation.summary
+        _note(f"\n{summary.in_full() if conversation.is_verbose else summary}")
 
     def _check_vision(self) -> None:
         """Raise `CommandError` if the model is known not to see, before anything is loaded."""
@@ -152,7 +164,7 @@ class ChatSession:
             remedy = (
                 f"`/model {with_vision[0]}` switches to one that can"
                 if with_vision
-                else "`pxd models` recommends some that can"
+                else "`pxd search` recommends some that can"
             )
             undo = "`/image` removes the attached ones" if self._images else AS_TEXT
             raise CommandError(f"{asked} cannot see images; {remedy}. {undo}.")
@@ -181,12 +193,12 @@ class ChatSession:
     def _run_command(self, command: str, text: str) -> None:
         conversation = self._conversation
         match command:
-            case "/help":
+            case "/help" | "/?":
                 grid = Table.grid(padding=(0, 2, 0, 0))
                 for name, what in COMMANDS.items():
                     grid.add_row(Text(name, BLUE), what)
                 Console(highlight=False, markup=False).print(grid)
-            case "/model":
+            case "/model" | "/load":
                 self._choose_model(text)
             case "/image":
                 self._attach(text)
@@ -209,6 +221,11 @@ class ChatSession:
                 except (OSError, RuntimeError) as error:
                     raise CommandError(f"cannot write {path}: {error}") from error
                 _note(f"Saved as {path}")
+            case "/set" | "/show":
+                raise CommandError(
+                    "use /system for the system prompt, and `pxd set` or `pxd show` in a shell for "
+                    "the model's settings"
+                )
             case _:
                 raise CommandError(f"there is no command {command}; /help lists them")
 

@@ -1,4 +1,4 @@
-"""`pxd models list` and `pxd ps`: the models on the machines' disks, and those in memory."""
+"""`pxd list` and `pxd ps`: the models on the machines' disks, and those in memory."""
 
 from typing import Annotated
 
@@ -40,9 +40,9 @@ from pxd.views.tables import Column, table
 LIST_HELP = with_examples(
     "Show all models with their states, what each machine stores of them, and its free disk. "
     "`external` files are yours or another program's, and pxd never deletes them.",
-    ("pxd models list", "or `pxd list`"),
-    ("pxd models list --local", "what the hub's cache, Ollama, LM Studio and llama.cpp have here"),
-    ("pxd models list --json", "machine-readable output"),
+    ("pxd list", "or `pxd list`"),
+    ("pxd list --local", "what the hub's cache, Ollama, LM Studio and llama.cpp have here"),
+    ("pxd list --json", "machine-readable output"),
 )
 PS_HELP = with_examples(
     "Show the models that are loaded or loading, on which machines, and until when.",
@@ -79,7 +79,7 @@ def list_models(
     if models := listed_models(status):
         _show_models(status, models)
     else:
-        print("No machine has a model. `pxd models` recommends some.")
+        print("No machine has a model. `pxd search` recommends some.")
     _show_machines(status)
     notes = [f"{clean(each.name)}: {clean(each.note)}" for each in models if each.note]
     place = StatusText(status).place

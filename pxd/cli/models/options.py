@@ -1,73 +1,53 @@
-"""Defines and checks the arguments that name a model, which several commands share."""
+"""Defines and checks the arguments about models that several commands share."""
 
+import re
 from contextlib import suppress
-from typing import Annotated, get_args
+from typing import Annotated
 
 import typer
 
-from pxd.cli.options import (
-    UsageError,
-)
+from pxd.cli.options import UsageError
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_names import with_adapter, without_affixes
-from pxd.views.operation_types import BITS
-from pxd.wire import Preference
+from pxd.cluster.model_settings import MIN_CONTEXT
+from pxd.wire import MAX_CONTEXT, Preference
 
 Model = Annotated[
     str,
     typer.Argument(
-        metavar="NAME",
-        help="`demo`, a directory, a GGUF file, a Hugging Face id, also of GGUF files "
-        "(OWNER/REPO:Q4_K_M), or a name from `pxd models` or `pxd models list --local`.",
+        metavar="MODEL",
+        help="A name from `pxd search` or `pxd list`, a Hugging Face id (OWNER/REPO, or "
+        "OWNER/REPO:Q4_K_M for GGUF), a GGUF file or a directory.",
     ),
 ]
-Quantize = Annotated[
-    int | None,
-    typer.Option(
-        "--quantize",
-        metavar="BITS",
-        help="Quantise to 2, 3, 4, 5, 6 or 8 bits per weight, for a cluster that runs MLX. The "
-        "copy is named NAME-BITSbit. Other clusters take a GGUF file instead.",
-    ),
-]
-Adapter = Annotated[
+KnownModel = Annotated[str, typer.Argument(metavar="MODEL", help="A name from `pxd list`.")]
+Context = Annotated[
     str | None,
     typer.Option(
-        "--adapter",
-        metavar="ADAPTER",
-        help="Merge this mlx-lm or PEFT LoRA adapter, a directory or a Hugging Face id. The copy "
-        "is named after the adapter.",
+        metavar="TOKENS|auto", help="Context length, such as 32k. auto uses as much as fits."
     ),
 ]
 WithVision = Annotated[
     bool | None,
     typer.Option(
         "--vision/--no-vision",
-        help="--no-vision saves the memory of the vision encoder, and the model takes no images. "
-        "By default the encoder is left out only if the model needs the room; --vision keeps it.",
+        help="Always load the vision encoder, or skip it to save memory. By default it is loaded "
+        "if it fits.",
         show_default=False,
     ),
 ]
 Prefer = Annotated[
-    str | None,
+    Preference | None,
     typer.Option(
         metavar="latency|throughput",
-        help="latency makes one answer as fast as possible, with tensor parallelism where that "
-        "pays. throughput, the default, serves most tokens per second in all.",
-    ),
-]
-Called = Annotated[
-    str,
-    typer.Option(
-        "--name", metavar="NAME", help="Another name for the model merged with --adapter."
+        help="Optimize for the speed of a single request, with tensor parallelism where it helps, "
+        "or for total throughput (the default).",
     ),
 ]
 
 
-def resolved_model(name: str, adapter: str | None = None, called: str = "") -> str:
+def resolved_model(name: str, adapter: str | None = None) -> str:
     """Make the paths of directories absolute. Raises `UsageError` for one that is missing."""
-    if called and adapter is None:
-        raise UsageError("--name goes with --adapter: other models have names already")
     try:
         model = resolve_model(name)
         # Ollama's users write hf.co/OWNER/NAME:latest.
@@ -76,7 +56,7 @@ def resolved_model(name: str, adapter: str | None = None, called: str = "") -> s
     except ValueError as error:
         raise UsageError(str(error)) from error
     if adapter and "/" not in adapter:
-        raise UsageError(f"--adapter: there is no directory {adapter!r}, and hub ids have an owner")
+        raise UsageError(f"--adapter: {adapter!r} is neither a directory nor a Hugging Face id")
     return with_adapter(model, adapter) if adapter else model
 
 
@@ -88,17 +68,15 @@ def known_model(name: str) -> str:
     return name
 
 
-def vision_setting(flag: bool | None) -> str | None:
-    return None if flag is None else "on" if flag else "off"
-
-
-def checked_preference(prefer: str | None) -> str | None:
-    if prefer is not None and prefer not in get_args(Preference):
-        raise UsageError(f"--prefer: give latency or throughput, not {prefer!r}")
-    return prefer
-
-
-def checked_bits(bits: int | None) -> int | None:
-    if bits is not None and bits not in BITS:
-        raise UsageError(f"--quantize: MLX supports {', '.join(map(str, BITS))} bits, not {bits}")
-    return bits
+def context_tokens(context: str) -> int:
+    """The value of `--context` in tokens; 0 for `auto`. Raises `UsageError`."""
+    if context == "auto":
+        return 0
+    match = re.fullmatch(r"([0-9]{1,9})(k?)", context.lower())
+    tokens = int(match[1]) * (1024 if match[2] else 1) if match else 0
+    if not MIN_CONTEXT <= tokens <= MAX_CONTEXT:
+        raise UsageError(
+            f"--context must be auto or {MIN_CONTEXT} to {MAX_CONTEXT} tokens, such as 32768 or "
+            f"32k, not {context!r}"
+        )
+    return tokens

@@ -1,25 +1,17 @@
-"""`pxd models` alone: recommend models for the machines of the cluster."""
+"""`pxd search` without words: recommend models for the machines of the cluster."""
 
-import typer
 from rich.console import RenderableType
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, UsageError, print_json
+from pxd.cli.options import print_json
 from pxd.cli.output import screen_width, show
 from pxd.views.formats import gib, rate
 from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, table
 
 
-def recommend(
-    context: typer.Context, node: Node = None, data_dir: DataDir = None, as_json: Json = False
-) -> None:
-    """Manage models. Without a command: recommend some that fit."""
-    if context.invoked_subcommand:
-        if node or data_dir or as_json:
-            raise UsageError(f"write options after `pxd models {context.invoked_subcommand}`")
-        return
-    found = Client(node, data_dir).control("recommendations", list[Recommendation])
+def recommend(client: Client, *, as_json: bool) -> None:
+    found = client.control("recommendations", list[Recommendation])
     if as_json:
         print_json(found)
         return
@@ -47,7 +39,7 @@ def recommend(
     if encoders:
         show("", _encoder_table(encoders), "")
         print("These are for search, and run beside a chat model. The tokens are per text.")
-    print("`pxd models search WORDS` finds others. `pxd list` shows what is on disk.")
+    print("`pxd search WORDS` finds others. `pxd list` shows what is on disk.")
 
 
 def _encoder_table(found: list[Recommendation]) -> RenderableType:

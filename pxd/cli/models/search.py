@@ -1,4 +1,4 @@
-"""`pxd models search`: find models on the hub, and say which of them the cluster can run."""
+"""`pxd search`: find models on the hub, and say which of them the cluster can run."""
 
 from typing import Annotated
 
@@ -6,7 +6,8 @@ import typer
 from rich.text import Text
 
 from pxd.cli import progress
-from pxd.cli.http_client import Client
+from pxd.cli.join import start_if_needed
+from pxd.cli.models.recommendations import recommend
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, print_wrapped, with_examples
 from pxd.cli.output import show
 from pxd.views.formats import clean, gib
@@ -14,23 +15,29 @@ from pxd.views.status_types import MAX_FOUND, FoundModel, SearchResult
 from pxd.views.tables import AMBER, GREEN, GREY, RED
 
 HELP = with_examples(
-    "Search Hugging Face and pxd's own list of models. Says for each whether pxd runs it, and "
-    "whether it fits the machines of this cluster. The most downloaded come first.",
-    ("pxd models search qwen3 coder", ""),
-    ("pxd models search llama 3.2 gguf --limit 20", ""),
+    "Recommend models that fit this cluster. With WORDS, search Hugging Face instead and show "
+    "whether each result is supported and fits, most downloaded first.",
+    ("pxd search", "recommend models"),
+    ("pxd search qwen3 coder", "search by name"),
 )
 
 
 def search(
-    words: Annotated[list[str], typer.Argument(metavar="WORDS", help="Parts of a model's name.")],
+    terms: Annotated[
+        list[str] | None, typer.Argument(metavar="[WORDS]", help="Parts of a model's name.")
+    ] = None,
     limit: Annotated[
-        int, typer.Option(metavar="N", min=1, max=MAX_FOUND, help="How many of the hub's to show.")
+        int, typer.Option(metavar="N", min=1, max=MAX_FOUND, help="Max results from Hugging Face.")
     ] = 10,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    client, body = Client(node, data_dir), {"words": " ".join(words), "limit": limit}
+    client = start_if_needed(node, data_dir)
+    if not terms:
+        recommend(client, as_json=as_json)
+        return
+    body = {"words": " ".join(terms), "limit": limit}
     with progress.while_waiting(client, lambda _: "asking the hub", quiet=as_json):
         result = client.control("models/search", SearchResult, body, no_timeout=True)
     if as_json:

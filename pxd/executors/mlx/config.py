@@ -80,7 +80,7 @@ def _check_quantization(config: Config) -> None:
     if method not in _READ_BY_MLX_LM and not is_mxfp8(quantization):
         raise ExecutorError(
             f"it is quantised with {method}, which the mlx executor cannot read; use the original "
-            "model with `pxd models use --quantize 4`"
+            "model with `pxd pull --quantize 4`"
         )
 
 

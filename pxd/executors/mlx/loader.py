@@ -411,7 +411,7 @@ def _warm_up(stage: MlxStage, loading: _Loading) -> None:
             raise
         raise ExecutorError(
             "MLX runs mixtures of experts on a CPU only in float32 or quantised; "
-            "quantise the model, for example with `pxd models use --quantize 4`"
+            "quantise the model, for example with `pxd pull --quantize 4`"
         ) from error
     if loading.absent and not mx.isfinite(output).all().item():
         raise ExecutorError(f"the checkpoint lacks {listed(loading.absent)}")

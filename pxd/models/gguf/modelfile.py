@@ -37,7 +37,7 @@ def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
     if "adapter" in layers:
         raise ModelError(
             "its Modelfile has an ADAPTER, which pxd cannot apply: use the original model and "
-            "adapter, with `pxd models use MODEL --adapter ADAPTER`"
+            "adapter, with `pxd pull MODEL --adapter ADAPTER`"
         )
     try:
         texts = {kind: _read(path) for kind, path in layers.items() if kind not in _NO_EFFECT}

@@ -178,7 +178,7 @@ class Converter:
         return ConversionError(
             f"it needs at least {math.ceil(needed / 2**20)} MiB of memory, and got "
             f"{self._cluster.record.copy_bytes >> 20} MiB of this node's `--memory`: "
-            "`pxd models stop` a model first, or raise that limit"
+            "`pxd stop` a model first, or raise that limit"
         )
 
 

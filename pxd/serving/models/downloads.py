@@ -123,9 +123,7 @@ class Downloads:
     async def _begin(self, name: str, recipe: QuantRecipe | None) -> AddedView:
         if name not in self._views:
             if len(self._views) >= MAX_ADDED:
-                message = (
-                    f"a node keeps {MAX_ADDED} models at most; `pxd models remove` one of them"
-                )
+                message = f"a node keeps {MAX_ADDED} models at most; `pxd rm` one of them"
                 raise ChoiceError("full", message)
             recipes = self._recipes | ({name: recipe} if recipe else {})
             await self._remember({*self.names, name}, recipes)
@@ -149,14 +147,14 @@ class Downloads:
     def refuse_in_use(self, name: str) -> None:
         """Raises `ChoiceError` if this node needs a model's files now."""
         if stages := [stage for stage in self._cluster.record.stages if stage.model == name]:
-            message = f"it is loaded; `pxd models stop {name}` first"
+            message = f"it is loaded; `pxd stop {name}` first"
             if all(stage.pipeline.startswith(DRAFT_PREFIX) for stage in stages):
-                message = "it is a draft model; `pxd models use MODEL --draft off` first"
+                message = "it is a draft model"
             raise ChoiceError("in_use", message)
         for copy, recipe in self._recipes.items():
             # The next try would download the model again.
             if recipe.source == name and copy in self._views and self._views[copy].state != "here":
-                message = f"{copy} is being made from it; wait, or `pxd models remove {copy}` first"
+                message = f"{copy} is being made from it; wait, or `pxd rm {copy}` first"
                 raise ChoiceError("in_use", message)
 
     async def remove(self, name: str) -> Deleted:

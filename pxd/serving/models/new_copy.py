@@ -55,7 +55,7 @@ async def ensure_copy(
     if label is None or label.source != source:
         raise ModelError(
             f"this node's copy of {name} was made from something else than {original} is now: "
-            f"`pxd models remove {name}`, then ask again{instead}"
+            f"`pxd rm {name}`, then ask again{instead}"
         )
     return label.files_digest
 

@@ -144,7 +144,7 @@ class Quantizer:
         if label.source != describe_files(source).fingerprint:
             raise ModelError(
                 f"{recipe.name} was made from other weights than {recipe.source} has now: "
-                f"`pxd models remove {recipe.name}`, then ask again"
+                f"`pxd rm {recipe.name}`, then ask again"
             )
 
     async def _is_here(self, name: str) -> bool:

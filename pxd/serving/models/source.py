@@ -56,7 +56,7 @@ log = logging.getLogger("pxd.serving.models")
 ResultT = TypeVar("ResultT")
 
 MAX_REPAIRS = 2
-NOBODY = "no other node offers it (`pxd models add` on a node that has it makes it offer it)"
+NOBODY = "no other node offers it (`pxd pull` on a node that has it makes it offer it)"
 
 
 class ModelSource:
@@ -171,7 +171,7 @@ class ModelSource:
         self, asked: str, *, hub_only: bool = False, notes: list[str] | None = None
     ) -> str:
         """Return the path for a name that another program on this machine gives to a model, and for
-        a GGUF file on the hub, which this fetches; the repository for a short name of `pxd models`;
+        a GGUF file on the hub, which this fetches; the repository for a short name of `pxd search`;
         and anything else unchanged. `hub_only` leaves out the models of other programs. So
         does a file that pxd cannot run, and `notes` gets a sentence about it."""
         model, adapter = split_adapter(asked)
@@ -357,7 +357,7 @@ class ModelSource:
         source = await in_thread(self._library.source, name)
         if not hub and hugging_face.is_hub_id(source):
             raise ModelError(
-                f"files of it are missing, and a request downloads nothing; `pxd models add "
+                f"files of it are missing, and a request downloads nothing; `pxd pull "
                 f"{source}` does"
             )
         return source

@@ -125,7 +125,7 @@ class Tokenizers:
             raise CodeRefused(
                 f"the tokenizer of {name} is code of its makers, which can do anything on this "
                 "machine; if you trust it, allow it on this node: "
-                f"`pxd models use {self._cluster.sources_of(name)[0]} --trust-remote-code`"
+                f"`pxd pin {self._cluster.sources_of(name)[0]} --trust-remote-code`"
             ) from error
         return process
 

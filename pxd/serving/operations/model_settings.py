@@ -98,7 +98,7 @@ class SettingsManager:
         try:
             return await self._access.change_model_settings(change)
         except ValueError as error:
-            raise ChoiceError("full", f"{error}; `pxd models unset` makes room") from error
+            raise ChoiceError("full", f"{error}; `pxd set MODEL --unset all` makes room") from error
 
     def _named(self, asked: str) -> str:
         """A model that is gone keeps its settings and aliases, so it can still be named."""

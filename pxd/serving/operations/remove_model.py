@@ -130,7 +130,7 @@ class ModelRemover:
         if (name := asked_for(asked, known)) is None:
             # In Ollama, removing a second name leaves the model.
             if (model := resolve_alias(cluster, asked)) != asked:
-                remedy = f"`pxd models unset {model} --alias {asked}` removes the alias"
+                remedy = f"`pxd set {model} --unalias {asked}` removes the alias"
                 raise ChoiceError("bad_alias", f"{asked} is an alias of {model}; {remedy}")
             message = f"no machine stores a model {asked!r}; {others(asked, known)}"
             raise ChoiceError("unknown_model", message)
@@ -153,9 +153,9 @@ class ModelRemover:
     def _refuse_chosen(self, name: str) -> None:
         choice = self._cluster.choice
         if name in choice.names:
-            raise ChoiceError("in_use", f"{name} is pinned; `pxd models stop {name}` first")
+            raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {name}` first")
         for model in (model for model in choice.names if choice.draft_of(model) == name):
-            message = f"{name} is a draft model; `pxd models use {model} --draft off` first"
+            message = f"{name} is a draft model of {model}"
             raise ChoiceError("in_use", message)
 
     async def _unload(self, name: str) -> None:
@@ -171,7 +171,7 @@ class ModelRemover:
         if model and model.on_demand:
             await self._ask_to_unload(name)
         elif model and model.state != "stopped" and name in cluster.choice.outgoing:
-            message = f"{name} stays until its successor is loaded; `pxd models stop {name}` first"
+            message = f"{name} stays until its successor is loaded; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             while is_loaded():

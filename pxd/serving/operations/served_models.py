@@ -30,7 +30,7 @@ from pxd.serving.models.name_resolution import known_name, known_sources, named,
 from pxd.serving.operations.access_control import AccessError
 from pxd.settings import DEMO_MODEL
 from pxd.views.operation_types import ModelChoiceResult, not_stored, nothing_changed
-from pxd.wire import ModelOptions, Preference
+from pxd.wire import ModelOptions
 
 log = logging.getLogger("pxd.serving.choice")
 
@@ -44,8 +44,7 @@ RETRY_S, MAX_RETRY_S = 30.0, 3600.0
 
 class ServedModels:
     """Changes the set of served models, and adopts other nodes' changes. `asked` is the model named
-    when this node started, and `vision` and `prefer` are the options given with it.
-    `store_settings` is `SettingsManager.store`."""
+    when this node started. `store_settings` is `SettingsManager.store`."""
 
     def __init__(
         self,
@@ -53,11 +52,7 @@ class ServedModels:
         manager: ModelManager,
         asked: str | None,
         store_settings: Callable[[str, Mapping[str, object]], Awaitable[object]],
-        vision: bool | None = None,
-        prefer: Preference | None = None,
     ) -> None:
-        given = {"vision": {True: "on", False: "off", None: None}[vision], "prefer": prefer}
-        self._asked_settings = {field: value for field, value in given.items() if value}
         self._store_settings = store_settings
         self._cluster = cluster
         self._model_manager = manager
@@ -76,7 +71,7 @@ class ServedModels:
             self._announce()
             name = known_name(self._cluster, asked)
             # Of all other models, the revision has to be settled first.
-            is_plain = "/" not in asked and not self._asked_settings and not _is_copied(asked)
+            is_plain = "/" not in asked and not _is_copied(asked)
             if name is not None and is_plain and not may_be_gguf(asked):
                 self._cluster.update(choice=self._with_asked(name, asked))
                 self._forget_asked()
@@ -125,54 +120,44 @@ class ServedModels:
         asked: str,
         *,
         only: bool = False,
-        wanted: str = "",
         trust_code: bool | None = None,
         drafter: str = "",
-        bits: int | None = None,
         hub_only: bool = False,
-        changes: Mapping[str, object] | None = None,
     ) -> ModelChoiceResult:
-        """Have the cluster serve a model, or a copy of it with `bits` bits. `named` explains
-        `wanted`. `trust_code` says whether its remote code may run here from now on; None changes
-        nothing. `drafter` is its draft model, `auto` or `off`; empty changes nothing.
-        `located` explains `hub_only`. `changes` are new values for fields of its `ModelSettings`.
-        Raises `ChoiceError`, also if there is no such model."""
+        """Have the cluster serve a model. `trust_code` says whether its remote code may run here
+        from now on; None changes nothing.
+        `drafter` is its draft model, `auto` or `off`; empty changes nothing.
+        `located` explains `hub_only`. Raises `ChoiceError`, also if there is no such model."""
         await self._settle()
         cluster, manager = self._cluster, self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
-        is_here = bits is None and (asked == DEMO_MODEL or os.path.isdir(asked))
+        is_here = asked == DEMO_MODEL or os.path.isdir(asked)
         with self._preparing_only(wanted=only and not is_here):
-            if bits is not None:
-                asked, wanted = (await manager.downloads.add(asked, bits, wanted)).name, ""
-                await manager.downloads.completed(asked)
             notes: list[str] = []
             try:
                 source = await manager.models.located(asked, hub_only=hub_only, notes=notes)
                 if trust_code is not None:
                     await self._trust(source, trust=trust_code)
-                async with named(cluster, source, wanted) as name:
-                    own = msgspec.structs.replace(cluster.model_settings.of(name), **changes or {})
-                    await manager.choose(name, own.options)
+                async with named(cluster, source) as name:
+                    await manager.choose(name, cluster.options_of(name))
                     left_out = (await manager.models.config(name)).left_out
                     if drafter not in ("", AUTO, OFF):
                         drafter = await self._drafter(name, drafter)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 message = f"{name_for(asked)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
-            before = cluster.options_of(name)
             # With an entry in the table, a node that joins cannot bring other settings along.
-            if changes or name not in cluster.model_settings.models:
+            if name not in cluster.model_settings.models:
                 # If the disk is full, the choice must count anyway. `_choose` then reports it.
                 with suppress(AccessError):
-                    await self._store_settings(name, changes or {})
+                    await self._store_settings(name, {})
             choice = use(cluster.choice, cluster.me, name, self._source(name), only=only)
             if drafter:
                 choice = draft(choice, cluster.me, name, drafter, self._source(drafter))
             if only:
                 self._forget_asked()
             result = await self._choose(name, choice, left_out)
-            changed = result.changed or result.options != before
-            return msgspec.structs.replace(result, changed=changed, notes=tuple(notes))
+            return msgspec.structs.replace(result, notes=tuple(notes))
 
     async def _drafter(self, model: str, asked: str) -> str:
         """Find and check the draft model of `model`; return its name. Raises what `use` expects."""
@@ -279,17 +264,12 @@ class ServedModels:
 
     async def _prepare(self, name: str, source: str) -> None:
         """Make what must be there before the cluster plans the model that was asked for."""
-        vision = self._asked_settings.get("vision") == "on"
-        if _is_copied(source) or vision:
-            await self._model_manager.choose(name, ModelOptions(vision="on" if vision else "auto"))
+        if _is_copied(source):
+            await self._model_manager.choose(name, ModelOptions())
         elif "/" in source:
             # The plan says why a model cannot be loaded, and the leader tries again.
             with suppress(ModelError):
                 await self._model_manager.choose_at_start(name)
-        if self._asked_settings:
-            # If the disk is full, the setting counts anyway, and `run` reports it.
-            with suppress(AccessError):
-                await self._store_settings(name, self._asked_settings)
 
     async def _save(self) -> None:
         last = self._cluster.record.last_used

@@ -97,7 +97,7 @@ class DraftModelChooser:
             if DRAFT_PREFIX + pipeline.id not in placed:
                 found.append(
                     f"no memory is left for {draft.name}, the draft model of {model.name}; a "
-                    f"shorter context frees some: `pxd models use {model.name} --context N`"
+                    f"shorter context frees some: `pxd set {model.name} --context N`"
                 )
                 continue
             state = pipeline_status(pipeline, self._cluster.members, tested=False)

@@ -59,7 +59,7 @@ def find_model(
     if name is not None and name in partly:
         raise UnknownModel(
             f"the machines that are online have only a part of {name}, and a request downloads "
-            f"nothing; `pxd models add {partly[name]}` fetches the rest"
+            f"nothing; `pxd pull {partly[name]}` fetches the rest"
         )
     raise not_served(asked, [*(wanted | on_disk)])
 

@@ -54,6 +54,7 @@ from pxd.settings import Settings
 from pxd.views.causes import explain
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
+    MAX_TIMEOUT_S,
     Generate,
     Score,
     Task,
@@ -84,7 +85,6 @@ class ChatIngress:
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
         self.loader = ModelLoader(cluster, settings)
-        self._request_timeout = settings.request_timeout
         self._nursery = nursery
 
     async def run(self) -> None:
@@ -124,7 +124,7 @@ class ChatIngress:
         `CannotLoad`, `DeadlineExceeded`.
         """
         request = RequestContext(
-            generation, client, self._request_timeout, session, tenant, notice or WaitNotice()
+            generation, client, MAX_TIMEOUT_S, session, tenant, notice or WaitNotice()
         )
         hold = self.loader.hold(await self.loader.find(model, deadline=request.own_deadline))
         try:
@@ -393,7 +393,7 @@ def _prompt_errors(field: str, context: int, why: Callable[[], str] = str) -> It
     except PromptTooLong as error:
         advice = why()
         if field in ("input", "documents"):
-            advice += ' `"truncate": true` shortens it, as does `pxd models set MODEL --truncate`.'
+            advice += ' `"truncate": true` shortens it, as does `pxd set MODEL --truncate`.'
         raise ContextExceeded(error.tokens, context, advice.strip(), field) from error
     except TokenizerStopped as error:
         raise GenerationFailed(str(error)) from error

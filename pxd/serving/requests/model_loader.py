@@ -30,7 +30,7 @@ from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.views.progress import Progress
-from pxd.wire import MAX_CONTEXT
+from pxd.wire import MAX_CONTEXT, MAX_TIMEOUT_S
 
 FIND_TIMEOUT_S = 30.0
 """How long a request waits until a node that has just started knows the cluster's models."""
@@ -219,7 +219,7 @@ class ModelLoader:
         """
         name, seen, stalled_at = hold.model, "", math.inf
         is_patient = deadline < math.inf
-        deadline = min(deadline, trio.current_time() + self._settings.request_timeout)
+        deadline = min(deadline, trio.current_time() + MAX_TIMEOUT_S)
         while True:
             changed, now = self._cluster.changed.event, trio.current_time()
             obstacle = self._obstacles.of(name, tokens, has_begun=hold.state == "running")
@@ -249,13 +249,19 @@ class ModelLoader:
         self.on_change()
         self._ended.notify()
 
+    def keep(self, name: str) -> None:
+        """Keep a loaded model for the usual idle time, as if a request had just used it."""
+        if self._is_planned(name):
+            self._touch(name, None)
+            self.on_change()
+
     async def unload(self, asked: str | None) -> None:
         """Have a model unloaded as soon as it has no requests, and wait a little for that. Raises
         as `find`, and `InvalidRequest` if it is pinned."""
         name = await self.find(asked)
         if name in self._cluster.choice.names:
             raise InvalidRequest(
-                f"{name} is pinned, so it stays loaded; `pxd models stop {name}` unloads it",
+                f"{name} is pinned, so it stays loaded; `pxd stop {name}` unloads it",
                 param="keep_alive",
                 code="model_pinned",
             )

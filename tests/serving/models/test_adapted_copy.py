@@ -32,10 +32,10 @@ async def test_a_copy_is_made_once_of_one_model_and_one_adapter(tmp_path: Path) 
         == files_digest
     )
     assert not said
-    with pytest.raises(ModelError, match="pxd models remove sql"):
+    with pytest.raises(ModelError, match="pxd rm sql"):
         await adapted(store, Converter(view("a")), "sql", "second", adapter, fetch, said.append)
     (adapter / "chat_template.jinja").write_text("another one")
-    with pytest.raises(ModelError, match="pxd models remove sql"):
+    with pytest.raises(ModelError, match="pxd rm sql"):
         await adapted(store, Converter(view("a")), "sql", "first", adapter, fetch, said.append)
 
 

@@ -297,7 +297,7 @@ async def test_a_tokenizer_that_is_code_needs_leave(nursery: trio.Nursery, tmp_p
     path = save_code_tokenizer(write_model(tmp_path / "model"))
     stranger = Source(nursery, tmp_path, FakeFetcher(None), trusted=("acme/other",))
     await stranger.specs.describe(str(path))
-    with pytest.raises(CodeRefused, match=f"pxd models use {path} --trust-remote-code"):
+    with pytest.raises(CodeRefused, match=f"pxd pin {path} --trust-remote-code"):
         await stranger.tokenizers.check_code(str(path))
     gone = str(tmp_path / "gone")
     misled = Source(nursery, tmp_path, FakeFetcher(None), trusted=(gone,))
@@ -380,7 +380,7 @@ async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
     assert "Ollama has qwen3:8b, but pxd cannot run that file" in notes[0]
     assert "damaged or incomplete" in notes[0]
     manifest.rename(manifest.with_name("mine"))
-    with pytest.raises(ModelError, match=r"Ollama has qwen3:mine.*pxd models search"):
+    with pytest.raises(ModelError, match=r"Ollama has qwen3:mine.*pxd search"):
         await models.located("qwen3:mine")
 
 
@@ -524,7 +524,7 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     assert made.fingerprint == describe_files(copy).fingerprint
     write_peft(adapter, names, lora_alpha=1)
     # A user who asks gets an error; a node that only restarts goes on with what it has.
-    with pytest.raises(ModelError, match="pxd models remove sql"):
+    with pytest.raises(ModelError, match="pxd rm sql"):
         await source.models.choose("sql")
     assert (await source.specs.describe("sql")).revision == made
     shutil.rmtree(adapter)

@@ -136,7 +136,7 @@ async def test_nothing_is_deleted_while_the_model_is_in_use(
     with pytest.raises(ChoiceError, match="'tinny'; it may be tiny"):
         await remove("tinny")
     carl.update(choice=ModelChoice(1, "carl", ("tiny",)))
-    with pytest.raises(ChoiceError, match="`pxd models stop tiny` first"):
+    with pytest.raises(ChoiceError, match="`pxd stop tiny` first"):
         await remove("tiny")
     stage = StageReport(model="tiny", pipeline="p", start=0, end=1, state="ready")
     carl.update(choice=ModelChoice(2, "carl", ()), stages=(stage,))

@@ -172,17 +172,6 @@ def test_the_option_of_the_daemon_replaces_what_was_served_once_it_has_settled()
     assert node.chosen == ModelChoice(4, "a", ("three",), ("one", "two"))
 
 
-async def test_the_option_may_come_with_a_preference(
-    clock: trio.testing.MockClock, nursery: trio.Nursery
-) -> None:
-    node = Node()
-    served = ServedModels(node.view, node.models, "one", node.store, prefer="latency")  # type: ignore[arg-type]
-    served.on_change()
-    nursery.start_soon(served.run)
-    await trio.sleep(1)
-    assert (node.view.choice.names, node.view.options_of("one").prefer) == (("one",), "latency")
-
-
 def test_the_option_stops_no_model_that_was_put_beside_it() -> None:
     node = Node(ModelChoice(3, "b", ("one", "two")), asked="one")
     node.served_models.on_change()
@@ -289,19 +278,13 @@ async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
     assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 
 
-async def test_a_model_keeps_its_options_until_they_are_changed() -> None:
+async def test_a_model_is_checked_with_its_settings() -> None:
     node = Node()
-    use = partial(node.served_models.use, "real")
-    assert (await use(changes={"context": 4096})).options == ModelOptions(context=4096)
-    await node.served_models.use("other")
+    await node.store("real", {"context": 4096})
+    assert (await node.served_models.use("real")).options == ModelOptions(context=4096)
+    await node.store("real", {"context": 8193})
     with pytest.raises(ChoiceError, match="8192"):
-        await use(changes={"context": 8193})
-    again = await use()
-    assert (again.changed, again.options.context) == (False, 4096)
-    await node.served_models.stop("real")
-    assert (await use()).options == ModelOptions(context=4096)
-    auto = await use(changes={"context": None})
-    assert (auto.changed, auto.options) == (True, ModelOptions())
+        await node.served_models.use("real")
 
 
 async def test_code_is_trusted_by_its_source() -> None:

@@ -151,11 +151,13 @@ async def test_a_head_that_says_nothing_is_not_waited_for(clock: MockClock) -> N
         await cluster.until(lambda: cluster.nodes["b"].running == 0)
 
 
-async def test_the_daemon_has_a_limit_of_its_own(clock: MockClock) -> None:
+async def test_the_daemon_has_a_limit_of_its_own(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
-        node.ingress._request_timeout = 7.0
+        monkeypatch.setattr("pxd.serving.requests.ingress.MAX_TIMEOUT_S", 7.0)
         node.gate = trio.Event()
         for timeout in (None, 100.0):
             with pytest.raises(DeadlineExceeded, match="within 7 s"):

@@ -1,0 +1,133 @@
+"""`pxd pull` and `pxd rm`: download the files of a model, and delete them."""
+
+import shlex
+from typing import Annotated, TypeVar
+
+import typer
+
+from pxd.cli import progress
+from pxd.cli.http_client import Client
+from pxd.cli.join import start_if_needed
+from pxd.cli.models.options import Model, known_model, resolved_model
+from pxd.cli.options import DataDir, Json, Node, UsageError, say, with_examples
+from pxd.views.formats import clean
+from pxd.views.operation_types import BITS
+from pxd.views.progress import Progress
+from pxd.views.status_types import AddedView, ClusterStatus, Removed
+from pxd.views.stored import removal_sentences
+
+HELP = with_examples(
+    "Download a model to this machine without loading it, or update it. Other nodes copy the "
+    "layers they need from here.",
+    ("pxd pull qwen3:8b", "a name from `pxd search`"),
+    ("pxd pull unsloth/Qwen3-4B-GGUF:Q4_K_M", "a GGUF file on Hugging Face"),
+    ("pxd pull ~/models/tiny.gguf", "a local file or directory, used in place"),
+    ("pxd pull Qwen/Qwen3-8B --quantize 4", "create a 4-bit copy for MLX"),
+    ("pxd pull Qwen/Qwen3-8B --adapter ./sql", "merge a LoRA adapter into a copy named sql"),
+)
+RM_HELP = with_examples(
+    "Remove models from all machines, after their running requests finish. Only files that pxd "
+    "downloaded or created are deleted. Offline machines delete theirs when they reconnect.",
+    ("pxd rm qwen3:8b", ""),
+)
+
+ResponseT = TypeVar("ResponseT")
+
+
+def pull(
+    name: Model,
+    quantize: Annotated[
+        int | None,
+        typer.Option(
+            metavar="BITS",
+            help="Create a copy with 2, 3, 4, 5, 6 or 8 bits per weight. MLX only; on other "
+            "machines, pull a GGUF file.",
+        ),
+    ] = None,
+    adapter: Annotated[
+        str | None,
+        typer.Option(
+            "--adapter",
+            metavar="ADAPTER",
+            help="Create a copy with this mlx-lm or PEFT LoRA adapter merged in: a directory or a "
+            "Hugging Face id.",
+        ),
+    ] = None,
+    called: Annotated[
+        str,
+        typer.Option("--name", metavar="NAME", help="Name that copy. Default: the adapter's name."),
+    ] = "",
+    no_wait: progress.NoWait = False,
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    if called and adapter is None:
+        raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
+    if quantize is not None and quantize not in BITS:
+        supported = ", ".join(map(str, BITS))
+        raise UsageError(f"--quantize: MLX supports {supported} bits, not {quantize}")
+    body = {"model": resolved_model(name, adapter), "name": called, "quantize": quantize}
+    result = fetch(start_if_needed(node, data_dir), body, wait=not no_wait, quiet=as_json)
+    model = clean(result.name)
+    if result.state == "here":
+        text = f"Pulled {model}. Chat with it: `pxd run {shlex.quote(model)}`"
+    else:
+        text = f"Pulling {model} in the background. `pxd list` shows the progress."
+    say(result, text, as_json=as_json)
+
+
+def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
+    """Add a model to the node and, if `wait` is set, show the progress until it is there."""
+    added = call_with_progress(client, "add", AddedView, body, quiet=quiet)
+    for note in added.notes:
+        typer.echo(clean(note), err=True)
+    if not wait:
+        return added
+    status = progress.wait(client, lambda status: _until_here(status, added.name), quiet=quiet)
+    return next(each for each in status.added if each.name == added.name)
+
+
+def rm(
+    names: Annotated[list[str], typer.Argument(metavar="MODEL...", help="Names from `pxd list`.")],
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    client = Client(node, data_dir)
+    results = [_remove(client, name, as_json=as_json) for name in names]
+    if any(copy.error for each in results for copy in each.copies):
+        raise typer.Exit(1)
+
+
+def _remove(client: Client, name: str, *, as_json: bool) -> Removed:
+    text, body = f"removing {clean(name)} once its requests finish", {"model": known_model(name)}
+    with progress.while_waiting(client, lambda _: text, quiet=as_json):
+        result = client.control("models/remove", Removed, body, no_timeout=True)
+    say(result, "\n".join(removal_sentences(result)), as_json=as_json)
+    return result
+
+
+def call_with_progress(
+    client: Client, verb: str, kind: type[ResponseT], body: object, *, quiet: bool
+) -> ResponseT:
+    """Call a route that makes the daemon look up a model, which takes minutes for a large one."""
+
+    def state(status: ClusterStatus) -> str | Progress:
+        # The model's name is not known yet.
+        names = [each.model for each in status.downloads if each.node == status.self_id]
+        names += [each.name for each in status.added if each.state == "fetching"]
+        bars = (status.progress[name] for name in names if name in status.progress)
+        return next(bars, None) or ("Checking the model" if status.describing else Progress())
+
+    with progress.while_waiting(client, state, quiet=quiet):
+        return client.control(f"models/{verb}", kind, body, no_timeout=True)
+
+
+def _until_here(status: ClusterStatus, name: str) -> str | Progress:
+    view = next((each for each in status.added if each.name == name), None)
+    if view is None:
+        raise progress.CannotProceed(f"{clean(name)} was removed during the download")
+    if view.state == "failed":
+        raise progress.CannotProceed(f"cannot pull {clean(name)}: {clean(view.reason)}")
+    return "" if view.state == "here" else status.progress.get(name, Progress())

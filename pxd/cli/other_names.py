@@ -1,0 +1,76 @@
+"""Handles the commands and options that people know from Ollama, or guess."""
+
+from itertools import takewhile
+
+from pxd.cli.options import UsageError
+
+_REGISTRY = "pxd has no registry or accounts. For gated models, set HF_TOKEN before `pxd start`"
+_SETTINGS = "`pxd show MODEL` shows a model's settings, and `pxd set MODEL` changes them"
+_MODEL_CARD = "see the model's page on Hugging Face"
+_MIRROR = "pxd downloads from Hugging Face, or from the mirror in HF_ENDPOINT"
+
+_COMMAND_HINTS = {
+    "serve": "`pxd start` starts a node, and `pxd service install` runs one as a service",
+    "cp": "`pxd set MODEL --alias NAME` gives a model a second name",
+    "create": "`pxd pull FILE.gguf` imports a model, and `pxd set MODEL` sets its system prompt, "
+    "parameters and aliases",
+    "push": "the nodes of a cluster copy models from each other automatically",
+    **dict.fromkeys(("signin", "signout", "login", "logout"), _REGISTRY),
+    "chat": "use `pxd run`",
+    "models": "`pxd list` shows your models, and `pxd search` recommends others",
+    "download": "use `pxd pull MODEL`",
+    "load": "`pxd run MODEL` loads a model on demand, and `pxd pin MODEL` keeps it loaded",
+    "unload": "use `pxd stop MODEL`",
+    "unset": "use `pxd set MODEL --unset SETTING`",
+    **dict.fromkeys(("remove", "delete"), "use `pxd rm MODEL`"),
+    "leave": "`pxd stop` leaves the cluster until the next start. To remove a machine for good, "
+    "run `pxd kick NODE` on another one",
+}
+"""What to do instead of a command that pxd lacks."""
+
+_OPTION_HINTS = {
+    **dict.fromkeys(("run --insecure", "pull --insecure"), _MIRROR),
+    "run --nowordwrap": "only the interactive chat wraps lines; `pxd run MODEL PROMPT` does not",
+    "run --truncate": "use `pxd set MODEL --truncate`",
+    "run --dimensions": "set `dimensions` in a request to /v1/embeddings",
+    "run --experimental": "`pxd launch` starts a coding agent",
+    "run --model": "the model is the first argument: `pxd run MODEL`",
+    "run --context": "use `pxd set MODEL --context TOKENS`",
+    "pin --context": "use `pxd set MODEL --context TOKENS`",
+    **dict.fromkeys(("show --modelfile", "show --parameters"), _SETTINGS),
+    **dict.fromkeys(("show --verbose", "show -v"), "`pxd show MODEL --json` prints everything"),
+    **dict.fromkeys(("show --license", "show --template"), _MODEL_CARD),
+    "launch --config": "`pxd launch AGENT --print` prints the settings without starting the agent",
+}
+"""What to do instead of an option that a command lacks."""
+
+_THINK = {"true": "on", "false": "off", "low": "low", "medium": "medium", "high": "high"}
+
+
+def check_known(command: str, arguments: list[str]) -> None:
+    """Raise `UsageError` with the alternative for a command or option that pxd lacks."""
+    if hint := _COMMAND_HINTS.get(command):
+        raise UsageError(f"`{command}` is not a pxd command; {hint}")
+    for argument in takewhile(lambda each: each != "--", arguments):
+        flag = argument.partition("=")[0]
+        if hint := _OPTION_HINTS.get(f"{command} {flag}"):
+            raise UsageError(f"{command} has no {flag} option; {hint}")
+
+
+def translated(command: str, arguments: list[str]) -> list[str]:
+    """A command line with other spellings replaced by pxd's."""
+    if command == "ls":
+        return ["list", *arguments]
+    if command == "join":  # It always detaches.
+        return [command, *(each for each in arguments if each not in ("--detach", "-d"))]
+    if command != "run":
+        return [command, *arguments]
+    line, rest = [command], list(arguments)
+    while rest and rest[0] != "--":
+        flag, equals, value = rest.pop(0).partition("=")
+        if flag == "--think":
+            value = value or (rest.pop(0) if rest and rest[0] in _THINK else "true")
+            line.append(f"--reasoning={_THINK.get(value, value)}")
+        else:
+            line.append(("--keep-alive" if flag == "--keepalive" else flag) + equals + value)
+    return line + rest
