@@ -160,6 +160,23 @@ class SamplingFields(KeepAliveFields, kw_only=True):
         return found[0] if found else None
 
 
+class ReasoningFields(SamplingFields, kw_only=True):
+    """The names of a chat's reasoning budget: vLLM's, llama.cpp's two, and Qwen's."""
+
+    thinking_token_budget: TokenCount | None = None
+    reasoning_budget_tokens: TokenCount | None = None
+    thinking_budget_tokens: TokenCount | None = None
+    thinking_budget: TokenCount | None = None
+
+    def reasoning_budget(self, *more: int | None) -> int | None:
+        """The smallest of these and a dialect's `more`. As in llama.cpp, -1 sets none."""
+        budgets = (
+            *(self.thinking_token_budget, self.reasoning_budget_tokens),
+            *(self.thinking_budget_tokens, self.thinking_budget, *more),
+        )
+        return min((each for each in budgets if each is not None and each >= 0), default=None)
+
+
 def stop_strings(stop: str | list[str] | None) -> tuple[str, ...] | None:
     if stop is None:
         return None

@@ -23,7 +23,8 @@ UNLESS_OFF = frozenset(
         "watermark",
         # llama.cpp's and Ollama's
         *("context", "dry_multiplier", "dynatemp_range", "images", "lora", "min_keep", "mirostat"),
-        *("n_indent", "n_probs", "response_fields", "return_tokens", "samplers"),
+        *("n_indent", "n_probs", "reasoning_budget_message"),
+        *("response_fields", "return_tokens", "samplers"),
         *("t_max_predict_ms", "template", "xtc_probability"),
     )
 )
@@ -37,12 +38,15 @@ UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
     "modalities": (["text"],),
     "penalize_newline": (True,),
     "prompt_logprobs": (),
+    "reasoning_budget_tokens": (-1,),
     "reasoning_format": ("auto", "deepseek"),
     "separate_reasoning": (True,),
     "skip_special_tokens": (True,),
     "spaces_between_special_tokens": (True,),
     "tfs_z": (1,),
-    "thinking_token_budget": (),
+    "thinking_budget": (-1,),
+    "thinking_budget_tokens": (-1,),
+    "thinking_token_budget": (-1,),
     "top_n_sigma": (0, -1),
     "truncate_prompt_tokens": (-1,),
     "typical_p": (1,),

@@ -45,6 +45,11 @@ class Vocabulary(msgspec.Struct, frozen=True):
     infill_eos: tuple[int, ...] = ()
     """The ids that end a fill-in-the-middle completion; empty if the model cannot fill in."""
     has_chat_template: bool = True
+    knows_effort: bool = False
+    """Whether the chat template reads `reasoning_effort`."""
+    end_of_reasoning: tuple[int, ...] = ()
+    wrap_up: tuple[int, ...] = ()
+    """The ids of the marker that ends reasoning, and of `WRAP_UP`, which may precede it."""
 
     @property
     def message_ends(self) -> tuple[int, ...]:
@@ -97,6 +102,11 @@ class Detokenizer:
         self._piece = vocabulary.piece
         self._drops_space = vocabulary.drops_space
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+
+    @property
+    def is_in_character(self) -> bool:
+        """Whether the ids so far end with an unfinished character."""
+        return bool(self._decoder.getstate()[0])
 
     def add(self, ids: Sequence[int]) -> str:
         """Return the text that is now certain; empty while a character is unfinished."""

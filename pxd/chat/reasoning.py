@@ -21,6 +21,11 @@ class ReasoningMarkers(NamedTuple):
 
 
 THINK = ReasoningMarkers("<think>", "</think>")
+WRAP_UP = (
+    "\n\nConsidering the limited time by the user, I have to give the solution based on the "
+    "thinking directly now."
+)
+"""Qwen's sentence for reasoning that is cut off. Without one, models reason on in their answer."""
 KNOWN = (
     THINK,
     ReasoningMarkers("<seed:think>", "</seed:think>"),
@@ -86,6 +91,14 @@ class ReasoningParser:
         """The markers around tool calls. A call that ends the output inside the reasoning counts as
         content, because some models forget to end their reasoning first."""
 
+    @property
+    def is_reasoning(self) -> bool:
+        return self._at == "reasoning" or (self._at == "start" and self._begun)
+
+    @property
+    def is_in_content(self) -> bool:
+        return self._at == "content"
+
     def add(self, text: str) -> tuple[str, str]:
         self._held += text
         if self._at == "start":
@@ -101,7 +114,7 @@ class ReasoningParser:
     def finish(self) -> tuple[str, str]:
         """Return the text that was held back; the text has ended."""
         rest = self._take(len(self._held))
-        if self._at == "reasoning" or (self._at == "start" and self._begun):
+        if self.is_reasoning:
             begin, end = self.call
             called = len(rest)
             if end and rest.rstrip().endswith(end):

@@ -22,7 +22,7 @@ from pxd.chat.image_marks import MARK, with_marks
 from pxd.chat.image_tokens import PromptImages, expand_images
 from pxd.chat.infill import InfillEncoder
 from pxd.chat.probes import ProbePrompts, probes_of
-from pxd.chat.reasoning import markers_of
+from pxd.chat.reasoning import THINK, WRAP_UP, markers_of
 from pxd.chat.templates import (
     PLAIN_STOPS,
     ChatTemplate,
@@ -125,6 +125,13 @@ class ChatTokenizer:
             PLAIN_STOPS if self._is_plain else (),
             tuple(token for token, each in added.items() if each.special),
             *more,
+        )
+        end = (self.vocabulary.markers or THINK).end
+        self.vocabulary = msgspec.structs.replace(
+            self.vocabulary,
+            knows_effort=render is None and "reasoning_effort" in str(tokenizer.chat_template),
+            end_of_reasoning=tuple(self._encode(f"\n{end}", MAX_TOKENS)),
+            wrap_up=tuple(self._encode(WRAP_UP, MAX_TOKENS)),
         )
         if self._is_plain and not self._modelfile.has_template:
             self.vocabulary = msgspec.structs.replace(self.vocabulary, has_chat_template=False)

@@ -50,6 +50,7 @@ _System = Annotated[str, Meta(max_length=MAX_SYSTEM_PROMPT)]
 _TopK = Annotated[int, Meta(ge=0, lt=1 << 31)]
 _Window = Annotated[int, Meta(ge=-1, le=MAX_CONTEXT)]
 _Tokens = Annotated[int, Meta(ge=1, le=MAX_CONTEXT)]
+_Budget = Annotated[int, Meta(ge=0, le=MAX_CONTEXT)]
 _Context = Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)]
 _Stop = Annotated[str, Meta(min_length=1, max_length=MAX_STOP_LENGTH)]
 _Stops = Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)]
@@ -89,6 +90,9 @@ class ModelSettings(
     max_tokens: Annotated[_Tokens | None, Setting("Max tokens", "no limit")] = None
     stop: Annotated[_Stops | None, Setting("Stop strings", "none")] = None
     reasoning: Annotated[Reasoning | None, Setting("Reasoning", "as its template has it")] = None
+    reasoning_budget: Annotated[
+        _Budget | None, Setting("Reasoning budget in tokens", "no limit")
+    ] = None
     truncate: Annotated[
         Literal["on"] | None, Setting("Truncate texts to embed", "if a request asks for it")
     ] = None

@@ -97,6 +97,7 @@ class FakeTokenizer:
     """
 
     eos = message_ends = (EOS,)
+    knows_effort, wrap_up, end_of_reasoning = False, (), ()
     temperature = 0.0
     top_p = 1.0
     top_k = 0

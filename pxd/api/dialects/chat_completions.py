@@ -29,7 +29,7 @@ from pxd.api.message_content import (
     unsupported_part,
 )
 from pxd.api.response_format import ResponseFormat
-from pxd.api.sampling_params import SamplingFields, TokenCount
+from pxd.api.sampling_params import ReasoningFields, TokenCount
 from pxd.api.tool_choice import (
     MAX_TOOL_NAME,
     MAX_TOOLS,
@@ -136,15 +136,17 @@ class OpenRouterReasoning(msgspec.Struct):
 
     effort: str | None = None
     enabled: bool | None = None
+    max_tokens: TokenCount | None = None
 
 
 class DeepSeekThinking(msgspec.Struct):
-    """DeepSeek's and GLM's way to say whether to think."""
+    """DeepSeek's and GLM's way to say whether to think. LiteLLM adds Anthropic's budget."""
 
     type: str
+    budget_tokens: TokenCount | None = None
 
 
-class ChatRequest(SamplingFields, kw_only=True):
+class ChatRequest(ReasoningFields, kw_only=True):
     messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     max_completion_tokens: TokenCount | None = None
@@ -186,6 +188,10 @@ def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
         max_tokens=request.max_completion_tokens,
         constraint=form.constraint("response_format") if form else None,
         options=thinking_options(_reasoning_effort(request)),
+        reasoning_budget=request.reasoning_budget(
+            request.reasoning.max_tokens if request.reasoning else None,
+            request.thinking.budget_tokens if request.thinking else None,
+        ),
         logprobs=_logprobs_wanted(request),
         tools=tools,
         must_call=must_call,

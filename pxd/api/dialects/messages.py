@@ -118,6 +118,7 @@ class AnthropicToolChoice(msgspec.Struct):
 
 class ThinkingConfig(msgspec.Struct):
     type: str
+    budget_tokens: Count | None = None
 
 
 class OutputFormat(msgspec.Struct):
@@ -172,6 +173,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         one_call=bool(choice and choice.disable_parallel_tool_use),
         constraint=json_schema(form.schema) if form else None,
         template_options=_options(request),
+        reasoning_budget=request.thinking.budget_tokens if request.thinking else None,
     )
     parsed = ApiRequest(
         model=request.model or None,

@@ -34,7 +34,7 @@ from pxd.api.message_content import (
     message_of,
 )
 from pxd.api.response_format import ResponseFormat
-from pxd.api.sampling_params import SamplingFields, TokenCount
+from pxd.api.sampling_params import ReasoningFields, TokenCount
 from pxd.api.tool_choice import MAX_TOOLS, Arguments, arguments_text
 from pxd.api.unsupported_fields import refused
 from pxd.serving.requests.generation import (
@@ -102,9 +102,11 @@ class TextOptions(msgspec.Struct):
 
 class ReasoningOptions(msgspec.Struct):
     effort: str | None = None
+    max_tokens: TokenCount | None = None
+    """OpenRouter's."""
 
 
-class ResponsesRequest(SamplingFields, kw_only=True):
+class ResponsesRequest(ReasoningFields, kw_only=True):
     input: str | Annotated[list[Item], Meta(max_length=MAX_MESSAGES)] | None = None
     model: Name | None = None
     instructions: str | None = None
@@ -169,10 +171,12 @@ class ResponsesParser:
         added = (tool for item in chat for tool in item.tools or ())
         client_tools = ClientTools([*(request.tools or ()), *added])
         tools, must_call = client_tools.offered(request.tool_choice)
+        reasoning = request.reasoning or ReasoningOptions()
         generation = request.generation(
             max_tokens=request.max_output_tokens,
             constraint=form.constraint("text.format") if form else None,
-            options=thinking_options(request.reasoning.effort if request.reasoning else None),
+            options=thinking_options(reasoning.effort),
+            reasoning_budget=request.reasoning_budget(reasoning.max_tokens),
             logprobs=request.top_logprobs or 0 if LOGPROBS in (request.include or ()) else None,
             tools=tools,
             must_call=must_call,

@@ -140,6 +140,8 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     cache_salt: str = ""
     """Only requests with the same one share cached prompts, as in vLLM."""
     template_options: dict[str, Any] = {}
+    reasoning_budget: int | None = None
+    """After how many tokens the reasoning is ended, so that the content follows."""
     suffix: str = ""
     """If it is not empty, the output fills the gap between the prompt, which is a text, and it."""
     raw_for_base_model: bool = False

@@ -46,7 +46,12 @@ from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.omitted_images import images_of, omit, omit_all
 from pxd.serving.requests.output_validation import Validation
 from pxd.serving.requests.recovery import PreparedRequest, RequestStream
-from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults, with_settings
+from pxd.serving.requests.sampling_defaults import (
+    sampling_params,
+    with_defaults,
+    with_reasoning_budget,
+    with_settings,
+)
 from pxd.serving.requests.truncated_chat import encode_newest
 from pxd.serving.requests.unresponsive_nodes import Failover
 from pxd.serving.vision_support import cannot_see, why_no_images
@@ -210,6 +215,7 @@ class ChatIngress:
         if generation.suffix:
             vocabulary = _for_infill(planned.name, vocabulary)
         generation = with_defaults(generation, vocabulary.defaults)
+        generation = with_reasoning_budget(generation, settings, vocabulary)
         _check_tokens(planned.name, vocabulary, "stop_token_ids", generation.stop_token_ids)
         biased = [token for token, _ in generation.sampling.logit_bias]
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)

@@ -1,4 +1,4 @@
-"""Turns a reasoning effort into variables of the chat template."""
+"""Turns a reasoning effort into variables of the chat template, or else into a budget."""
 
 from typing import Any
 
@@ -6,6 +6,8 @@ from pxd.cluster.model_settings import Reasoning
 
 _EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}
 """Levels that few chat templates know."""
+LOW_EFFORT_TOKENS = 1024
+"""The smallest budget of Anthropic's API."""
 
 
 def thinking_options(effort: str | bool | None) -> dict[str, Any]:
@@ -28,3 +30,17 @@ def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[s
     if setting == "off":
         return options if switches else thinking_options(False) | options
     return thinking_options(setting == "on" or setting) | options
+
+
+def reasoning_budget(
+    options: dict[str, Any], setting: int | None, *, knows_effort: bool
+) -> int | None:
+    """The budget of a request that names none: the model's `setting`, or less if its variables ask
+    for an effort that the template cannot give. None means no limit."""
+    if knows_effort:
+        return setting
+    if options.get("enable_thinking") is False:
+        return 0
+    if options.get("reasoning_effort") == "low":
+        return LOW_EFFORT_TOKENS if setting is None else min(setting, LOW_EFFORT_TOKENS)
+    return setting

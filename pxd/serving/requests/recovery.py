@@ -15,6 +15,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from itertools import takewhile
 
 import msgspec
 import trio
@@ -46,6 +47,7 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.model_loader import ModelHold, ModelLoader
 from pxd.serving.requests.output_text import OutputText, with_pieces
 from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS
+from pxd.serving.requests.reasoning_budget import ReasoningBudget
 from pxd.views.progress import Progress
 from pxd.wire import (
     MAX_EOS_TOKENS,
@@ -179,6 +181,7 @@ class RequestStream:
             generation.tools,
             one_call=generation.one_call,
         )
+        self._budget = ReasoningBudget(vocabulary, prompt, generation.reasoning_budget)
         self._attempt: RequestAttempt | None = None
         self._attempts = 0
         self._pipeline = ""
@@ -451,7 +454,7 @@ class RequestStream:
             output = await self._next_output(attempt)
             if output.failure is None and output.index <= self._generated:
                 began = time.thread_time()
-                delta = self._take(attempt, output)
+                delta, is_cut = self._take(attempt, output)
                 # With a grammar, a client can dictate calls that take long to parse.
                 seconds = time.thread_time() - began
                 await self._dispatch.throttle.spend(self._request.tenant.id, seconds)
@@ -461,10 +464,13 @@ class RequestStream:
                     self._drop_attempt(cancel=output.finish is None)
                     yield delta
                     return
+                if is_cut or output.finish is not None:
+                    self._drop_attempt(cancel=output.finish is None)
                 if delta.tokens:
                     yield delta
-                if output.finish is not None:
-                    self._drop_attempt(cancel=False)
+                if is_cut:
+                    await self._resume("its reasoning budget was spent")
+                elif output.finish is not None:
                     await self._resume("the KV cache of its pipeline is full")
             elif self._generated < self._limit:
                 gap = Failure("output-lost", "tokens were lost on the way")
@@ -476,8 +482,9 @@ class RequestStream:
                 yield self._add((), (), "length", attempt.arrived)
                 return
 
-    def _take(self, attempt: RequestAttempt, output: Output) -> Delta:
-        """Continue with the new tokens in `output`; those already here came twice."""
+    def _take(self, attempt: RequestAttempt, output: Output) -> tuple[Delta, bool]:
+        """Continue with the new tokens in `output`; those already here came twice. Also returns
+        whether the reasoning was cut, so that the head's further output is void."""
         new = slice(self._generated - output.index, self._limit - output.index)
         fresh = output.tokens[new]
         logprobs = () if self._prepared.sampling.logprobs is None else output.logprobs[new]
@@ -489,6 +496,15 @@ class RequestStream:
         if output.vector:
             dimensions = self._prepared.generation.dimensions
             self.embedding = self._prepared.vocabulary.embedding.finish(output.vector, dimensions)
+        kept, closing = self._budget.add(fresh)
+        finish = output.finish
+        if closing:
+            closing = closing[: self._limit - self._generated - kept]
+            forced = tuple(takewhile(lambda token: token not in self._prepared.eos, closing))
+            fresh, finish = (*fresh[:kept], *forced), "length" if forced == closing else "stop"
+            if (top := self._prepared.sampling.logprobs) is not None:
+                certain = (Logprobs(0.0, ((token, 0.0),)[:top]) for token in forced)
+                logprobs = (*logprobs[:kept], *certain)
         self._tokens.extend(fresh)
         if fresh:
             if self._hold.state == "running":
@@ -505,9 +521,10 @@ class RequestStream:
                 self._router.succeeded(attempt.pipeline, attempt.began)
                 self._router.remember(self._prefix, attempt.pipeline)
         # A head also says "length" when its KV cache is full. Another pipeline may hold more.
-        full = output.finish == "length" and self._generated < self._limit
-        finish = None if full else output.finish
-        return self._add(fresh[num_scored:], logprobs[num_scored:], finish, attempt.arrived)
+        if finish == "length" and self._generated < self._limit:
+            finish = None
+        delta = self._add(fresh[num_scored:], logprobs[num_scored:], finish, attempt.arrived)
+        return delta, bool(closing)
 
     def _add(
         self,

@@ -15,7 +15,7 @@ from pxd.serving.requests.generation import (
     Prompt,
     Sampling,
 )
-from pxd.serving.requests.reasoning_effort import with_reasoning
+from pxd.serving.requests.reasoning_effort import reasoning_budget, with_reasoning
 from pxd.wire import (
     MAX_CONTEXT,
     SamplingParams,
@@ -52,6 +52,15 @@ def with_settings(
 
 def with_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
     return _filled(generation, msgspec.structs.asdict(defaults))
+
+
+def with_reasoning_budget(
+    generation: Generation, settings: ModelSettings, vocabulary: Vocabulary
+) -> Generation:
+    budget = reasoning_budget(
+        generation.template_options, settings.reasoning_budget, knows_effort=vocabulary.knows_effort
+    )
+    return _filled(generation, {"reasoning_budget": budget})
 
 
 def _filled(request: StructT, defaults: dict[str, Any]) -> StructT:

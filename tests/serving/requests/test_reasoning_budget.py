@@ -1,0 +1,103 @@
+"""Reasoning budgets. In the tests over HTTP, the executor dies during the reasoning."""
+
+import json
+from typing import Any
+
+import msgspec
+import pytest
+
+from pxd.chat.reasoning import THINK, WRAP_UP
+from pxd.cluster.model_settings import ModelSettings
+from pxd.serving.requests.generation import Generation
+from pxd.serving.requests.reasoning_budget import ReasoningBudget
+from pxd.serving.requests.reasoning_effort import thinking_options
+from pxd.serving.requests.sampling_defaults import with_reasoning_budget
+from tests.serving.requests.http_harness import Babbler, demo, encode, serving
+
+BEGIN, WORD = encode(THINK.begin), encode(" the")
+CHAT = [{"role": "user", "content": "go"}]
+
+
+def text_of(tokens: list[int]) -> str:
+    return demo().vocabulary.detokenizer().add(tokens)
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        ("/v1/chat/completions", {"thinking_token_budget": 5, "logprobs": True}),
+        ("/v1/chat/completions", {"reasoning": {"max_tokens": 5}}),
+        ("/v1/responses", {"input": "go", "reasoning": {"max_tokens": 5}}),
+        ("/v1/messages", {"max_tokens": 99, "thinking": {"type": "enabled", "budget_tokens": 5}}),
+    ],
+)
+async def test_the_content_follows_a_spent_budget(path: str, fields: dict[str, Any]) -> None:
+    # The script goes by position, so the content is in its place only after the right cut.
+    unsaid = WORD * len(demo().vocabulary.end_of_reasoning)
+    async with serving("", dies_at=len(BEGIN) + 2) as client:
+        client.script.tokens = [*BEGIN, *WORD * 5, *unsaid, *encode("Yes.")]
+        text = (await client.post(path, messages=CHAT, **fields)).text
+    assert '"the the the the the"' in text
+    assert '"Yes."' in text
+
+
+async def test_a_grammar_holds_after_a_spent_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    vocabulary = msgspec.structs.replace(demo().vocabulary, markers=THINK)
+    monkeypatch.setattr(demo(), "vocabulary", vocabulary)
+    monkeypatch.setattr(type(vocabulary), "thinks", lambda *_: True)
+    async with serving("", executor=Babbler, dies_at=2) as client:
+        fields = {"guided_choice": ["red"], "thinking_token_budget": 6, "max_tokens": 60}
+        [choice] = json.loads((await client.ask(**fields)).text)["choices"]
+    assert choice["message"]["reasoning_content"]
+    assert (choice["message"]["content"], choice["finish_reason"]) == ("red", "stop")
+
+
+@pytest.mark.parametrize("size", [1, 3, 1000])
+@pytest.mark.parametrize(
+    ("output", "tokens", "expected"),
+    [
+        ("<think> the the the", 0, "<think>\n</think>"),
+        ("<think> the 🙂 the", 3, "<think> the 🙂\n</think>"),
+        ("<think> the</think> the the the the the the the the the", 9, None),
+        ("Yes. <think> the the", 0, None),
+        (
+            "<think>" + " the" * 300,
+            256,
+            "<think>"
+            + " the" * (256 - len(encode(WRAP_UP) + encode("\n</think>")))
+            + f"{WRAP_UP}\n</think>",
+        ),
+    ],
+    ids=["none", "character", "ends-itself", "content", "wrap-up"],
+)
+def test_the_cut_follows_from_the_tokens_alone(
+    output: str, tokens: int, expected: str | None, size: int
+) -> None:
+    budget = ReasoningBudget(demo().vocabulary.with_think_tags(), [], tokens)
+    ids, result = encode(output), list[int]()
+    for start in range(0, len(ids), size):
+        kept, closing = budget.add(ids[start : start + size])
+        result += [*ids[start : start + kept], *closing]
+        if closing:
+            break
+    assert text_of(result) == (expected or output)
+
+
+@pytest.mark.parametrize(
+    ("asked", "effort", "setting", "knows_effort", "expected"),
+    [
+        (5000, "low", 100, False, 5000),
+        (None, "high", 100, False, 100),
+        (None, "medium", None, False, None),
+        (None, "minimal", 5000, False, 1024),
+        (None, "none", None, False, 0),
+        (None, "low", None, True, None),
+    ],
+)
+def test_which_budget_counts(
+    asked: int | None, effort: str, setting: int | None, knows_effort: bool, expected: int | None
+) -> None:
+    generation = Generation(reasoning_budget=asked, template_options=thinking_options(effort))
+    vocabulary = msgspec.structs.replace(demo().vocabulary, knows_effort=knows_effort)
+    settings = ModelSettings(reasoning_budget=setting)
+    assert with_reasoning_budget(generation, settings, vocabulary).reasoning_budget == expected
