@@ -83,8 +83,8 @@ def llama(
                 if agent:
                     rows = _compare_sessions(ours, theirs, agent, rounds)
                 else:
-                    clients = Client(ours, cached=False), Client(theirs, cached=False)
-                    rows = [row for each in loads for row in _compare(*clients, *each)]
+                    of_ours, of_theirs = Client(ours, cached=False), Client(theirs, cached=False)
+                    rows = [row for each in loads for row in _compare(of_ours, of_theirs, *each)]
                 ours_mib, theirs_mib = memory()
         except BenchError as error:
             sys.exit(f"{file.name}: {error}")
