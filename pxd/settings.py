@@ -75,7 +75,7 @@ def expand_home(path: Path) -> Path:
     try:
         return path.expanduser()
     except RuntimeError as error:
-        raise NoHome(f"cannot find the directory {path}; write its full path") from error
+        raise NoHome(f"cannot expand {path}; use the full path") from error
 
 
 def keep_caches_below(data_dir: Path) -> None:
@@ -123,16 +123,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     model: Annotated[
         str | None,
-        Option("Load and pin this model; takes the same names as `pxd pin`.", "M"),
+        Option("Pin this model in place of any others.", "MODEL"),
     ] = None
     join: Annotated[
         str | None,
-        Option("Join the cluster of this ticket; see `pxd ticket`.", "TICKET", env="PXD_JOIN"),
+        Option("Join a cluster with a ticket from `pxd ticket`.", "TICKET", env="PXD_JOIN"),
     ] = None
     data_dir: Annotated[
         Path,
         Option(
-            "Keep this node's keys and state here; a second node needs another directory.",
+            "Directory for the node's keys and state. Each node on a machine needs its own.",
             "DIR",
             env="PXD_DATA_DIR",
         ),
@@ -140,8 +140,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     http: Annotated[
         str | None,
         Option(
-            "Serve the API here. 0.0.0.0 alone keeps the default port, 8080 or :8080 the default "
-            "host.",
+            "Address for the API and the web page. The host or the port can be omitted.",
             "HOST:PORT",
             default=DEFAULT_HTTP,
         ),
@@ -149,71 +148,69 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     open: Annotated[
         bool,
         Option(
-            "Do not require an API key (`pxd key`) from the clients that --http or a proxy lets "
-            "in. `pxd share` always requires one."
+            "Accept remote clients without an API key when using --http or a proxy. `pxd share` "
+            "always requires a key."
         ),
     ] = False
     known_hosts: Annotated[
         str,
         Option(
-            "Additional host names of the API, comma-separated. Requests to unknown names are "
-            "refused, to prevent DNS rebinding.",
+            "Extra host names for the API, comma-separated. Other names are rejected, to prevent "
+            "DNS rebinding.",
             "NAMES",
         ),
     ] = ""
     cors: Annotated[
         str,
         Option(
-            "Allow these CORS origins, such as https://chat.example; comma-separated, or * for "
-            "all.",
+            "Allowed CORS origins, comma-separated, or * for all.",
             "ORIGINS",
         ),
     ] = ""
     fetch_images: Annotated[
         bool,
         Option(
-            "Download the images that this node's clients name by URL, from public addresses "
-            "only. Otherwise they must be sent in base64."
+            "Allow image URLs in requests (public addresses only). By default, images must be "
+            "sent as base64."
         ),
     ] = False
     tls_cert: Annotated[
         str | None, Option("Serve the API over TLS with this certificate (PEM).", "FILE")
     ] = None
     tls_key: Annotated[
-        str | None, Option("The certificate's private key, if it is in another file.", "FILE")
+        str | None, Option("The certificate's private key, if it is a separate file.", "FILE")
     ] = None
     listen: Annotated[
-        str | None, Option("Listen for other nodes here.", "HOST:PORT", default=DEFAULT_LISTEN)
+        str | None,
+        Option("Address for connections from other nodes.", "HOST:PORT", default=DEFAULT_LISTEN),
     ] = None
     announce: Annotated[
         str,
         Option(
-            "Tell other nodes and tickets that this node is also reached here, as behind a "
-            "forwarded port or in a cloud: HOST, HOST:PORT or a multiaddr, comma-separated. "
-            "Forward the port to that of --listen, and the next one to the next.",
+            "Public addresses of this node, if it is behind NAT: HOST, HOST:PORT or a multiaddr, "
+            "comma-separated. Forward the --listen port and the one after it.",
             "ADDRESSES",
         ),
     ] = ""
     trusted_link: Annotated[
         str,
         Option(
-            "Let the ranks of a group use MLX's ring, RDMA or NCCL on these interfaces or "
-            "subnets, comma-separated, if the other machine names the link, too. These have no "
-            "encryption and no authentication: whoever can reach this machine may read or change "
-            "answers. Name only a cable between your own machines.",
+            "Interfaces or subnets, comma-separated, on which tensor parallelism may use MLX "
+            "ring, RDMA or NCCL. Set it on both machines. This traffic is not encrypted or "
+            "authenticated: anyone who can reach this machine could read or alter responses. Use "
+            "it only for a direct cable between your own machines.",
             "LINKS",
         ),
     ] = ""
-    name: Annotated[str, Option("Give this node a name.", "NAME", default="the host's name")]
+    name: Annotated[str, Option("Name of this node.", "NAME", default="the hostname")]
     memory: Annotated[
         float | None,
         Option(
-            "Use at most this much memory for all of the node's processes together: 8GB, 512M; a "
-            "bare number is in GiB. With 0 the machine is a mere endpoint: it answers clients, but "
-            "runs no model.",
+            "Memory limit for all of the node's processes, such as 8GB. With 0, the node serves "
+            "the API but runs no models.",
             "SIZE",
             parse=parse_size,
-            default="what is free on a GPU; else up to three quarters of the machine's",
+            default="free GPU memory, or up to 75% of RAM",
             min=0,
             max=1e6,
         ),
@@ -221,23 +218,21 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     layers: Annotated[
         str | None,
         Option(
-            "Hold exactly these layers of each pinned model (`pxd pin`), counted from 1 as "
-            "in `pxd status`: 1-16, or 17- up to the last. This machine's devices share them. "
-            "Only machines with this option then hold such a model, so their ranges must cover "
-            "it; the status says what is missing. Encoders and models that load on demand are "
-            "placed freely.",
+            "Run exactly these layers of each pinned model, counting from 1: 1-16, or 17- for "
+            "the rest. Pinned chat models then run only on nodes with this option, so their "
+            "ranges must cover all layers.",
             "FIRST-LAST",
         ),
     ] = None
     max_layers: Annotated[
         int | None,
-        Option("Hold at most this many layers of a model on each device.", "N", min=1, max=4096),
+        Option("Max layers of a model on each device.", "N", min=1, max=4096),
     ] = None
     max_requests: Annotated[
         int | None,
         Option(
-            "Run at most this many requests at once in each pipeline that has layers here, so for "
-            "each model; more wait in its queue. The lowest limit of a pipeline's machines counts.",
+            "Max concurrent requests per pipeline; the rest are queued. The lowest limit among a "
+            "pipeline's nodes applies.",
             "N",
             min=1,
             max=65536,
@@ -246,8 +241,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     kv_offload: Annotated[
         float,
         Option(
-            "Keep the KV cache of recent conversations in this much disk space, for all models "
-            "together, so that they go on quickly after an unload. 0 writes none and deletes it.",
+            "Disk space for the KV cache of recent conversations, so that they resume quickly "
+            "after a model is unloaded. 0 disables and deletes it.",
             "SIZE",
             parse=parse_size,
             default=f"{DEFAULT_KV_OFFLOAD}G",
@@ -258,8 +253,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     keep_alive: Annotated[
         float,
         Option(
-            "Unload a model after it was idle for this long, unless it is pinned; -1 for never. "
-            "It counts on the node whose client has the model loaded.",
+            "Unload an unpinned model after it has been idle this long; -1 for never. Applies to "
+            "models requested through this node.",
             "TIME",
             parse=parse_signed_duration,
             default="5m",
@@ -270,7 +265,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     leave_timeout: Annotated[
         float,
         Option(
-            "On shutdown, wait this long for other nodes to take over; 0 does not wait.",
+            "How long to wait on shutdown for other nodes to take over.",
             "TIME",
             parse=parse_duration,
             default="20s",
@@ -289,25 +284,25 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     executor: Annotated[
         ExecutorChoice,
         Option(
-            "Run safetensors with mlx, torch or sglang. auto is mlx on a Mac; on NVIDIA GPUs, "
-            "sglang for the models that it runs; else the faster of mlx and torch, a GPU first. "
-            "GGUF always runs on llama.cpp; with llama.cpp here, the node runs nothing else."
+            "Backend for safetensors models. auto picks mlx on a Mac, sglang on NVIDIA GPUs if "
+            "it supports the model, and otherwise the faster of mlx and torch. GGUF always runs "
+            "on llama.cpp; choosing llama.cpp limits the node to GGUF.",
+            "BACKEND",
         ),
     ] = "auto"
     devices: Annotated[
         str,
         Option(
-            "Run stages on these devices, such as cuda:0,cuda:1,cpu. auto is all GPUs, and the "
-            "CPU. Beside a GPU, the CPU is used only for a model that does not fit otherwise.",
+            "Devices to use, such as cuda:0,cuda:1,cpu. auto uses all GPUs, and the CPU only if "
+            "a model does not fit on them.",
             "LIST",
         ),
     ] = "auto"
     tensor_parallel: Annotated[
         int,
         Option(
-            "Tensor parallelism: every N GPUs of this machine run their layers as a group, whether "
-            "or not that is faster. With fewer, it joins other machines that have the same --tp "
-            "and --layers.",
+            "Force tensor parallelism across groups of N GPUs. A machine with fewer GPUs forms a "
+            "group with others that have the same --tp and --layers.",
             "N",
             min=1,
             max=8,
@@ -329,16 +324,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     relay: Annotated[
         bool,
         Option(
-            "Relay traffic between nodes that cannot reach each other. All must reach this one."
+            "Relay traffic for nodes that cannot reach each other. They must all be able to "
+            "reach this one."
         ),
     ] = False
-    log_level: Annotated[
-        LogLevel, Option("Log messages of this level and above; `pxd logs` shows them.")
-    ] = "info"
-    log_format: Annotated[Literal["text", "json"], Option("Log in this format.")] = "text"
+    log_level: Annotated[LogLevel, Option("debug, info, warning or error.", "LEVEL")] = "info"
+    log_format: Annotated[Literal["text", "json"], Option("Log format.")] = "text"
     log_requests: Annotated[
         bool,
-        Option("Log each API request when it ends: model, token counts and speed, never its text."),
+        Option("Log each request's model, token counts and speed, but never its content."),
     ] = False
 
     @property

@@ -243,7 +243,7 @@ def show_status(node: DemoNode) -> None:
 def stay(nodes: list[DemoNode], urls: list[str], asked: int) -> None:
     pxd = Path(sys.executable).parent / "pxd"
     console.print("\nThe cluster stays up until Ctrl-C. Try, in another terminal:")
-    console.print(f"  {pxd} chat --node {urls[asked]}", soft_wrap=True)
+    console.print(f"  {pxd} run --node {urls[asked]}", soft_wrap=True)
     console.print(f"  {pxd} status --node {urls[0]} --watch", soft_wrap=True)
     while all(node.process.poll() is None for node in nodes):
         time.sleep(0.5)

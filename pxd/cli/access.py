@@ -21,27 +21,28 @@ from pxd.views.formats import clean, plural, seconds
 from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 
 TICKET_HELP = with_examples(
-    "Print the line that lets another machine join. It holds the cluster's key: keep it private.",
-    ("pxd ticket", "here"),
-    ("pxd start --join TICKET", "then, on the other machine"),
+    "Print a ticket for joining this cluster. Unlike a code from `pxd invite`, it is reusable "
+    "and does not expire. It contains the cluster key, so keep it secret.",
+    ("pxd ticket", ""),
+    ("pxd start --join TICKET", "run this on the other machine"),
 )
 ROTATE_HELP = with_examples(
-    "Replace the cluster's key on all nodes while they run. Until the grace period ends, offline "
-    "nodes can rejoin with the old key and receive the new one; after it, old tickets and nodes "
-    "with the old key are refused.",
+    "Replace the cluster key on all nodes, without a restart. During the grace period, offline "
+    "nodes can rejoin with the old key and get the new one. After that, the old key and old "
+    "tickets are rejected.",
     ("pxd cluster-key rotate", "offline nodes have 24 hours to return"),
-    ("pxd cluster-key rotate --grace 7d", "or a week"),
+    ("pxd cluster-key rotate --grace 7d", "give them a week"),
     ("pxd cluster-key rotate --grace 0", "revoke the old key at once, for example after a leak"),
-    ("pxd ticket", "then, for new nodes: a ticket with the new key"),
+    ("pxd ticket", "print a ticket with the new key"),
 )
 KICK_HELP = with_examples(
-    "Ban a node from the cluster: every member disconnects it and refuses it from then on. It "
-    "still knows the cluster's key, with which its owner can come back under another identity, so "
-    "replace the key as well unless you trust the owner.",
+    "Ban a node: all other nodes disconnect it and reject it from then on. It still has the "
+    "cluster key, so its owner could rejoin under a new identity. Add --rotate unless you trust "
+    "them.",
     ("pxd kick ben", "by name, peer id or id prefix"),
-    ("pxd kick --rotate ben", "and replace the key, which ben does not get"),
-    ("pxd kick --list", "who is banned"),
-    ("pxd kick --undo ben", "let it in again"),
+    ("pxd kick --rotate ben", "also replace the cluster key"),
+    ("pxd kick --list", "list the banned nodes"),
+    ("pxd kick --undo ben", "lift the ban"),
 )
 
 
@@ -55,8 +56,8 @@ def ticket(node: Node = None, data_dir: DataDir = None) -> None:
         if not DataFiles(error.data_dir).cluster_key.exists():
             raise
         fail(
-            "a ticket holds the daemon's addresses, so the daemon has to run: start it with "
-            f"`pxd start{data_dir_option(error.data_dir)}`, then ask again"
+            "the node must be running to print a ticket; start it with `pxd "
+            f"start{data_dir_option(error.data_dir)}`"
         )
 
 
@@ -65,7 +66,7 @@ def _key() -> None:
     """Keeps `rotate` a subcommand: Typer would merge a group's only command into the group."""
 
 
-@cluster_key.command("rotate", help=ROTATE_HELP, short_help="Replace the cluster's key.")
+@cluster_key.command("rotate", help=ROTATE_HELP, short_help="Replace the cluster key.")
 def rotate(
     grace: Annotated[
         str, typer.Option(metavar="TIME", help="How long the old key still works: 30m, 24h, 7d.")
@@ -83,31 +84,33 @@ def _rotated(rotation: KeyRotation) -> str:
     """Say what a rotation changes."""
     if rotation.grace:
         old = f"The old key still works for {seconds(rotation.grace)}."
-        tickets = "So do the tickets printed before"
-        remedy = "They get the new key when they come back before the old one expires."
+        tickets = "Existing tickets expire with it"
+        remedy = "They will get the new key if they reconnect before the old one expires."
     else:
         old = "The old key no longer works."
-        tickets = "Tickets printed before are invalid"
-        remedy = "Start them with `pxd start --join TICKET` and a fresh ticket if they stay out."
+        tickets = "Existing tickets are invalid"
+        remedy = (
+            "If they cannot reconnect, start them with `pxd start --join TICKET` and a new ticket."
+        )
     lines = [
         f"The cluster has a new key (number {rotation.generation + 1}). {old}",
         f"{tickets}; `pxd ticket` prints a new one.",
     ]
     if rotation.superseded:
         lines.append(
-            "The key before that one no longer works either: nodes that have been off since then "
-            "need a new ticket."
+            "The previous grace period has ended too: nodes that have been offline since the "
+            "last rotation need a new ticket."
         )
-    return "\n".join([*lines, confirmed_by(rotation.confirmations, remedy)])
+    return "\n".join([*lines, confirmed_by(rotation.confirmations, remedy)]).strip()
 
 
 def confirmed_by(
     result: Confirmations,
-    remedy: str = "They get the update when they reconnect.",
+    remedy: str = "They will get the update when they reconnect.",
 ) -> str:
     """Say which members confirmed a change. `remedy` says how the others will get it."""
     if not (result.confirmed or result.unconfirmed):
-        return "There is no other node to notify."
+        return ""
     text = f"{plural(len(result.confirmed), 'other node')} confirmed it."
     if result.unconfirmed:
         names = ", ".join(f"{clean(node.name)} ({clean(node.id)})" for node in result.unconfirmed)
@@ -119,20 +122,20 @@ def kick(
     who: Annotated[
         str | None, typer.Argument(metavar="NODE", help="A name, a peer id or an id prefix.")
     ] = None,
-    undo: Annotated[bool, typer.Option("--undo", help="Let the node in again.")] = False,
-    show: Annotated[bool, typer.Option("--list", help="Show who is banned.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Lift the ban.")] = False,
+    show: Annotated[bool, typer.Option("--list", help="List the banned nodes.")] = False,
     rotate: Annotated[
         bool,
-        typer.Option("--rotate", help="Also replace the cluster's key, at once and everywhere."),
+        typer.Option("--rotate", help="Also replace the cluster key, with no grace period."),
     ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
     if show == (who is not None):
-        raise UsageError("name one node to kick, or ask for the --list")
+        raise UsageError("specify either a node or --list")
     if undo + show + rotate > 1:
-        raise UsageError("--undo, --list and --rotate exclude each other")
+        raise UsageError("use only one of --undo, --list and --rotate")
     client = Client(node, data_dir)
     if show:
         bans = client.control("bans", dict[str, list[dict[str, str]]])
@@ -164,6 +167,6 @@ def _kicked(result: KickResult) -> str:
         lines.append(_rotated(result.rotation))
     elif result.banned:
         lines.append(
-            "It still knows the cluster's key: run `pxd cluster-key rotate --grace 0` next."
+            "It still has the cluster key. To replace it, run `pxd cluster-key rotate --grace 0`."
         )
-    return "\n".join(lines)
+    return "\n".join(filter(None, lines))

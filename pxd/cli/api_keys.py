@@ -13,6 +13,7 @@ from pxd.cli.options import (
     DataDir,
     Json,
     Node,
+    PlainHelp,
     UsageError,
     duration_option,
     print_json,
@@ -26,20 +27,19 @@ from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.views.tables import Column, table
 
 CREATE_HELP = with_examples(
-    "Create an API key, which all nodes accept at once, and print it with its address, a link to "
-    "the chat and a QR code. It is shown only once. Clients need one after `pxd share`.",
-    ("pxd key create laura", "for all models, until it is revoked"),
-    ("pxd key create guest --expires 7d", "for a week"),
-    ("pxd key create kids --no-load", "cannot have models loaded or unloaded"),
-    ("pxd key create phone --models demo --parallel 2", "for one model, 2 concurrent completions"),
+    "Create an API key that works on all nodes. Prints the key, the API address, and a chat link "
+    "with a QR code. The key is shown only once.",
+    ("pxd key create laura", "all models, no expiry"),
+    ("pxd key create guest --expires 7d", "valid for a week"),
+    ("pxd key create kids --no-load", "can only use models that are already loaded"),
+    ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
 )
 LIST_HELP = with_examples(
-    "Show the valid API keys, with the requests and tokens that the nodes have counted since they "
-    "started.",
+    "List the API keys, with their request and token counts since the nodes started.",
     ("pxd key list", ""),
 )
 REVOKE_HELP = with_examples(
-    "Revoke an API key on all nodes. Running requests finish.",
+    "Revoke an API key on all nodes.",
     ("pxd key revoke guest", ""),
 )
 
@@ -48,7 +48,7 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the 
 key = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
 
-@key.command("create", help=CREATE_HELP, short_help="Create a key.")
+@key.command("create", cls=PlainHelp, help=CREATE_HELP, short_help="Create a key.")
 def create(
     name: Name,
     expires: Annotated[
@@ -60,18 +60,18 @@ def create(
     parallel: Annotated[
         int,
         typer.Option(
-            metavar="N", min=0, help="Max concurrent completions on each node; 0 uses the default."
+            metavar="N", min=0, help="Max concurrent requests per node; 0 for the default."
         ),
     ] = 0,
     no_load: Annotated[
-        bool, typer.Option("--no-load", help="Allow only models that are loaded already.")
+        bool, typer.Option("--no-load", help="Allow only models that are already loaded.")
     ] = False,
     share_cache: Annotated[
         bool,
         typer.Option(
             "--share-cache",
-            help="Share the prefix cache with the owner and with other such keys. That saves time, "
-            "but lets them probe each other's prompts.",
+            help="Share the prefix cache with you and with other keys that have this option. This "
+            "is faster, but lets those users probe each other's prompts.",
         ),
     ] = False,
     node: Node = None,
@@ -93,11 +93,12 @@ def create(
 
 def _show_key(made: NewApiKey) -> None:
     print_wrapped(
-        f"{made.key}\n\nSave it: it is not shown again. {confirmed_by(made.confirmations)}"
+        f"{made.key}\n\nSave this key now; it will not be shown again. "
+        f"{confirmed_by(made.confirmations)}"
     )
     if made.link:
-        print(f"\nThe address for apps: {made.address}")
-        print(f"The link that opens the chat, signed in with the key:\n{made.link}")
+        print(f"\nAPI address: {made.address}")
+        print(f"Chat link (includes the key):\n{made.link}")
     if made.link and sys.stdout.isatty():
         print(_qr_code(made.link), end="")
     if made.warning:
@@ -113,7 +114,7 @@ def _qr_code(link: str) -> str:
     return "".join(f"\x1b[97;40m{line}\x1b[0m\n" for line in drawn.getvalue().splitlines())
 
 
-@key.command("list", help=LIST_HELP, short_help="Show the keys and their usage.")
+@key.command("list", help=LIST_HELP, short_help="List the keys and their usage.")
 def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     keys = Client(node, data_dir).control("api-keys", list[ApiKeyView])
     if as_json:
@@ -128,19 +129,19 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 Column("expires", [_date(key.expires) for key in keys]),
                 Column("models", [_models(key) for key in keys], min_width=12),
                 Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
-                Column("cache", ["shared" if key.shares_cache else "own" for key in keys]),
+                Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
                 width=screen_width(),
             )
         )
     else:
-        print("There are no API keys; `pxd key create NAME` creates one.")
+        print("No API keys. Create one with `pxd key create NAME`.")
 
 
-@key.command("revoke", help=REVOKE_HELP, short_help="Revoke a key.")
+@key.command("revoke", cls=PlainHelp, help=REVOKE_HELP, short_help="Revoke a key.")
 def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
     text = f"The key {clean(revoked.name)} no longer works. {confirmed_by(revoked.confirmations)}"
-    say(revoked, text, as_json=as_json)
+    say(revoked, text.strip(), as_json=as_json)
 
 
 def _models(key: ApiKeyView) -> str:

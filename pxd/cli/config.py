@@ -27,12 +27,12 @@ from pxd.views.formats import clean
 from pxd.views.tables import GREY, PIPE_WIDTH, Column, table
 
 HELP = with_examples(
-    "Show or save options of `pxd start`. They are stored in config.toml in the data directory; "
-    "the command line takes precedence.",
-    ("pxd config", "show all"),
-    ("pxd config memory 8GB", "offer at most that much from the next start on"),
+    "Show or save default options for `pxd start`. They are stored in config.toml in the data "
+    "directory. Options on the command line override them.",
+    ("pxd config", "show all options"),
+    ("pxd config memory 8GB", "limit memory from the next start on"),
     ("pxd config relay true", "flags take true or false"),
-    ("pxd config memory --unset", "back to the default"),
+    ("pxd config memory --unset", "go back to the default"),
 )
 
 
@@ -51,7 +51,7 @@ def config(
         name = name.removeprefix("--")
         config_option(name)
         if unset and value is not None:
-            raise UsageError("give either a value or --unset")
+            raise UsageError("use either a value or --unset")
         if unset or value is not None:
             save_option(path.parent, name, value)
             kept = read_config(path.parent)
@@ -81,9 +81,9 @@ def config(
     show(table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
     if value is not None or unset:
         which = data_dir_option(path.parent)
-        show("", f"`pxd start{which}` will use it; for a node that runs, `pxd restart{which}`.")
+        show("", f"Takes effect after `pxd start{which}` or `pxd restart{which}`.")
     elif name is None:
-        show("", "`pxd start --help` says what they mean.")
+        show("", "`pxd start --help-all` describes them.")
 
 
 def checked_option(data_dir: Path, name: str, text: str | None) -> object:
@@ -132,7 +132,7 @@ def _write(path: Path, name: str, value: object) -> None:
         lines.append(f"{name} = {json.dumps(value, ensure_ascii=False)}")
     text = "".join(f"{line}\n" for line in lines)
     if tomllib.loads(text) != others | ({} if value is None else {name: value}):
-        raise CommandError(f"{path} is not written as one option a line; edit it by hand")
+        raise CommandError(f"{path} does not have one option per line; edit it by hand")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(path, text.encode())

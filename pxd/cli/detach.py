@@ -25,7 +25,7 @@ def run_detached(settings: Settings, command: list[str]) -> None:
     if settings.join:
         progress.wait_for_peers(client)
     started = client.control("started", Started)
-    welcome.welcome(settings, started, "`pxd logs` shows its log, and `pxd stop` ends it.")
+    welcome.welcome(settings, started, "`pxd logs` shows its log, and `pxd stop` stops it.")
 
 
 def start_detached(settings: Settings, command: list[str]) -> None:
@@ -50,7 +50,7 @@ def start_detached(settings: Settings, command: list[str]) -> None:
             start_new_session=True,
         )
         try:
-            show("starting a node here")
+            show("starting the node")
             while not _is_up(settings.data_dir, daemon.pid):
                 if daemon.poll() is not None:
                     log.seek(began)

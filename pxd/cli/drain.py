@@ -23,24 +23,24 @@ from pxd.views.operation_types import MAX_DRAIN_S, DrainResult
 from pxd.views.status_types import ClusterStatus
 
 HELP = with_examples(
-    "Take a machine out of service, to have its memory back: others take over its layers and its "
-    "requests. It stays in the cluster, still answers clients, and is still drained after a "
-    "restart. A model that the others cannot serve stays on it, unless you give --force.",
-    ("pxd drain", "this machine; waits until it holds nothing"),
-    ("pxd drain --force --for 2h", "free it now, whatever stops, for two hours"),
-    ("pxd drain ben", "another one, by name or peer id"),
-    ("pxd resume", "undo it"),
+    "Free a machine's memory by moving its layers and requests to other machines. It stays in "
+    "the cluster and still serves the API. It remains drained, even after a restart, until `pxd "
+    "resume`. A model that does not fit on the others stays loaded unless you add --force.",
+    ("pxd drain", "drain this machine and wait"),
+    ("pxd drain --force --for 2h", "free it right away, for two hours"),
+    ("pxd drain ben", "drain another machine"),
+    ("pxd resume", "put it back in service"),
 )
 RESUME_HELP = with_examples(
-    "Put a drained machine back into service.",
+    "Put a drained machine back in service.",
     ("pxd resume", "this machine"),
-    ("pxd resume ben", "another one, by name, peer id or id prefix"),
+    ("pxd resume ben", "another machine"),
 )
 
 Who = Annotated[
     str | None,
     typer.Argument(
-        metavar="[NODE]", help="A name, a peer id or an id prefix; by default this machine."
+        metavar="NODE", help="A name, a peer id or an id prefix. Default: this machine."
     ),
 ]
 
@@ -51,13 +51,15 @@ def drain(
         bool,
         typer.Option(
             "--force",
-            help="Free its memory at once, even if a model then stops. Running answers go on once "
-            "others have loaded its layers; if they cannot, the answers end with an error.",
+            help="Free the memory right away, even if a model has to stop. Running requests "
+            "continue once other machines have loaded the layers, and fail if they cannot.",
         ),
     ] = False,
     duration: Annotated[
         str | None,
-        typer.Option("--for", metavar="TIME", help="Resume by itself after this time: 45m, 2h."),
+        typer.Option(
+            "--for", metavar="TIME", help="Resume automatically after this time: 45m, 2h."
+        ),
     ] = None,
     no_wait: progress.NoWait = False,
     node: Node = None,
@@ -66,7 +68,7 @@ def drain(
 ) -> None:
     seconds = None if duration is None else duration_option(duration, "--for")
     if seconds is not None and not 0 < seconds <= MAX_DRAIN_S:
-        raise UsageError("--for: give more than 0 and at most a year, or leave it out")
+        raise UsageError("--for must be greater than 0 and at most a year")
     client = Client(node, data_dir)
     result = client.control("drain", DrainResult, {"node": who, "force": force, "seconds": seconds})
     name, peer = clean(result.node.name or result.node.id), result.node.id
@@ -88,7 +90,7 @@ def resume(
 
 
 def _outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
-    free = f"{name} holds nothing of any model now"
+    free = f"{name} has no models loaded now"
     stopped = [clean(model.name) for model in status.models if model.is_blocked]
     if force and stopped:
         return f"{free}. Without it, {listed(stopped)} cannot be loaded; `pxd status` says why."
@@ -113,7 +115,7 @@ def _left(status: ClusterStatus, peer: str) -> str:
             f"{clean(stage.model)} {layer_range(stage.start, stage.end)}" for stage in found.stages
         )
         return "; ".join(
-            filter(None, (f"waiting for it to give up {held}", progress.loading(status)))
+            filter(None, (f"waiting for it to unload {held}", progress.loading(status)))
         )
     # The node may be about to load what is planned for it.
     placements = [

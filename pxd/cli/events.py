@@ -16,18 +16,18 @@ from pxd.views.formats import clean
 from pxd.views.status_types import Event
 
 HELP = with_examples(
-    "Show what has happened, oldest first: machines that came and went, models that were loaded "
-    "or failed, answers that were interrupted. Each node keeps what it has seen, across restarts.",
-    ("pxd events", "all that this machine's node has kept"),
+    "Show recent events, oldest first: machines joining and leaving, models loading or failing, "
+    "and interrupted requests. Each node keeps its own history across restarts.",
+    ("pxd events", "this node's full history"),
     ("pxd events -n 10", "the last ten"),
-    ("pxd events --json", "machine-readable output"),
-    ("pxd events --node ben:8470", "as another node has seen it"),
+    ("pxd events --node ben:8470", "another node's history"),
 )
 
 
 def events(
     last: Annotated[
-        int | None, typer.Option("--last", "-n", metavar="N", min=1, help="Only the last N.")
+        int | None,
+        typer.Option("--last", "-n", metavar="N", min=1, help="Show only the last N events."),
     ] = None,
     node: Node = None,
     data_dir: DataDir = None,

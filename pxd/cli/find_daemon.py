@@ -21,7 +21,8 @@ from pxd.settings import (
 )
 from pxd.wire import DECODE_ERRORS
 
-FOR_ROOT = "pxd runs as a service of this machine: put `sudo` before this command"
+FOR_ROOT = "pxd is installed as a system service; run this command with `sudo`"
+_ON_ITS_MACHINE = "run this on its machine, as the user who started it, with --data-dir DIR"
 
 
 class NoDaemon(CommandError):
@@ -72,7 +73,9 @@ def as_url(node: str) -> str:
     """A base URL from a URL or HOST:PORT, with its path but for `/v1`. Raises `NoDaemon`."""
     parts = split_http_url(node)
     if parts is None:
-        raise NoDaemon(f"{node!r} is not the URL of a node; it looks like http://127.0.0.1:8470")
+        raise NoDaemon(
+            f"{node!r} is not a valid node URL; expected something like http://127.0.0.1:8470"
+        )
     return (
         f"{parts.scheme}://{parts.netloc}{quote(parts.path, '/%').rstrip('/').removesuffix('/v1')}"
     )
@@ -120,15 +123,9 @@ def find_controlled(node: str | None, data_dir: Path | None) -> DaemonAddress:
     try:
         known = read_daemon_file(root)
     except NoDaemon as error:
-        raise NoDaemon(
-            f"the control token of {found.url} is not available ({error}); "
-            "run this on its machine, as the user that runs the daemon, with --data-dir DIR"
-        ) from error
+        raise NoDaemon(f"no control token for {found.url} ({error}); {_ON_ITS_MACHINE}") from error
     if known.url != found.url.replace("//localhost:", "//127.0.0.1:"):
-        raise NoDaemon(
-            f"{found.url} is not the daemon of {root}, whose control token could be read; "
-            "run this on its machine, as the user that runs the daemon, with --data-dir DIR"
-        )
+        raise NoDaemon(f"{found.url} is not the node that uses {root}; {_ON_ITS_MACHINE}")
     return known
 
 
@@ -172,18 +169,20 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         found = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
-        raise NotRunning(f"no node runs {where}", f"start one with `{start}`", data_dir) from None
+        raise NotRunning(
+            f"no node is running {where}", f"start one with `{start}`", data_dir
+        ) from None
     except OSError as error:
         raise NoDaemon(
-            f"cannot read {path}: {error.strerror or error}; run this as the user that runs the "
-            "daemon, or name another one's directory with --data-dir"
+            f"cannot read {path}: {error.strerror or error}; run this as the user who started the "
+            "node, or choose another node with --data-dir"
         ) from error
     except DECODE_ERRORS as error:
-        raise NoDaemon(f"{path} is damaged; restart the daemon with `{start}`") from error
+        raise NoDaemon(f"{path} is corrupt; restart the node with `{start}`") from error
     if found.pid is None or not is_running(found.pid):
         raise NotRunning(
-            f"the daemon of {data_dir} (process {found.pid}) ended unexpectedly",
-            f"`pxd logs{data_dir_option(data_dir)}` may say why; start it again with `{start}`",
+            f"the node in {data_dir} (process {found.pid}) exited unexpectedly",
+            f"see `pxd logs{data_dir_option(data_dir)}`, and start it again with `{start}`",
             data_dir,
         )
     return msgspec.structs.replace(found, url=as_url(found.url))

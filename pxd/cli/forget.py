@@ -10,9 +10,9 @@ from pxd.views.formats import clean
 from pxd.views.operation_types import NodeRef
 
 HELP = with_examples(
-    "Take a machine that is offline or stopped off the status and the page, on all nodes. It keeps "
-    "the cluster's key, and is back if it starts again; `pxd kick` prevents that.",
-    ("pxd forget ben", "by the name that `pxd status` shows"),
+    "Remove an offline or stopped machine from `pxd status` and the web page, on all nodes. It "
+    "reappears if it starts again; `pxd kick` prevents that.",
+    ("pxd forget ben", ""),
 )
 
 
@@ -23,4 +23,4 @@ def forget(
     as_json: Json = False,
 ) -> None:
     gone = Client(node, data_dir).control("forget", NodeRef, {"node": who})
-    say(gone, f"{clean(gone.name)} is forgotten. It is back if it starts again.", as_json=as_json)
+    say(gone, f"Forgot {clean(gone.name)}. It will reappear if it starts again.", as_json=as_json)

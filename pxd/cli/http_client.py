@@ -27,8 +27,8 @@ CONTROL_TIMEOUT_S = 30.0
 STREAM_TIMEOUT_S = 60.0
 MAX_RESPONSE = 64 << 20
 
-_REACHABLE = "; other machines reach a node only after `pxd share` has run there"
-_KEY = ". The pxd command sends the key that is in the variable PXD_API_KEY"
+_REACHABLE = "; to reach a node from another machine, first run `pxd share` on it"
+_KEY = ". Set PXD_API_KEY to a valid key"
 _WAITING, _PROGRESS = b": waiting:", b": progress:"
 
 ResponseT = TypeVar("ResponseT")
@@ -59,7 +59,7 @@ def _refusal(response: http.client.HTTPResponse, url: str) -> DaemonError:
         remedy = _KEY if error["code"] == "invalid_api_key" else ""
         return DaemonError(f"{error['message']}{remedy}", error["code"], retry_after)
     except (ValueError, TypeError, KeyError):
-        text = f"{url} answered with HTTP status {response.status}; is it a pxd daemon?"
+        text = f"{url} returned HTTP {response.status}; is it a pxd node?"
         return DaemonError(text, None, retry_after)
 
 
@@ -111,10 +111,8 @@ def _response(
         yield response
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        remedy = "" if is_loopback(host) else _REACHABLE
-        raise DaemonUnreachable(
-            f"no pxd daemon answers at {found.url} ({reason}){remedy}"
-        ) from error
+        remedy = "; is the node running?" if is_loopback(host) else _REACHABLE
+        raise DaemonUnreachable(f"cannot connect to {found.url} ({reason}){remedy}") from error
     finally:
         connection.close()
 
@@ -123,7 +121,7 @@ def _parse(raw: bytes, kind: type[ResponseT], url: str) -> ResponseT:
     try:
         return msgspec.json.decode(raw, type=kind)
     except DECODE_ERRORS as error:
-        text = f"the server at {url} is not a pxd daemon of this version ({error})"
+        text = f"the server at {url} is not a pxd node, or runs a different version ({error})"
         raise DaemonUnreachable(text) from error
 
 
@@ -195,7 +193,7 @@ class Client:
             with _response(found, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
                 while (line := response.readline(MAX_RESPONSE)) != b"data: [DONE]\n":
                     if not line:
-                        raise StreamFailed("the daemon closed the connection during the response")
+                        raise StreamFailed("the node closed the connection during the response")
                     if line.startswith(_WAITING):
                         yield {"waiting": line.removeprefix(_WAITING).decode().strip()}
                     elif line.startswith(_PROGRESS):
@@ -208,7 +206,7 @@ class Client:
                         yield chunk
         except DaemonUnreachable as error:
             if began:
-                raise StreamFailed(f"the daemon went away during the response: {error}") from error
+                raise StreamFailed(f"lost the connection during the response: {error}") from error
             raise
         except ValueError as error:
-            raise StreamFailed(f"the daemon sent an invalid response: {error}") from error
+            raise StreamFailed(f"the node sent an invalid response: {error}") from error

@@ -12,36 +12,35 @@ import typer
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, read_daemon_file
 from pxd.cli.options import CommandError, fail, print_wrapped, with_examples
 from pxd.cli.service_managers import service_manager
+from pxd.cli.start import SINGLE_FILE
+from pxd.cli.stop import stop
 from pxd.models.disk_usage import files_below, freeable_bytes
 from pxd.settings import SERVICE_DATA_DIR
 from pxd.views.formats import gib
 
 UPDATE_HELP = with_examples(
-    "Install the newest pxd from where this one came from, and restart its service.",
+    "Update pxd from the source it was installed from, and restart this machine's node. Run it "
+    "on each machine of the cluster.",
     ("pxd update", ""),
 )
 UNINSTALL_HELP = with_examples(
-    "Remove pxd and its service from this machine, and its keys and models if you agree.",
-    ("pxd uninstall", "ask about keys and models"),
-    ("pxd uninstall --keep", "keep them"),
+    "Remove pxd and its service from this machine. Asks before stopping the node and before "
+    "deleting keys and models.",
+    ("pxd uninstall", ""),
+    ("pxd uninstall --keep", "keep keys and models"),
 )
-
-SINGLE_FILE = os.environ.get("PXD_FILE")
-"""Set if this pxd came out of a single file."""
-
-
-def command_path() -> str:
-    """The command that starts this pxd, also after an update."""
-    return SINGLE_FILE or str(Path(sys.executable).with_name("pxd"))
 
 
 def _home() -> Path:
     """The directory that belongs to pxd alone. Raises `CommandError`."""
     home = Path(sys.prefix).resolve().parent
     if not (SINGLE_FILE or (home / "source").exists()):
-        raise CommandError(f"scripts/install did not make {sys.prefix}; use what did")
+        raise CommandError(
+            f"{sys.prefix} was not created by pxd's installer; use the tool that you installed it "
+            "with"
+        )
     if not os.access(home, os.W_OK):
-        raise CommandError(f"{home} belongs to root: put `sudo` before this command")
+        raise CommandError(f"{home} is owned by root; run this command with `sudo`")
     return home
 
 
@@ -54,7 +53,9 @@ def update() -> None:
     if Path(source, ".git").exists():
         script = Path(source, "scripts/install")
         if subprocess.run(["git", "-C", source, "pull", "--ff-only"]).returncode:
-            fail(f"cannot update {source}, from which pxd was installed; git says why above")
+            fail(
+                f"`git pull` failed in {source}, where pxd was installed from; see the error above"
+            )
     os.execve("/bin/sh", ["sh", str(script)], {**os.environ, "PXD_SOURCE": source})
 
 
@@ -76,10 +77,12 @@ def uninstall(
             pid = read_daemon_file(path).pid
         except NotRunning:
             continue
-        fail(f"a node still runs (process {pid}): `pxd stop --data-dir {path}` ends it")
+        if delete is None:
+            typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
+        stop(data_dir=path)
     for path in data:
         size = freeable_bytes(files_below(path.resolve()))
-        text = f"Delete the keys and models in {path}, too ({gib(size)})?"
+        text = f"Also delete the keys and models in {path} ({gib(size)})?"
         if typer.confirm(text) if delete is None else delete:
             shutil.rmtree(path.resolve())
             path.unlink(missing_ok=True)  # systemd had a link here.
@@ -89,9 +92,9 @@ def uninstall(
         os.unlink(command)
     shutil.rmtree(home)
     hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
-    print_wrapped(f"pxd is removed. What other programs downloaded stays in {hub}.")
+    print_wrapped(f"pxd is uninstalled. Models that other programs downloaded are still in {hub}.")
     if SINGLE_FILE:
-        print(f"The file {SINGLE_FILE} is all that is left to delete.")
+        print(f"To finish, delete {SINGLE_FILE}.")
 
 
 def _delete_downloads(*, delete: bool | None) -> None:
@@ -102,8 +105,8 @@ def _delete_downloads(*, delete: bool | None) -> None:
         return
     files = (file for source in sources for file in hub_cache.cached_files(source).downloaded)
     what = f"{gib(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
-    if typer.confirm(f"Delete the {what}, too?") if delete is None else delete:
+    if typer.confirm(f"Also delete the {what}?") if delete is None else delete:
         for source in sources:
             hub_cache.delete_downloads(source)
     else:
-        print_wrapped(f"The {what} stay.")
+        print_wrapped(f"Kept the {what}.")

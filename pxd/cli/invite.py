@@ -12,12 +12,12 @@ from pxd.views.formats import clean, format_code, listed, plural
 from pxd.views.status_types import ClusterStatus
 
 HELP = with_examples(
-    "Let another machine join: show a code that works once, for ten minutes, and report who "
-    "joined. Starts a node here if none runs. After each machine there is a new code, until "
-    "Ctrl-C.",
-    ("pxd invite", "here"),
-    ("pxd join CODE", "then, on a machine in the same network"),
-    ("pxd ticket", "for machines that come later, or from other networks"),
+    "Show a code that lets another machine join this cluster. Each code works once and expires "
+    "after ten minutes. A new one is shown after each machine joins, until you press Ctrl-C. "
+    "Starts a node if needed.",
+    ("pxd invite", ""),
+    ("pxd join CODE", "run this on the other machine"),
+    ("pxd ticket", "or print a ticket, which does not expire"),
 )
 ARRIVES_S = 300.0
 
@@ -48,20 +48,20 @@ def _used_by(client: Client, code: str) -> str:
         while True:
             now = client.control("invited", InvitationStatus)
             if now.code != code:
-                fail("this code no longer works: the node has restarted, or made another one")
+                fail("this code no longer works: the node restarted or issued a new one")
             if now.state == "used":
                 return now.used_by
             wrong = listed(list(dict.fromkeys(map(clean, now.wrong))))
             if now.state == "void":
                 fail(
-                    f"the code was revoked, because too many wrong ones came from {wrong}. If "
-                    "that was you, run `pxd invite` again"
+                    f"the code was revoked after too many wrong attempts from {wrong}. If that "
+                    "was you, run `pxd invite` again"
                 )
             if now.state == "expired":
-                fail("nobody joined, and the code has expired; `pxd invite` makes a new one")
-            tried = f"; {plural(len(now.wrong), 'wrong one')} came from {wrong}" if wrong else ""
+                fail("the code expired before anyone joined; run `pxd invite` again")
+            tried = f"; {plural(len(now.wrong), 'wrong attempt')} from {wrong}" if wrong else ""
             left = f"{now.seconds // 60:.0f}:{int(now.seconds) % 60:02}"
-            show(f"the code works once, for {left} more{tried}")
+            show(f"waiting; the code expires in {left}{tried}")
             time.sleep(progress.EVERY_S)
 
 
@@ -78,8 +78,8 @@ def _arrival(before: dict[str, str], caller: str) -> progress.Left:
             return ""
         if time.monotonic() > until:
             raise progress.CannotProceed(
-                f"{caller} has the cluster's key, but no node joined; check that machine"
+                f"{caller} received the cluster key but did not join; check that machine"
             )
-        return f"{caller} showed the code and starts its node"
+        return f"{caller} entered the code and is starting its node"
 
     return left

@@ -20,11 +20,11 @@ from pxd.settings import DEFAULT_LISTEN, data_dir_option, expand_home, parse_end
 from pxd.views.formats import listed
 
 HELP = with_examples(
-    "Join a cluster with the code that `pxd invite` shows on one of its machines. Starts a node "
-    "here in the background if none runs; if the code does not work, nothing is started.",
-    ("pxd join 482-190-371", "finds that machine by itself"),
-    ("pxd join 482-190-371 --at 192.0.2.7", "in another network"),
-    ("pxd join 482-190-371 --memory 0", "as a mere endpoint, which runs no model"),
+    "Join a cluster with a code from `pxd invite`. Starts a node in the background if none is "
+    "running.",
+    ("pxd join 482-190-371", "on the same network"),
+    ("pxd join 482-190-371 --at 192.0.2.7", "from another network"),
+    ("pxd join 482-190-371 --memory 0", "serve the API, but run no models"),
 )
 
 
@@ -32,14 +32,13 @@ def join(
     code: Annotated[list[str], typer.Argument(metavar="CODE", help="Nine digits.")],
     at: Annotated[
         str | None,
-        typer.Option(metavar="HOST[:PORT]", help="The address of the machine with the code."),
+        typer.Option(metavar="HOST[:PORT]", help="Address of the machine that shows the code."),
     ] = None,
     memory: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
-            help="Offer at most this much, such as 8GB, or 0 to only answer clients. It is saved, "
-            "as by `pxd config memory`.",
+            help="Memory limit, such as 8GB, or 0 to run no models. Saved for later starts.",
         ),
     ] = None,
     data_dir: DataDir = None,
@@ -57,9 +56,9 @@ def join(
     client = Client(None, data_dir)
     if runs and (others := progress.others(client.status())):
         # Now, as the code works only once.
-        fail(f"this machine is in a cluster already, with {listed(others)}")
+        fail(f"this machine is already in a cluster with {listed(others)}")
     if runs and memory is not None:
-        fail(f"--memory: a node runs here already; end it with `pxd stop{which}`, then join")
+        fail(f"--memory: a node is already running; stop it with `pxd stop{which}`, then join")
     ticket = _ticket(digits, endpoint)
     if memory is not None:
         save_option(root, "memory", memory)
@@ -69,7 +68,7 @@ def join(
         _start_here(data_dir, ticket)
     progress.wait_for_peers(client)
     if memory is not None:
-        print(f"`--memory` is saved; `pxd config memory --unset{which}` undoes that.")
+        print(f"Saved the memory limit. `pxd config memory --unset{which}` removes it.")
     print(f"\n  chat    pxd run{which}\n  status  pxd status{which}")
 
 
@@ -119,15 +118,13 @@ def _ticket(code: str, at: tuple[str, int] | None) -> str:
     from pxd.p2p.discovery.find_inviter import NoTicket, find_ticket
 
     with progress.shown() as show:
-        show("looking for the machine that made the code")
+        show("looking for the machine that shows the code")
         try:
             ticket, false = trio.run(find_ticket, code, at)
         except NoTicket as error:
-            fail(f"this machine has not joined: {error}")
+            fail(f"could not join: {error}")
         except KeyboardInterrupt:
             raise typer.Exit(130) from None
     for host in false:
-        print(
-            f"pxd: beware of {host}: it claims to have made this code, but did not", file=sys.stderr
-        )
+        print(f"pxd: warning: {host} falsely claimed to have issued this code", file=sys.stderr)
     return ticket

@@ -1,4 +1,4 @@
-"""`pxd launch`: start a coding agent against the cluster, without changing its files."""
+"""`pxd launch`: start a coding agent that uses the cluster, without changing its configuration."""
 
 import hashlib
 import os
@@ -39,21 +39,21 @@ from pxd.views.status_types import ModelView
 from pxd.views.tables import Column, table
 
 HELP = with_examples(
-    f"Start a coding agent against the cluster: {', '.join(AGENTS)}. It gets the address, the "
-    "model, its context, whether it sees images, and a key by its environment and arguments; its "
-    "files stay as they are.",
-    ("pxd launch claude", "Claude Code, with the model that is loaded"),
-    ("pxd launch codex --model qwen3:8b", "with this model"),
-    ("pxd launch claude -- --continue", "pass arguments on"),
-    ("pxd launch opencode --print", "show the settings, and start nothing"),
+    f"Start a coding agent that uses this cluster: {', '.join(AGENTS)}. The address, model and "
+    "key are passed as environment variables and arguments, so the agent's own configuration is "
+    "not changed. Without AGENT, show which ones are installed.",
+    ("pxd launch claude", "Claude Code with the default model"),
+    ("pxd launch codex --model qwen3:8b", "choose the model"),
+    ("pxd launch claude -- --continue", "pass arguments to the agent"),
+    ("pxd launch opencode --print", "print the command instead of running it"),
     ("PXD_API_KEY=KEY pxd launch claude --node http://ben:8470", "from another machine"),
 )
 
 _INSTALL_DIRS = ("~/.local/bin", "~/.claude/local", "~/.opencode/bin")
 """Where the agents' installers put them, often without a change of PATH."""
 _TLS = (
-    "The agent must trust the node's certificate for {url}. If that has another name, give "
-    "it to --node, and a key in PXD_API_KEY."
+    "The agent must trust the node's certificate for {url}. If it was issued for a different "
+    "host name, pass that name to --node and set PXD_API_KEY."
 )
 
 
@@ -62,16 +62,18 @@ class _ModelList(msgspec.Struct):
 
 
 def launch(
-    name: Annotated[str | None, typer.Argument(metavar="AGENT", help="Its command.")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="AGENT", help="The agent to start.")] = None,
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="For the agent.")
+        list[str] | None, typer.Argument(metavar="-- ARGUMENTS", help="Passed to the agent.")
     ] = None,
     model: Annotated[
         str | None,
-        typer.Option("--model", "-m", metavar="NAME", help="Instead of the default model."),
+        typer.Option(
+            "--model", "-m", metavar="MODEL", help="Use this model instead of the default."
+        ),
     ] = None,
     only_print: Annotated[
-        bool, typer.Option("--print", help="Print the command for a shell instead.")
+        bool, typer.Option("--print", help="Print the shell command instead of running it.")
     ] = False,
     node: Node = None,
     data_dir: DataDir = None,
@@ -82,12 +84,12 @@ def launch(
         return
     if name not in AGENTS:
         raise UsageError(
-            f"there is no recipe for {name!r}, only for {listed(AGENTS, len(AGENTS))}; other "
-            "programs take the address that `pxd status` shows"
+            f"unknown agent {name!r}; choose from {listed(AGENTS, len(AGENTS))}. For other "
+            "programs, use the API address from `pxd status`"
         )
     agent, starts, program = AGENTS[name], not (only_print or as_json), _find_program(name)
     if starts and program is None:
-        raise CommandError(f"{agent.title} is not installed; `{agent.install}` installs it")
+        raise CommandError(f"{agent.title} is not installed; install it with `{agent.install}`")
     key = os.environ.get("PXD_API_KEY") or _own_key(Client(node, data_dir), starts=starts)
     client, found = Client(node, data_dir, key), find_daemon(node, data_dir)
     chosen = _choose_model(client, model)
@@ -98,7 +100,7 @@ def launch(
     recipe = agent.recipe(target)
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *(arguments or ())])
     variables = recipe.variables(os.environ)
-    unknown = f"{chosen} is not loaded, so these settings lack its context. A real launch loads it."
+    unknown = f"{chosen} is not loaded, so these settings do not include its context length."
     warnings = [each for each in [context_warning(agent, loaded) if loaded else unknown] if each]
     if found.token and found.url.startswith("https:"):
         warnings.append(_TLS.format(url=found.url))
@@ -160,7 +162,7 @@ def _choose_model(client: Client, asked: str | None) -> str:
     for entry in entries:
         if entry.can_chat:
             return entry.id
-    raise CommandError("there is no model for a chat; `pxd search` recommends some")
+    raise CommandError("no chat model is available; `pxd search` recommends some")
 
 
 def _loaded(client: Client, name: str) -> ModelView | None:

@@ -22,11 +22,11 @@ from pxd.settings import DataFiles, data_dir_option, default_name
 from pxd.views.formats import clean
 
 HELP = with_examples(
-    "Show the end of a node's log, however the node was started. This machine's can be read "
-    "while no node runs, too. `pxd events` is a summary.",
-    ("pxd logs", "this machine's last 100 lines"),
-    ("pxd logs -f", "and all that follow, until Ctrl-C"),
-    ("pxd logs -n 20 ben", "the last 20 lines of ben"),
+    "Show the end of a node's log. This machine's log is available even when its node is "
+    "stopped. For a summary, use `pxd events`.",
+    ("pxd logs", "the last 100 lines"),
+    ("pxd logs -f", "follow until Ctrl-C"),
+    ("pxd logs -n 20 ben", "the last 20 lines from the node ben"),
     ("pxd config log-level debug", "log more after the next `pxd restart`"),
 )
 
@@ -39,18 +39,20 @@ Read = Callable[[LogQuery], LogChunk]
 
 def logs(
     name: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A name as in `pxd status`.")
+        str | None, typer.Argument(metavar="NODE", help="A name from `pxd status`.")
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Show new lines until Ctrl-C.")
     ] = False,
     lines: Annotated[
-        int, typer.Option("--lines", "-n", metavar="N", min=0, help="Begin with the last N lines.")
+        int, typer.Option("--lines", "-n", metavar="N", min=0, help="Show the last N lines.")
     ] = 100,
     data_dir: DataDir = None,
 ) -> None:
     if name is None and data_dir is None and os.environ.get("PXD_NODE"):
-        raise CommandError("PXD_NODE is set, but logs need a node here: unset it, and name a node")
+        raise CommandError(
+            "`pxd logs` goes through the local node; unset PXD_NODE and use `pxd logs NODE`"
+        )
     root = local_data_dir(data_dir)
     path, runs = DataFiles(root).log, _runs(root)
     start = f"`pxd start{data_dir_option(root)}` starts one"
@@ -61,11 +63,11 @@ def logs(
     elif follow or runs or os.path.exists(path):
         read = partial(_read_here, path)
     else:
-        raise CommandError(f"no node runs here, and there is no log {path}; {start}")
+        raise CommandError(f"no node is running here, and {path} does not exist; {start}")
     try:
         query = _show_new(read, LogQuery(last=min(lines, MAX_LINES)))
         if not runs:
-            _note(f"no node runs here now; {start}")
+            _note(f"no node is running here; {start}")
         if follow:
             _follow(read, query)
     except KeyboardInterrupt:
@@ -118,7 +120,7 @@ def _follow(read: Read, query: LogQuery) -> None:
             waits = False
         except CommandError as error:
             if not waits:
-                _note(f"{error}. Still trying; Ctrl-C ends")
+                _note(f"{error}. Retrying until Ctrl-C")
             more, waits = False, True
 
 

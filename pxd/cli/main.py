@@ -35,7 +35,7 @@ from pxd.cli import (
 from pxd.cli.bench import command as bench
 from pxd.cli.chat import command as chat
 from pxd.cli.models import listing, pin, pull, search, settings
-from pxd.cli.options import CommandError, fail, with_examples
+from pxd.cli.options import CommandError, PlainHelp, fail, with_examples
 from pxd.cli.other_names import check_known, translated
 from pxd.patches import without_torch
 from pxd.settings import NoHome
@@ -164,7 +164,7 @@ for section in COMMANDS.values():
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name, help=summary)
         else:
-            extras = _EXTRAS.get(name, {})
+            extras = {"cls": PlainHelp} | _EXTRAS.get(name, {})
             app.command(name, help=text or summary, short_help=summary, **extras)(command)
 
 

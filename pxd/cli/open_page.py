@@ -12,11 +12,14 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Node, with_examples
 
 HELP = with_examples(
-    "Open the node's page in your browser, signed in: it can then choose models, add machines and "
-    "make API keys. Without a browser here, print the link, which works once.",
-    ("pxd open", "here"),
-    ("ssh -L 8470:127.0.0.1:8470 anna", "then `pxd open` there, and open its link here"),
-    ("pxd open --url https://anna.example", "for a browser elsewhere, through a proxy with TLS"),
+    "Open the web page in your browser, signed in as the owner, so that you can manage models, "
+    "machines and API keys. If this machine has no browser, print a single-use link instead.",
+    ("pxd open", ""),
+    (
+        "ssh -L 8470:127.0.0.1:8470 anna",
+        "for a remote node: run `pxd open` in that session, and open the link locally",
+    ),
+    ("pxd open --url https://anna.example", "print a link for a TLS proxy"),
 )
 
 
@@ -24,7 +27,7 @@ def open_page(
     url: Annotated[
         str | None,
         typer.Option(
-            "--url", metavar="URL", help="Print the link for this address, such as a proxy's."
+            "--url", metavar="URL", help="Print a link for this address, such as a proxy."
         ),
     ] = None,
     node: Node = None,
@@ -35,6 +38,6 @@ def open_page(
     # Where there is no desktop, Python may start a browser that takes the terminal.
     desktop = sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY"}
     if desktop and not url and webbrowser.open(base + path):
-        print("Your browser shows the page, signed in.")
+        print("Opened the web page in your browser.")
     else:
         print(f"Open this link within 5 minutes. It works once:\n\n  {base}{path}")

@@ -5,10 +5,11 @@ import shutil
 import sys
 import textwrap
 from pathlib import Path
-from typing import Annotated, NoReturn, TextIO
+from typing import Annotated, Any, NoReturn, TextIO
 
 import msgspec
 import typer
+from typer.core import TyperCommand
 
 from pxd.units import parse_duration
 
@@ -17,7 +18,7 @@ Node = Annotated[
     typer.Option(
         "--node",
         metavar="URL",
-        help="A node's HTTP address, here or on another machine. [env var: PXD_NODE]",
+        help="URL of the node to use.  [env var: PXD_NODE]",
     ),
 ]
 DataDir = Annotated[
@@ -25,10 +26,10 @@ DataDir = Annotated[
     typer.Option(
         "--data-dir",
         metavar="DIR",
-        help="The data directory of a node on this machine. [env var: PXD_DATA_DIR]",
+        help="Data directory of the local node to use.  [env var: PXD_DATA_DIR]",
     ),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
+Json = Annotated[bool, typer.Option("--json", help="Output JSON.")]
 
 
 class CommandError(Exception):
@@ -41,6 +42,34 @@ class UsageError(CommandError):
     """An option or a file cannot be used; the message says why."""
 
     exit_code = 2
+
+
+class PlainHelp(TyperCommand):
+    """A command whose help shows arguments the usual way. Typer adds braces and Python's types."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002
+        arguments = (each for each in self.params if each.param_type_name == "argument")
+        return [
+            "[OPTIONS]",
+            *(f"{a.metavar}" if a.required else f"[{a.metavar}]" for a in arguments),
+        ]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[tuple[str, str]]] = {}
+        for each in self.get_params(ctx):
+            if each.param_type_name == "argument":
+                sections.setdefault("Arguments", []).append(
+                    (str(each.metavar), getattr(each, "help", ""))
+                )
+            elif (row := each.get_help_record(ctx)) and (title := self.section_of(ctx, each.name)):
+                sections.setdefault(title, []).append(row)
+        for title in sorted(sections, key=lambda title: title not in ("Arguments", "Options")):
+            with formatter.section(title):
+                formatter.write_dl(sections[title])
+
+    def section_of(self, ctx: Any, option: str | None) -> str:  # noqa: ARG002
+        """The heading of an option; empty to leave it out."""
+        return "Options"
 
 
 def duration_option(text: str, flag: str) -> float:

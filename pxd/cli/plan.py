@@ -17,24 +17,22 @@ from pxd.views.tables import Column, table
 MAX_WHAT_IF = 8
 
 HELP = with_examples(
-    "Plan a model for the live cluster, or for machines that need not exist: who holds which "
-    "layers, and what one more machine would change or how much memory is missing. Speeds are "
-    "measured ones for the live cluster, and theoretical limits for a cluster file.\n\n"
-    'The cluster file is {"nodes": [NODE, ...], "rtt_ms": {"a": {"b": 1.0}}, '
-    '"bandwidth_gbps": {"a": {"b": 1.25}}, "water_fill_only": ["a", "b"]}; all but the nodes may '
-    "be left out. Every gbps is in gigabytes a second (1e9 bytes), not in bits. "
-    "water_fill_only asks for one pipeline of these nodes in this order. "
-    'A NODE is {"id": "a", "machine": "rtx-4090"}, or {"id": "a", "num_gpus": 1, '
-    '"tflops_fp16": 165, "memory_gib": 24, "memory_bandwidth_gbps": 1008} with the specs of one '
-    "of its GPUs. Each GPU gets a stage of its own, but greedy, dp and ratios add them up. "
-    '"count": 3 stands for a-1, a-2 and a-3. All of that memory is used, '
-    "whereas a live node offers only a part of its own.\n\n"
-    "Exit code: 0 with a plan, 1 if the model does not fit (the output says what is missing) or "
-    "no daemon answers, 2 for input that cannot be used.",
-    ("pxd plan", "the live cluster"),
+    "Show how a model would be split across machines, how much memory is missing if it does not "
+    "fit, and what one more machine would change. Nothing is loaded or moved. Speeds are measured "
+    "for the running cluster, and theoretical for a cluster file.\n\n"
+    "\b\nA cluster file lists machines by name, or by the specs of one GPU:\n"
+    '  {"nodes": [{"id": "a", "machine": "rtx-4090"},\n'
+    '             {"id": "b", "num_gpus": 1, "tflops_fp16": 165,\n'
+    '              "memory_gib": 24, "memory_bandwidth_gbps": 1008}]}\n\n'
+    'All of their memory is assumed to be free. "count": 3 repeats a node. Optional top-level keys '
+    'are "rtt_ms" and "bandwidth_gbps", such as {"a": {"b": 1.25}}, and "water_fill_only", a list '
+    "of ids that must form one pipeline in that order. gbps means gigabytes per second.\n\n"
+    "Exit code: 0 if the model fits, 1 if it does not or the node is unreachable, 2 for invalid "
+    "input.",
+    ("pxd plan", "the running cluster"),
     ("pxd plan --what-if rtx-4090", "with one more machine"),
-    ("pxd plan --prefer latency", "with groups, and faster cables"),
-    ("pxd plan --model Qwen/Qwen3-32B --cluster home.json", "machines of a file"),
+    ("pxd plan --prefer latency", "with tensor parallelism"),
+    ("pxd plan --model Qwen/Qwen3-32B --cluster home.json", "machines listed in a file"),
     ("pxd plan --machines", "list the known machines"),
 )
 
@@ -44,8 +42,8 @@ def plan(
         str | None,
         typer.Option(
             metavar="MODEL",
-            help="A name of `pxd search` or `pxd list`, a directory, a hub id, or a .json file: a "
-            "config.json or plain cost fields. By default what the cluster has loaded.",
+            help="Any name that `pxd pull` takes, or a .json file with a model's config or costs. "
+            "Default: the loaded model.",
         ),
     ] = None,
     cluster: Annotated[
@@ -54,8 +52,8 @@ def plan(
     strategy: Annotated[
         Strategy,
         typer.Option(
-            help="How nodes are divided into pipelines; auto beats the others, but gives up to 15% "
-            "of the tokens/s for a second pipeline, which survives the loss of a node."
+            help="How to divide nodes into pipelines. auto is best, and trades up to 15% of "
+            "throughput for a second pipeline that survives a node failure."
         ),
     ] = "auto",
     context: Context = None,
@@ -65,19 +63,17 @@ def plan(
         float | None,
         typer.Option(
             metavar="R",
-            help="Plan by ratios, as greedy and dp do: the fraction of memory for weights, by "
-            "default 0.75.",
+            help="Plan with fixed memory ratios, as greedy and dp do: the fraction for weights. "
+            "Default: 0.75.",
         ),
     ] = None,
     kv_ratio: Annotated[
         float | None,
-        typer.Option(metavar="R", help="The fraction of memory for the KV cache, by default 0.2."),
+        typer.Option(metavar="R", help="The fraction for the KV cache. Default: 0.2."),
     ] = None,
     what_if: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="MACHINE", help="Also say what this machine would change. Repeatable."
-        ),
+        typer.Option(metavar="MACHINE", help="Show the effect of adding this machine. Repeatable."),
     ] = None,
     machines: Annotated[bool, typer.Option("--machines", help="List the known machines.")] = False,
     as_json: Json = False,
@@ -124,7 +120,7 @@ def _wanted(names: list[str]) -> list[MachineSpec]:
     try:
         return [find_machine(name) for name in names]
     except ValueError as error:
-        raise UsageError(f"--what-if: {error}; `pxd plan --machines` lists all") from error
+        raise UsageError(f"--what-if: {error}; `pxd plan --machines` lists them") from error
 
 
 def _list_machines(*, as_json: bool) -> None:

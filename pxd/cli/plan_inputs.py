@@ -26,7 +26,7 @@ from pxd.wire import MAX_DEVICES
 def query_from_file(path: Path, model: str | None) -> PlanQuery:
     """Raises `UsageError`."""
     if model is None:
-        raise UsageError("--cluster needs a model to plan for: name it with --model")
+        raise UsageError("--cluster needs --model")
     try:
         cluster = parse_cluster(_read(path))
     except ValueError as error:
@@ -44,7 +44,9 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     live = client.get("/cluster/time-links", Planning, {})
     names = unique_names(live.names)
     if model is None and not live.model:
-        raise UsageError("no model is loaded: name one to plan for, as in `--model qwen3:8b`")
+        raise UsageError(
+            "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
+        )
     if model is None:
         spec, why = live.spec, live.why_no_images
         other = spec.cost if live.inputs.model.vision else spec.cost_with_vision
@@ -84,7 +86,7 @@ def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
     replace, own, other = msgspec.structs.replace, query.inputs.model, query.other_cost
     if other is None:
         if wanted:
-            raise UsageError(f"--vision is not possible: {query.why_no_images or NO_ENCODER}")
+            raise UsageError(f"cannot use --vision: {query.why_no_images or NO_ENCODER}")
         return query
     text, with_vision = (other, own) if own.vision else (own, other)
     if wanted is None and query.vision != "auto":
@@ -120,8 +122,8 @@ def _by_gpu(query: PlanQuery) -> PlanQuery:
     """Make an offer of each GPU of a cluster file, as a live node does. Raises `UsageError`."""
     if max(query.gpus.values(), default=0) >= MAX_DEVICES or sum(query.gpus.values()) > MAX_NODES:
         raise UsageError(
-            f"a node uses at most {MAX_DEVICES - 1} GPUs, and a plan {MAX_NODES}; "
-            "--strategy dp adds up the GPUs of each node instead"
+            f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
+            "dp treats each node's GPUs as one"
         )
     offers, labels = [], dict(query.labels)
     for whole in query.inputs.offers:
@@ -138,7 +140,7 @@ def _by_gpu(query: PlanQuery) -> PlanQuery:
             offers.append(msgspec.structs.replace(one, id=offer_id(whole.id, gpu), device=gpu))
             labels[offers[-1].id] = f"gpu:{gpu}"
         if "#" in whole.id or any(offer_id(whole.id, gpu) in query.gpus for gpu in range(1, gpus)):
-            raise UsageError(f"{whole.id!r}: with several GPUs, # in ids is reserved for them")
+            raise UsageError(f"{whole.id!r}: ids cannot contain # when a node has several GPUs")
     inputs = msgspec.structs.replace(query.inputs, offers=tuple(offers))
     return msgspec.structs.replace(query, inputs=inputs, labels=labels)
 
@@ -155,9 +157,7 @@ def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> Pl
     weights = usual.weight_share if weights is None else weights
     kv = usual.kv_share if kv is None else kv
     if weights + kv > 1:
-        raise UsageError(
-            f"--param-ratio {weights:g} and --kv-ratio {kv:g} together exceed the memory"
-        )
+        raise UsageError(f"--param-ratio {weights:g} and --kv-ratio {kv:g} add up to more than 1")
     shares = msgspec.structs.replace(usual, weight_share=weights, kv_share=kv)
     # What the shares leave stands for all overheads.
     offers = (msgspec.structs.replace(each, reserved=0, overhead=0) for each in query.inputs.offers)

@@ -32,7 +32,7 @@ GIVE_UP_AFTER_S = 5.0
 CONNECTS_S = 30.0
 
 NoWait = Annotated[
-    bool, typer.Option("--no-wait", help="Return at once; `pxd status` shows the progress.")
+    bool, typer.Option("--no-wait", help="Do not wait; `pxd status` shows the progress.")
 ]
 
 NUMBERS_EVERY_S = 30.0
@@ -95,7 +95,7 @@ def exit_on_ctrl_c() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        print("pxd: no longer watching; the cluster continues", file=sys.stderr)
+        print("pxd: stopped waiting; the cluster continues in the background", file=sys.stderr)
         raise typer.Exit(130) from None
 
 
@@ -135,15 +135,15 @@ def wait_for_peers(client: Client) -> None:
         if others(status):
             return ""
         if time.monotonic() > until:
-            why = "; ".join(map(clean, status.hints)) or "`pxd doctor` can find out why"
+            why = "; ".join(map(clean, status.hints)) or "run `pxd doctor` to find out why"
             raise CannotProceed(
-                "this machine has the cluster's key, but no connection with a member yet. It "
-                f"keeps trying: {why}"
+                "this machine has the cluster key but cannot connect to any other node yet. It "
+                f"will keep trying: {why}"
             )
-        return "connecting with the others"
+        return "connecting to the other nodes"
 
     status = wait(client, left, quiet=False)
-    print(f"This machine is in the cluster, with {listed(others(status))}.")
+    print(f"Joined the cluster with {listed(others(status))}.")
 
 
 @contextlib.contextmanager
@@ -186,4 +186,4 @@ def _loads(node: NodeView, stage: StageReport) -> str:
     name = f"{node.name} {node.label(stage.device)}".strip()
     who = f"{clean(name)} {layer_range(stage.start, stage.end)}"
     why = f" ({clean(stage.reason)})" if stage.reason else ""
-    return f"{who} loads, {stage.progress:.0%}{why}"
+    return f"{who} loading, {stage.progress:.0%}{why}"

@@ -19,20 +19,20 @@ from pxd.views.operation_types import Restarting
 from pxd.views.status_types import NodeView
 
 HELP = with_examples(
-    "Restart a node with the options that it was started with, where it runs now: in its "
-    "terminal, in the background or as a service. It then uses what `pxd config` has saved, and "
-    "the pxd that is installed now. As with `pxd stop`, other nodes take over first.",
+    "Restart a node in place, whether it runs in a terminal, in the background or as a service. "
+    "It keeps its command-line options, and picks up `pxd config` changes and updates. Other "
+    "nodes take over first. Also starts a stopped service.",
     ("pxd restart", "this machine's node"),
-    ("pxd restart ben", "another one"),
-    ("pxd restart --now", "without waiting for others"),
+    ("pxd restart ben", "another node"),
+    ("pxd restart --now", "do not wait for other nodes"),
 )
 
 
 def restart(
     name: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A name as in `pxd status`.")
+        str | None, typer.Argument(metavar="NODE", help="A name from `pxd status`.")
     ] = None,
-    now: Annotated[bool, typer.Option("--now", help="Do not wait for others.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Do not wait for other nodes.")] = False,
     data_dir: DataDir = None,
 ) -> None:
     try:
@@ -54,16 +54,18 @@ def restart(
         deadline = time.monotonic() + seconds
         while not (back := _back(client, begun, show)):
             if pid is not None and not is_running(pid):
-                raise CommandError(f"the node here has ended; `pxd logs{which}` says why")
+                raise CommandError(f"the local node exited; see `pxd logs{which}`")
             if time.monotonic() > deadline:
-                raise CommandError(f"{begun.node.name} is not back after {seconds:g} s; see {logs}")
+                raise CommandError(
+                    f"{begun.node.name} did not come back within {seconds:g} s; see {logs}"
+                )
             time.sleep(POLL_S)
-    print_wrapped(clean(f"{back.name} is back, with pxd {back.version}."))
+    print_wrapped(clean(f"{back.name} is back, running pxd {back.version}."))
     if begun.overridden:
         options = listed((f"--{clean(each)}" for each in begun.overridden), limit=16)
         print_wrapped(
-            f"It was started with {options}, which takes precedence over `pxd config`. To change "
-            "that, stop it and start it without, or run `pxd service install` again."
+            f"It was started with {options}, which overrides `pxd config`. To change that, stop "
+            "it and start it without those options, or run `pxd service install` again."
         )
 
 

@@ -13,13 +13,13 @@ import typer
 
 from pxd.cli import progress
 from pxd.cli.find_daemon import FOR_ROOT, NotRunning, read_daemon_file
-from pxd.cli.installation import SINGLE_FILE
 from pxd.cli.models.pin import pin
 from pxd.cli.options import CommandError, UsageError, fail, print_wrapped, with_examples
 from pxd.cli.service_managers import LEAVE_S, STARTS_S, ServiceManager, service_manager
 from pxd.cli.start import (
     CONTEXT,
     HELP_ALL,
+    SINGLE_FILE,
     BriefHelp,
     build_settings,
     command_line,
@@ -30,11 +30,11 @@ from pxd.cli.start import (
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
 
 INSTALL_HELP = with_examples(
-    "Run a node as a service, now and whenever this machine starts. Run by root, the service "
-    "belongs to the machine. Takes the options of `pxd start`; run it again to change them.",
-    ("pxd service install", "your node, with its keys and models"),
+    "Install and start a service that runs a node at boot. With sudo, it is a system-wide "
+    "service. Takes the options of `pxd start`; run it again to change them.",
+    ("pxd service install", "with your existing keys and models"),
     ("pxd service install --memory 8", "use at most 8 GiB"),
-    ("sudo pxd service install --join TICKET", "a node of the machine, in that cluster"),
+    ("sudo pxd service install --join TICKET", "system-wide, and join a cluster"),
 )
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
@@ -45,7 +45,7 @@ def _installed() -> ServiceManager:
     if not manager.definition.exists():
         if SERVICE_ADDRESS.exists() and os.getuid() != 0:
             raise CommandError(FOR_ROOT)
-        raise CommandError("there is no pxd service yet; `pxd service install` makes one")
+        raise CommandError("the service is not installed; run `pxd service install`")
     return manager
 
 
@@ -54,7 +54,9 @@ def install(context: typer.Context, **options: Any) -> None:
     machine = os.getuid() == 0 and sys.platform != "darwin"
     settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if machine else None)
     if settings.leave_timeout >= LEAVE_S:
-        raise UsageError(f"--leave-timeout: the system ends a service after {LEAVE_S} s")
+        raise UsageError(
+            f"--leave-timeout must be under {LEAVE_S} s, when the system kills the service"
+        )
     # The cluster remembers its models. This command would choose that one again at each start,
     # whatever people have chosen since.
     lasting = msgspec.structs.replace(settings, model=None)
@@ -62,8 +64,8 @@ def install(context: typer.Context, **options: Any) -> None:
     if machine and not all(path.stat().st_mode & 0o001 for path in Path(command[0]).parents):
         remedy = "install pxd with `sudo scripts/install`"
         if SINGLE_FILE:
-            remedy = "put it into /usr/local/bin"
-        fail(f"the service could not read {command[0]}: {remedy}")
+            remedy = "move it to /usr/local/bin"
+        fail(f"the service would not be able to read {command[0]}; {remedy}")
     manager = service_manager()
     if not manager.definition.exists():
         try:
@@ -72,13 +74,11 @@ def install(context: typer.Context, **options: Any) -> None:
             pass
         else:
             stop = f"pxd stop{data_dir_option(settings.data_dir)}"
-            fail(f"a node runs here already (process {pid}); end it with `{stop}` first")
+            fail(f"a node is already running (process {pid}); stop it first with `{stop}`")
     if settings.join:
         hide(settings.join)
     note = manager.install(command, settings.join)
-    print_wrapped(
-        "pxd runs as a service, and starts with this machine. `pxd status` shows the cluster."
-    )
+    print_wrapped("The service is running and will start at boot. `pxd status` shows the cluster.")
     if note:
         print_wrapped(note)
     if settings.model:
@@ -103,24 +103,22 @@ def await_node(manager: ServiceManager, data_dir: Path) -> None:
 install.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
     [CONTEXT, *(parameter for parameter in parameters() if parameter.name != "data_dir"), HELP_ALL]
 )
-app.command("install", cls=BriefHelp, help=INSTALL_HELP, short_help="Run a node as a service.")(
-    install
-)
+app.command(
+    "install", cls=BriefHelp, help=INSTALL_HELP, short_help="Install and start the service."
+)(install)
 
 
 @app.command("uninstall")
 def uninstall() -> None:
-    """Stop the service and remove it. Keys and models stay."""
+    """Stop and remove the service, keeping keys and models."""
     _installed().uninstall()
-    print_wrapped(
-        "The service has ended and is removed. Keys and models stay; `pxd start` uses them."
-    )
+    print_wrapped("Removed the service. Your keys and models are kept for `pxd start`.")
 
 
 @app.command("status")
 def status() -> None:
-    """Say whether the service runs. Exit code 0: it does."""
+    """Check that the service is running; exit code 0 if so."""
     manager = _installed()
     if (pid := manager.pid()) is None:
         fail(f"the service is not running; see `{manager.log_command}`. `pxd restart` starts it")
-    print(f"The service runs (process {pid}).")
+    print(f"The service is running (process {pid}).")

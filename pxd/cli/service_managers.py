@@ -106,9 +106,9 @@ def _run(*command: str) -> str:
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=180)
     except FileNotFoundError:
-        result = subprocess.CompletedProcess(command, 127, "", "there is no such command")
+        result = subprocess.CompletedProcess(command, 127, "", "command not found")
     except subprocess.TimeoutExpired:
-        result = subprocess.CompletedProcess(command, 124, "", "it did not end")
+        result = subprocess.CompletedProcess(command, 124, "", "timed out")
     if result.returncode:
         why = result.stderr.strip() or f"exit code {result.returncode}"
         raise CommandError(f"`{' '.join(command)}` failed: {why}")
@@ -149,8 +149,8 @@ class Systemd:
         try:
             _run(*self._systemctl, "daemon-reload")
         except CommandError as error:
-            remedy = "`pxd start --detach` runs a node until the machine restarts"
-            raise CommandError(f"systemd does not work here; {remedy}. {error}") from error
+            remedy = "use `pxd start --detach` instead"
+            raise CommandError(f"systemd is not available; {remedy}. {error}") from error
         if ticket:
             known = self._environment.read_text() if self._environment.exists() else ""
             lines = [line for line in known.splitlines() if not line.startswith("PXD_JOIN=")]
@@ -167,7 +167,7 @@ class Systemd:
             _run("loginctl", "enable-linger")
         except CommandError:
             command = f"sudo loginctl enable-linger {getpass.getuser()}"
-            return f"It runs only while you are logged in; to change that: `{command}`"
+            return f"It runs only while you are logged in. To change that, run `{command}`."
         return ""
 
     def restart(self) -> None:
@@ -202,7 +202,9 @@ class Launchd:
 
     def __init__(self, folder: Path = Path("/Library/LaunchDaemons")) -> None:
         is_root = os.getuid() == 0
-        self._sudo = [] if is_root else ["sudo", "-p", "Password of %u, for pxd's service: "]
+        self._sudo = (
+            [] if is_root else ["sudo", "-p", "Password for %u (to manage the pxd service): "]
+        )
         self._user = os.environ.get("SUDO_USER", "") if is_root else getpass.getuser()
         self._home = Path(f"~{self._user}").expanduser() if is_root else Path.home()
         self.definition = folder / f"{self.label}.plist"
@@ -235,8 +237,8 @@ class Launchd:
             try:
                 _run(*self._sudo, "install", "-m", "600", file.name, str(self.definition))
             except CommandError as error:
-                remedy = "`pxd start --detach` runs a node until the Mac restarts"
-                raise CommandError(f"this takes an administrator; {remedy}. {error}") from error
+                remedy = "without them, use `pxd start --detach`"
+                raise CommandError(f"this needs administrator rights; {remedy}. {error}") from error
         self.restart()
         return ""
 

@@ -19,11 +19,11 @@ from pxd.views.operation_types import SharingStatus
 from pxd.views.sharing import sharing_sentences
 
 HELP = with_examples(
-    "Open this node's API and page to the network, at once and after restarts. Every client then "
-    "needs a key, also programs on this machine; your own pxd commands need none.",
+    "Open this node's API and web page to the network, now and after restarts. All clients then "
+    "need an API key, including programs on this machine. Your own pxd commands do not.",
     ("pxd share", "then `pxd key create NAME` for each person"),
     ("pxd share --status", "show whether it is shared, and where"),
-    ("pxd share --off", "only this machine again; running answers finish"),
+    ("pxd share --off", "stop sharing; running requests finish"),
     ("pxd share --url https://anna.tail1234.ts.net", "through a proxy, such as `tailscale serve`"),
 )
 
@@ -35,19 +35,21 @@ def share(
         typer.Option(
             "--url",
             metavar="URL",
-            help="Others reach the API at this URL, through a proxy. This asks for keys and puts "
-            "the URL into their links, but opens no port.",
+            help="The URL of a proxy in front of this node. Requires API keys and uses this URL "
+            "in their links, but opens no port.",
         ),
     ] = None,
-    only_show: Annotated[bool, typer.Option("--status", help="Change nothing.")] = False,
+    only_show: Annotated[
+        bool, typer.Option("--status", help="Show whether the node is shared.")
+    ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
     if off + only_show + (url is not None) > 1:
-        raise UsageError("give only one of --off, --url and --status")
+        raise UsageError("use only one of --off, --url and --status")
     if url == "":
-        raise UsageError("--url is empty; `pxd share --off` forgets a URL")
+        raise UsageError("--url is empty; to remove the URL, use `pxd share --off`")
     client = Client(node, data_dir)
     if only_show:
         status = client.control("sharing", SharingStatus)
@@ -60,7 +62,7 @@ def share(
         raise CommandError(f"{sentences[0]} {sentences[-1]}")
     which = data_dir_option(data_dir) if data_dir else ""
     if status.shared and status.needs_key:
-        sentences += ["", f"`pxd key create NAME{which}` makes a key, with a link and a QR code."]
+        sentences += ["", f"`pxd key create NAME{which}` creates a key, with a link and a QR code."]
     if status.shared and not status.http:
         sentences.append(f"It stays shared after restarts, until `pxd share --off{which}`.")
     say(status, "\n".join(sentences), as_json=as_json)

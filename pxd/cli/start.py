@@ -12,13 +12,11 @@ from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 import typer
-from typer.core import TyperCommand
 
 from pxd.cli import welcome
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
-from pxd.cli.installation import command_path
-from pxd.cli.options import UsageError, fail, with_examples
+from pxd.cli.options import PlainHelp, UsageError, fail, with_examples
 from pxd.process import log_output, open_files, self_restart
 from pxd.settings import (
     DEFAULT_HTTP,
@@ -39,6 +37,8 @@ from pxd.settings import (
 from pxd.units import parse_layers
 from pxd.views.status_types import Started
 
+SINGLE_FILE = os.environ.get("PXD_FILE")
+"""Set if this pxd came out of a single file."""
 _JOIN = "PXD_JOIN"
 _COMMON = {
     *("model", "join", "detach", "memory", "name", "devices", "keep_alive"),
@@ -52,7 +52,7 @@ HELP = with_examples(
     ("pxd start --detach", "run in the background"),
     ("pxd start --join TICKET", "join a cluster"),
     ("pxd start --memory 8GB", "use at most 8 GB"),
-    ("pxd start --model qwen3:8b", "also pin this model"),
+    ("pxd start --model qwen3:8b", "start with this model pinned"),
 )
 
 CRASHED = "the node has crashed; this is a bug in pxd"
@@ -65,17 +65,11 @@ _DETACH = inspect.Parameter(
 )
 
 
-class BriefHelp(TyperCommand):
+class BriefHelp(PlainHelp):
     """A command whose `--help` shows the common options, and `--help-all` the others too."""
 
-    def format_options(self, ctx: Any, formatter: Any) -> None:
-        sections: dict[str, list[Any]] = {"Options": [], "Advanced options": []}
-        for parameter in self.get_params(ctx):
-            title = "Options" if parameter.name in _COMMON else "Advanced options"
-            sections[title].append(parameter.get_help_record(ctx))
-        for title in sections if ctx.meta.get("help_all") else ["Options"]:
-            with formatter.section(title):
-                formatter.write_dl(sections[title])
+    def section_of(self, ctx: Any, option: str | None) -> str:
+        return "Options" if option in _COMMON else "Advanced options" * ("help_all" in ctx.meta)
 
 
 def _print_all_help(context: typer.Context, wanted: bool) -> None:
@@ -140,7 +134,7 @@ def config_option(name: str) -> tuple[str, Any, Option]:
         raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
     if name not in known:
         [near] = difflib.get_close_matches(name, known, 1, 0.0)
-        raise UsageError(f"there is no setting {name!r}; the nearest is {near!r}")
+        raise UsageError(f"unknown option {name!r}; did you mean {near!r}?")
     return known[name]
 
 
@@ -205,7 +199,7 @@ def _check_range(option: Option, value: float) -> None:
 def _node_name(value: str) -> str:
     name = value.strip()
     if not 0 < len(name) <= 64 or not name.isprintable():
-        raise ValueError("a name has 1 to 64 printable characters")
+        raise ValueError("must be 1 to 64 printable characters")
     return name
 
 
@@ -224,7 +218,7 @@ def resolve_model(value: str) -> str:
         if files and not (path / "config.json").is_file():
             if len(files) > 1:
                 names = ", ".join(file.name for file in files[:8])
-                raise ValueError(f"{value!r} has several models, so name one: {names}")
+                raise ValueError(f"{value!r} contains several models; choose one: {names}")
             # In the hub's cache it is a link to a file named by its hash.
             return str(files[0].absolute())
         return str(path.resolve())
@@ -232,7 +226,7 @@ def resolve_model(value: str) -> str:
         return str(path.absolute())
     is_file = value.endswith(GGUF) and ":" not in value
     if not value or value.startswith((".", "~", "/")) or is_file:
-        raise ValueError(f"there is no directory and no GGUF file {value!r}")
+        raise ValueError(f"no such directory or GGUF file: {value!r}")
     return value
 
 
@@ -254,7 +248,7 @@ def build_settings(**options: Any) -> Settings:
         options[name] = _checked(f"--{name}", complete, options.get(name))
     _checked("--join", Ticket.parse, options.get("join"))
     if options.get("tls_key") and not options.get("tls_cert"):
-        raise UsageError("--tls-key: the certificate is missing, which --tls-cert names")
+        raise UsageError("--tls-key needs --tls-cert")
     settings = Settings(
         **options
         | {
@@ -269,17 +263,17 @@ def build_settings(**options: Any) -> Settings:
     )
     _checked("--layers", parse_layers, settings.layers)
     if settings.is_endpoint and settings.layers:
-        raise UsageError("--layers: with --memory 0, this machine holds no layers")
+        raise UsageError("--layers cannot be used with --memory 0")
     if settings.is_endpoint and settings.max_requests:
         raise UsageError(
-            "--max-requests: it limits machines that run layers, and --memory 0 runs none; "
-            "`pxd key create --parallel N` limits clients"
+            "--max-requests cannot be used with --memory 0; to limit a client, use `pxd key "
+            "create NAME --parallel N`"
         )
     _checked("--announce", parse_announced, settings.announce)
     _checked("--trusted-link", parse_trusted_links, settings.trusted_link)
     _checked("--devices", parse_devices, settings.devices)
     if settings.is_endpoint and settings.tensor_parallel > 1:
-        raise UsageError("--tp: with --memory 0, this machine holds no layers")
+        raise UsageError("--tp cannot be used with --memory 0")
     return settings
 
 
@@ -298,7 +292,8 @@ def command_line(settings: Settings, given: Container[str] = ()) -> list[str]:
     usual: dict[str, object] = {"join": settings.join, "name": default_name()}
     if not data_dir_option(settings.data_dir):
         usual["data_dir"] = settings.data_dir
-    command = [command_path(), "start"]
+    # Both paths stay valid after an update.
+    command = [SINGLE_FILE or str(Path(sys.executable).with_name("pxd")), "start"]
     for name, hint in get_type_hints(Settings, include_extras=True).items():
         value = getattr(settings, name)
         yes, _, no = _flag(name, hint.__metadata__[0]).partition("/")
@@ -350,7 +345,7 @@ def _check(settings: Settings, overridden: Container[str]) -> None:
 
 
 def _started(settings: Settings, started: Started) -> None:
-    end = "Ctrl-C leaves the cluster; a second one does not wait for others."
+    end = "Press Ctrl-C to stop, or twice to stop without waiting for other nodes."
     welcome.welcome(settings, started, end)
 
 

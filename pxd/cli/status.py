@@ -20,11 +20,10 @@ from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import GREY, RED
 
 HELP = with_examples(
-    "Show the cluster as a node sees it: nodes, leader, models, and who holds which layers.",
-    ("pxd status", "once"),
-    ("pxd status --watch", "live, until Ctrl-C"),
-    ("pxd status --json", "machine-readable output"),
-    ("pxd status --node http://ben:8470", "as another node sees it"),
+    "Show the cluster's machines and models, and which machine runs which layers.",
+    ("pxd status", ""),
+    ("pxd status --watch", "refresh until Ctrl-C"),
+    ("pxd status --node http://ben:8470", "ask another node"),
 )
 
 WATCH_EVERY_S = 1.0
@@ -81,9 +80,9 @@ def _watch_screen(client: Client) -> None:
         for found in _every_second(client):
             if not isinstance(found, CommandError):
                 shown, gone_since = Overview(found), 0.0
-                live.update(Group(shown, Text("\nCtrl-C ends", GREY)), refresh=True)
+                live.update(Group(shown, Text("\nPress Ctrl-C to quit", GREY)), refresh=True)
                 continue
             gone_since = gone_since or time.monotonic()
             seconds = time.monotonic() - gone_since
-            warning = Text(f"\n✗ {found}\n  trying again; gone for {seconds:.0f} s", RED)
+            warning = Text(f"\n✗ {found}\n  retrying; unreachable for {seconds:.0f} s", RED)
             live.update(Group(Styled(shown, "dim"), warning), refresh=True)

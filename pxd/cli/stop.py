@@ -31,7 +31,7 @@ POLL_S = 0.2
 def stop(
     model: Annotated[
         str | None,
-        typer.Argument(metavar="[MODEL]", help="A name from `pxd ps`."),
+        typer.Argument(metavar="MODEL", help="A name from `pxd ps`."),
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="Do not wait.")] = False,
     node: Node = None,
@@ -47,7 +47,7 @@ def stop(
     with progress.shown() as show:
         while found.pid is not None and is_running(found.pid):
             if time.monotonic() > deadline:
-                fail(f"the daemon is still leaving after {seconds:g} s; `pxd logs` says why")
+                fail(f"the node is still shutting down after {seconds:g} s; see `pxd logs`")
             with suppress(CommandError):  # Once it has left, it no longer answers.
                 if text := waiting_for(client.status()):
                     show(text)

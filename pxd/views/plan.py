@@ -85,6 +85,7 @@ class PlanView:
             if plan.spares:
                 rows = [(self._name(each.node), _standby(each)) for each in plan.spares]
                 yield from _section("spare", rows)
+            yield from self._running()
             yield from self._grouping()
         else:
             reason = explain_shortage(plan.shortage, self._query.names)
@@ -100,6 +101,15 @@ class PlanView:
         elif rows and plan.shortage is None:
             many = "" if self._is_for_latency else ", for many requests at once"
             yield Padding.indent(Text(f"{_GAINS}{many}.", AMBER), _INDENT)
+
+    def _running(self) -> RenderResult:
+        """The cluster's pipelines that the plan lacks: they move only for a clear gain."""
+        planned = {pipeline.placement for pipeline in self._plan.pipelines}
+        for placement, speed in (self._query.measured or {}).items():
+            if placement not in planned:
+                stages = (f"{self._name(node)} {layer_range(a, b)}" for node, a, b in placement)
+                lines = [" → ".join(stages), *(format_speed(speed) if speed else ())]
+                yield from _section("running now", [(line, "") for line in lines])
 
     def _grouping(self) -> RenderResult:
         """What groups gain, or would gain over other links."""
@@ -134,6 +144,8 @@ class PlanView:
         """Words for the pipeline's heading, and lines to follow it."""
         if self._query.measured is not None:
             speed = self._query.measured.get(pipeline.placement)
+            if self._query.measured and pipeline.placement not in self._query.measured:
+                return ["differs from what is running"]
             return ["measured:", *format_speed(speed)] if speed else ["speed not measured yet"]
         peak = f"{rate(estimate.tokens_per_s)} tokens/s with {plural(estimate.requests, 'request')}"
         alone = f"{rate(1 / max(estimate.token_s, 1e-9))} tokens/s"
@@ -230,6 +242,8 @@ class PlanView:
             return "fits" if self._is_live else f"fits, {speed}"
         percent = candidate.percent
         change = f"{percent:+d}%" if percent else "no more than now"
+        if percent >= 200:
+            change = f"{1 + percent / 100:.0f} times as fast"
         if candidate.pipelines > 1 == len(self._plan.pipelines):
             change += f", {candidate.pipelines} pipelines"
         return change if self._is_live else f"{speed} ({change})"

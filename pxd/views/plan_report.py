@@ -49,8 +49,8 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """The labels of the devices of nodes that have several, by their offers' ids."""
     gpus: Mapping[str, int] = {}
     """How many GPUs each offer of a cluster file adds up."""
-    measured: Mapping[Placement, SpeedMetrics] | None = None
-    """The speeds of a live cluster's pipelines. None if the machines are those of a file."""
+    measured: Mapping[Placement, SpeedMetrics | None] | None = None
+    """The running pipelines, with their speeds if known. None for the machines of a file."""
     other_cost: ModelCost | None = None
     why_no_images: str = ""
     vision: str = "auto"

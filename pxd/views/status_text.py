@@ -102,6 +102,9 @@ class StatusText:
         yield from _clause(going, "is being drained", "are being drained")
         leaving = [self.name(node.id) for node in live if node.leaving]
         yield from _clause(leaving, "is stopping", "are stopping")
+        versions = {"", *(node.version for node in live if node.id == status.self_id)}
+        other = [self.name(node.id) for node in live if node.version not in versions]
+        yield from _clause(other, "runs a different pxd version", "run a different pxd version")
 
     def count(self) -> str:
         nodes = self._status.nodes

@@ -456,6 +456,8 @@ class Recommendation(msgspec.Struct, frozen=True):
     """What it is for, if it is no chat model."""
     vision: bool = False
     """Whether it sees images. Not if it would fit only without its vision encoder."""
+    is_dequantized: bool = False
+    """Whether an executor would dequantize its weights, so that they take more than `size`."""
 
 
 MAX_FOUND = 50

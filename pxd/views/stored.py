@@ -67,7 +67,7 @@ class ListedModel(msgspec.Struct, frozen=True):
         if self.planned and self.planned.state in ("failed", "waiting", "no_memory", "interrupted"):
             return self.planned.reason
         if (added := self.added) and added.state != "here":
-            here = f"{added.progress:.0%} here" if added.state == "fetching" else ""
+            here = f"{added.progress:.0%} downloaded" if added.state == "fetching" else ""
             return ", ".join(filter(None, (here, added.reason)))
         if self.state == "incomplete":
             return "files are missing; `pxd pull` fetches the rest, `pxd rm` frees the space"

@@ -15,7 +15,7 @@ def test_a_key_lets_the_command_in_from_elsewhere(
 ) -> None:
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
         write_daemon_file(default_instance, server.url)
-        assert "There are no API keys" in pxd("key", "list").stdout
+        assert "No API keys" in pxd("key", "list").stdout
         made = pxd("key", "create", "laura", "--expires", "7d", "--models", "demo, x")
         assert made.exit_code == 0, made.stderr
         assert "Not confirmed yet by carl" in made.stdout

@@ -116,7 +116,7 @@ def test_failures_in_plain_words(server: LiveServer) -> None:
     server.__exit__()
     result = pxd("run", "--node", server.url, "demo", "hi")
     assert result.exit_code == 1
-    assert "no pxd daemon answers" in result.stderr
+    assert "cannot connect" in result.stderr
 
 
 def test_a_server_that_ends_mid_stream(server: LiveServer) -> None:
@@ -245,7 +245,7 @@ def test_a_conversation_at_a_terminal(server: LiveServer, terminal: Terminal, ph
     terminal.expect("3 tokens")
     terminal.expect("> ")
     terminal.type("/clear\n")
-    terminal.expect("A new conversation")
+    terminal.expect("a new conversation.")
     terminal.expect("> ")
     server.daemon.ingress.scripts.append([GenerationFailed("all heads are gone")])
     terminal.type("again\n")
@@ -274,7 +274,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
 ) -> None:
     terminal.expect("> ")
     terminal.type("\x03")
-    terminal.expect("Ctrl-D leaves")
+    terminal.expect("Ctrl-D to exit")
     terminal.expect("> ")
     terminal.type("\x1b[200~one\ntwo\x1b[201~")
     terminal.type("\r")
@@ -314,5 +314,5 @@ def test_waiting_at_a_terminal_can_be_stopped(server: LiveServer, terminal: Term
 def test_a_conversation_needs_a_daemon(server: LiveServer) -> None:
     server.__exit__()
     with closing(Terminal("run", "--node", server.url)) as terminal:
-        terminal.expect("no pxd daemon answers")
+        terminal.expect("cannot connect")
         assert terminal.process.wait(DEADLINE_S) == 1

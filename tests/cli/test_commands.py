@@ -51,7 +51,7 @@ def test_status_without_a_daemon(server: LiveServer) -> None:
     assert result.exit_code == 1
     assert result.stdout == ""
     assert result.stderr.count("\n") == 1
-    assert f"no pxd daemon answers at {server.url}" in result.stderr
+    assert f"cannot connect to {server.url}" in result.stderr
 
 
 def test_something_else_answers(server: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,7 +61,7 @@ def test_something_else_answers(server: LiveServer, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(server.daemon, "status_with_speeds", status)
     result = pxd("status", "--node", server.url)
     assert result.exit_code == 1
-    assert "is not a pxd daemon of this version" in result.stderr
+    assert "is not a pxd node" in result.stderr
 
 
 def test_status_as_a_process(server: LiveServer) -> None:
@@ -117,11 +117,11 @@ def test_control_needs_the_token_of_that_daemon(
 ) -> None:
     result = pxd(*arguments, "--node", server.url)
     assert result.exit_code == 1
-    assert "as the user that runs the daemon, with --data-dir" in result.stderr
+    assert "as the user who started it, with --data-dir" in result.stderr
     write_daemon_file(default_instance, "http://127.0.0.1:1")
     result = pxd(*arguments, "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
-    assert f"{server.url} is not the daemon of {default_instance}" in result.stderr
+    assert f"{server.url} is not the node that uses {default_instance}" in result.stderr
     write_daemon_file(default_instance, server.url, token="of another incarnation")
     result = pxd(*arguments)
     assert result.exit_code == 1
@@ -139,7 +139,7 @@ def test_a_daemon_file_of_somebody_else(
     monkeypatch.setattr(Path, "read_bytes", refuse)
     result = pxd("ticket")
     assert result.exit_code == 1
-    assert "Permission denied; run this as the user that runs the daemon" in result.stderr
+    assert "Permission denied; run this as the user who started the node" in result.stderr
 
 
 def test_ticket_without_a_daemon(default_instance: Path) -> None:
@@ -147,7 +147,7 @@ def test_ticket_without_a_daemon(default_instance: Path) -> None:
     (default_instance / "cluster.key").write_bytes(bytes(32))
     result = pxd("ticket")
     assert result.exit_code == 1
-    assert "the daemon has to run" in result.stderr
+    assert "must be running" in result.stderr
     assert f"pxd start --data-dir {default_instance}" in result.stderr
 
 
@@ -182,7 +182,7 @@ def test_stop_does_not_wait_forever(
     result = pxd("stop", "--now")
     assert server.daemon.at_once
     assert result.exit_code == 1
-    assert "still leaving" in result.stderr
+    assert "still shutting down" in result.stderr
 
 
 def test_stop_says_what_is_waited_for(

@@ -48,14 +48,14 @@ def test_the_command_line_beats_the_file_and_the_file_the_defaults(
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (("memroy", "8"), "there is no setting 'memroy'; the nearest is 'memory'"),
+        (("memroy", "8"), "unknown option 'memroy'; did you mean 'memory'"),
         (("memory", "much"), "memory: 'much' is not a size"),
         (("memory", "2e6"), "not between"),
         (("mdns", "perhaps"), "mdns: 'perhaps' is not true or false"),
         (("executor", "cuda"), "executor: 'cuda' is not auto or mlx or torch or sglang"),
         (("http", "a b"), "not HOST:PORT"),
         (("tp", "9"), "not between 1 and 8"),
-        (("join", "pxd1"), "there is no setting 'join'"),
+        (("join", "pxd1"), "unknown option 'join'"),
         (("model", "demo"), "use `pxd pin MODEL`"),
     ],
 )
@@ -71,7 +71,7 @@ def test_what_start_would_refuse_is_not_kept(
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("memroy = 8", "nearest is 'memory'"),
+        ("memroy = 8", "did you mean 'memory'"),
         ("memory = true", "not a number"),
         ("memory = -1", "not between"),
         ("memory =", "config.toml: "),

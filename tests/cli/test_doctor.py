@@ -120,7 +120,7 @@ def test_a_daemon_that_died(alone: list[tuple[Path, Finding, bool]], tmp_path: P
     assert pxd("doctor", "--data-dir", str(tmp_path / "anna")).exit_code == 1
     [(directory, first, _)] = alone
     assert directory == tmp_path / "anna"
-    assert "ended unexpectedly" in first.text
+    assert "exited unexpectedly" in first.text
 
 
 def test_a_daemon_that_hangs(
@@ -158,5 +158,5 @@ def test_without_a_daemon_for_real(default_instance: Path) -> None:
     assert result.returncode == 1, result.stderr
     findings = json.loads(result.stdout)["findings"]
     assert findings[0]["check"] == "daemon"
-    assert "no node runs" in findings[0]["text"]
+    assert "no node is running" in findings[0]["text"]
     assert {"firewall", "multicast", "disk", "executor"} <= {each["check"] for each in findings}

@@ -34,7 +34,7 @@ def test_a_node_is_named_by_url_or_host_and_port(node: str, url: str) -> None:
 
 @pytest.mark.parametrize("node", ["", "ftp://x", "http://", "x:99999", "x:0", "[::1:8470", ":80"])
 def test_what_is_no_url(node: str) -> None:
-    with pytest.raises(NoDaemon, match="looks like http://"):
+    with pytest.raises(NoDaemon, match="something like http://"):
         as_url(node)
 
 
@@ -55,7 +55,7 @@ def test_no_daemon(default_instance: Path) -> None:
 
 def test_a_daemon_that_died(default_instance: Path) -> None:
     write_daemon_file(default_instance, "http://127.0.0.1:1", ended_pid())
-    with pytest.raises(NotRunning, match="ended unexpectedly"):
+    with pytest.raises(NotRunning, match="exited unexpectedly"):
         find_daemon(None, None)
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.tools import write_daemon_file
+
 COMMAND = """
 import sys
 sys.prefix = sys.argv.pop(1)
@@ -62,12 +64,18 @@ def test_uninstall_asks_about_keys_and_models(home: Path, typed: str, kept: bool
     assert (root / "data/node.key").exists() == kept
 
 
+def test_uninstall_stops_nothing_without_consent(home: Path) -> None:
+    write_daemon_file(home.parent.parent / "data", "http://127.0.0.1:1")
+    result = pxd(home, "uninstall", typed="n\n")
+    assert ("Stop it?" in result.stdout, result.returncode, home.exists()) == (True, 1, True)
+
+
 def test_what_something_else_installed_is_left_alone(home: Path) -> None:
     (home / "source").unlink()
     for command in ("update", "uninstall"):
         result = pxd(home, command)
         assert result.returncode == 1
-        assert "did not make" in result.stderr
+        assert "was not created by" in result.stderr
     assert (home / "env").exists()
 
 
@@ -79,5 +87,5 @@ def test_a_single_file_is_left_to_its_owner(home: Path, monkeypatch: pytest.Monk
     assert "replace /usr/local/bin/pxd" in result.stderr
     result = pxd(home, "uninstall", "--keep")
     assert result.returncode == 0, result.stderr
-    assert "/usr/local/bin/pxd is all that is left" in result.stdout
+    assert "delete /usr/local/bin/pxd" in result.stdout
     assert not home.exists()

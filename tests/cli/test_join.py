@@ -58,8 +58,8 @@ def test_a_node_that_runs_moves(
     assert result.exit_code == 0, result.stderr
     assert asked == [("482190371", ("192.0.2.7", 8471))]
     assert server.daemon.joined == TICKET
-    assert "in the cluster, with ben" in result.stdout
-    assert "beware of 10.0.0.9" in result.stderr
+    assert "Joined the cluster with ben" in result.stdout
+    assert "warning: 10.0.0.9" in result.stderr
 
 
 def test_no_code_is_used_up_by_a_machine_with_company(
@@ -68,7 +68,7 @@ def test_no_code_is_used_up_by_a_machine_with_company(
     write_daemon_file(default_instance, server.url)
     result = pxd("join", "482190371")
     assert result.exit_code == 1
-    assert "in a cluster already, with ben" in result.stderr
+    assert "already in a cluster with ben" in result.stderr
     assert not asked
 
 
@@ -80,7 +80,7 @@ def test_a_code_that_fails_starts_and_saves_nothing(
     result = pxd("join", "111-111-111", "--at", "::1", "--memory", "0")
     assert not (default_instance / "config.toml").exists()
     assert (result.exit_code, result.stdout) == (1, "")
-    assert "this machine has not joined: the code is wrong" in result.stderr
+    assert "could not join: the code is wrong" in result.stderr
     assert asked == [("111111111", ("::1", 8471))]
 
 
@@ -102,7 +102,7 @@ def test_who_has_the_key_but_no_connection_is_warned(
     leave_alone(server)
     result = pxd("join", "482190371")
     assert result.exit_code == 1
-    assert "no connection with a member yet. It keeps trying: a firewall" in result.stderr
+    assert "any other node yet. It will keep trying: a firewall" in result.stderr
 
 
 def test_an_invitation_shows_the_code_and_how_it_ended(
@@ -110,7 +110,10 @@ def test_an_invitation_shows_the_code_and_how_it_ended(
 ) -> None:
     write_daemon_file(default_instance, server.url)
     assert '"code": "482190371"' in pxd("invite", "--json").stdout
-    for state, words in (("expired", "nobody joined"), ("void", "wrong ones came from 10.0.0.9")):
+    for state, words in (
+        ("expired", "the code expired"),
+        ("void", "wrong attempts from 10.0.0.9"),
+    ):
         monkeypatch.setattr(
             server.daemon,
             "invited",

@@ -75,7 +75,7 @@ def test_what_is_missing_is_named(node: LiveServer, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
     assert "`npm install -g @openai/codex`" in pxd("launch", "codex").stderr
     assert f"{node.url}/v1" in pxd("launch", "codex", "--print").stdout
-    assert "only for claude, codex" in pxd("launch", "emacs").stderr
+    assert "choose from claude, codex" in pxd("launch", "emacs").stderr
     assert "'other'" in pxd("launch", "codex", "--print", "--model", "other").stderr
 
 

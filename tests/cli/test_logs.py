@@ -16,13 +16,13 @@ from .tools import pxd
 def test_the_log_is_there_without_a_node_and_cannot_drive_the_terminal(
     default_instance: Path,
 ) -> None:
-    assert "there is no log" in pxd("logs").stderr
+    assert "pxd.log does not exist" in pxd("logs").stderr
     (default_instance / "pxd.log").write_bytes(b"one\ntwo \x1b[2J\r\xff\nthree\n")
     (default_instance / "config.toml").write_text('name = "anna"')
     for node in ((), ("anna",)):
         result = pxd("logs", "-n", "2", *node)
         assert (result.exit_code, result.stdout) == (0, "two \ufffd[2J\ufffd\ufffd\nthree\n")
-        assert "no node runs here now" in result.stderr
+        assert "no node is running here;" in result.stderr
     assert "start one with `pxd start" in pxd("logs", "ben").stderr
 
 

@@ -374,7 +374,7 @@ def test_a_daemon_without_a_plan(server: LiveServer) -> None:
 def test_no_daemon() -> None:
     result = pxd("plan")
     assert (result.exit_code, result.stdout) == (1, "")
-    assert "no node runs" in result.stderr
+    assert "no node is running" in result.stderr
 
 
 def test_the_catalogue() -> None:
@@ -398,10 +398,10 @@ def test_as_a_process(tmp_path: Path) -> None:
 
 def test_the_help_says_what_is_usual() -> None:
     text = " ".join(pxd("plan", "--help").stdout.replace("│", "").split())
-    assert f"by default {CLASSIC_RATIOS.weight_share:g}" in text
-    assert f"by default {CLASSIC_RATIOS.kv_share:g}" in text
-    assert "gigabytes a second" in text
-    assert "All of that memory is used" in text
+    assert f"Default: {CLASSIC_RATIOS.weight_share:g}" in text
+    assert f"Default: {CLASSIC_RATIOS.kv_share:g}" in text
+    assert "gigabytes per second" in text
+    assert "All of their memory is assumed to be free" in text
 
 
 @pytest.mark.parametrize(("context", "tokens"), [("auto", 8192), ("8k", 8192), ("16k", 16384)])

@@ -101,7 +101,7 @@ def test_a_model_file(refusal: Refusal, model: Any, line: str) -> None:
         (["--param-ratio", "1.5"], "--param-ratio must be above 0 and at most 1, not 1.5"),
         (["--param-ratio", "nan"], "--param-ratio must be above 0 and at most 1, not nan"),
         (["--kv-ratio", "-1"], "--kv-ratio must be above 0 and at most 1, not -1"),
-        (["--param-ratio", "0.9"], "--param-ratio 0.9 and --kv-ratio 0.2 together exceed"),
+        (["--param-ratio", "0.9"], "--param-ratio 0.9 and --kv-ratio 0.2 add up to more"),
         (["--what-if", "rtx-4900"], "--what-if: there is no machine 'rtx-4900' in the catalogue"),
         (["--what-if", "t4"] * 9, "--what-if: at most 8 machines at once"),
         (["--cluster", "nowhere.json"], "cannot read nowhere.json: No such file or directory"),
@@ -120,7 +120,7 @@ def test_options(refusal: Refusal, options: list[str], line: str) -> None:
 def test_a_cluster_file_needs_a_model() -> None:
     result = pxd("plan", "--cluster", "home.json")
     assert (result.exit_code, result.stdout) == (2, "")
-    assert result.stderr == ("pxd: --cluster needs a model to plan for: name it with --model\n")
+    assert result.stderr == ("pxd: --cluster needs --model\n")
 
 
 def test_an_unknown_strategy() -> None:

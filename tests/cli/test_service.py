@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli import installation, service
+from pxd.cli import service, start
 from pxd.cluster.records import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer
@@ -85,7 +85,7 @@ def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(
 def test_a_service_starts_the_single_file_and_not_what_it_unpacked(
     manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(installation, "SINGLE_FILE", "/usr/local/bin/pxd")
+    monkeypatch.setattr(start, "SINGLE_FILE", "/usr/local/bin/pxd")
     assert pxd("service", "install").exit_code == 0
     assert manager.command[:2] == ["/usr/local/bin/pxd", "start"]
 

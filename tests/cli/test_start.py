@@ -120,7 +120,7 @@ def test_the_welcome(node: FakeNode, default_instance: Path) -> None:
     assert "node anna is up" in output
     assert "http://127.0.0.1:8470/v1" in output
     assert f"pxd status --data-dir {default_instance}" in output
-    assert "demo, a toy" in output
+    assert "demo, a tiny" in output
     assert "pxd run qwen3:8b" in output
     spaced = pxd("start", "--data-dir", f"{default_instance}/my node").stdout
     assert f"pxd invite --data-dir '{default_instance}/my node'" in spaced
@@ -223,8 +223,8 @@ def test_an_interrupt_before_the_daemon_is_up(node: FakeNode) -> None:
         ("--name", "", "1 to 64"),
         ("--name", "a\x1b[31m", "1 to 64"),
         ("--name", "x" * 65, "1 to 64"),
-        ("--model", "./nowhere", "no directory"),
-        ("--model", "", "no directory"),
+        ("--model", "./nowhere", "no such directory"),
+        ("--model", "", "no such directory"),
     ],
 )
 def test_bad_values_end_early_with_one_line(
@@ -258,7 +258,7 @@ def test_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file.touch()
     assert resolve_model("org/tiny.gguf") == resolve_model("org") == str(file)
     assert resolve_model("Qwen/Qwen3-8B") == "Qwen/Qwen3-8B"
-    with pytest.raises(ValueError, match="no directory"):
+    with pytest.raises(ValueError, match="no such directory"):
         resolve_model("~/nowhere")
 
 

@@ -17,12 +17,12 @@ from pxd.cli.options import DataDir, Json, Node, with_examples
 from pxd.wire import MAX_CONTEXT
 
 HELP = with_examples(
-    "Measure throughput, time to first token (TTFT) and inter-token latency (ITL) of the running "
-    "cluster, or of any OpenAI-compatible server. Without options for the load, it measures one "
-    "stream, several streams and a long prompt, in about a minute. Ctrl-C prints what it has. "
-    "Exit code 1: a request failed.",
-    ("pxd bench", "the standard loads"),
-    ("pxd bench --streams 8", "8 requests at all times"),
+    "Measure throughput, time to first token (TTFT) and inter-token latency (ITL) of this "
+    "cluster or any OpenAI-compatible server. By default it runs one stream, several streams and "
+    "a long prompt, which takes about a minute. Ctrl-C prints the results so far. Exits with 1 "
+    "if a request fails.",
+    ("pxd bench", "the default workloads"),
+    ("pxd bench --streams 8", "8 concurrent requests"),
     ("pxd bench --rate 0.5 --duration 120", "a request every 2 s on average"),
     ("pxd bench --agent", "a coding agent's session; on a CPU, add --context 8192"),
     ("pxd bench --conversations chats.jsonl --streams 4", "your own prompts"),
@@ -32,7 +32,7 @@ HELP = with_examples(
 
 def _positive(value: float | None) -> float | None:
     if value is not None and not 0 < value < math.inf:
-        raise typer.BadParameter("it must be a number above 0")
+        raise typer.BadParameter("must be greater than 0")
     return value
 
 
@@ -49,31 +49,30 @@ def _number(metavar: str, text: str) -> typer.models.OptionInfo:
 
 
 def bench(
-    streams: Annotated[
-        int | None, _count("Keep N requests running; 1 by default.", most=1024)
-    ] = None,
+    streams: Annotated[int | None, _count("Concurrent requests. Default: 1.", most=1024)] = None,
     rate: Annotated[
-        float | None, _number("R", "Instead, send R requests a second, as Poisson arrivals.")
+        float | None, _number("R", "Requests per second (Poisson arrivals), instead of --streams.")
     ] = None,
-    requests: Annotated[int | None, _count("Send N requests in all.")] = None,
+    requests: Annotated[int | None, _count("Total number of requests.")] = None,
     duration: Annotated[
         float | None,
-        _number("S", f"Send for S seconds, then await the answers; {DURATION_S:g} by default."),
+        _number("S", f"Send requests for S seconds. Default: {DURATION_S:g}."),
     ] = None,
     prompt_tokens: Annotated[
-        int | None, _count(f"Tokens of each random prompt; {PROMPT_TOKENS} by default.")
+        int | None, _count(f"Tokens per prompt. Default: {PROMPT_TOKENS}.")
     ] = None,
     output_tokens: Annotated[
-        int | None, _count(f"Tokens of each answer; {OUTPUT_TOKENS} by default.")
+        int | None, _count(f"Tokens per response. Default: {OUTPUT_TOKENS}.")
     ] = None,
     prefix_tokens: Annotated[
-        int | None, _count("Begin all prompts with the same N tokens, for the prefix cache.")
+        int | None, _count("Start all prompts with the same N tokens, to test the prefix cache.")
     ] = None,
     conversations: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help='Send each of these once: lines of {"messages": [...]}, or ShareGPT\'s JSON.',
+            help='Send each conversation in this file once: JSON lines of {"messages": [...]}, or '
+            "ShareGPT format.",
         ),
     ] = None,
     agent: Annotated[
@@ -86,11 +85,11 @@ def bench(
             metavar="N",
             min=MIN_SESSION_CONTEXT,
             max=MAX_CONTEXT,
-            help="Fit that session into N tokens; by default into the server's context.",
+            help="Context length for --agent. Default: the server's.",
         ),
     ] = None,
-    timeout: Annotated[float, _number("S", "A request fails after S seconds.")] = 600.0,
-    model: Annotated[str, typer.Option(metavar="M", help="The model to ask.")] = "",
+    timeout: Annotated[float, _number("S", "Request timeout in seconds.")] = 600.0,
+    model: Annotated[str, typer.Option(metavar="MODEL", help="The model to benchmark.")] = "",
     url: Annotated[
         str | None,
         typer.Option("--url", metavar="URL", help="The base URL of another server."),

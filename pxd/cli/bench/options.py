@@ -35,23 +35,22 @@ class BenchOptions:
 
     def __post_init__(self) -> None:
         if self.streams and self.rate:
-            raise UsageError("give either --streams or --rate")
+            raise UsageError("use either --streams or --rate")
         if self.agent and self.names_a_load:
-            raise UsageError("--agent has its own requests; only --context changes their size")
+            raise UsageError(
+                "--agent cannot be used with other workload options; set its size with --context"
+            )
         if self.context and not self.agent:
-            raise UsageError("--context is the size of an agent's session: add --agent")
+            raise UsageError("--context needs --agent")
         if self.url is not None and (self.node or self.data_dir):
-            raise UsageError("--url names another server: leave out --node and --data-dir")
+            raise UsageError("--url cannot be used with --node or --data-dir")
         if self.conversations and (self.prompt_tokens or self.prefix_tokens):
             raise UsageError(
-                "--conversations has the prompts: leave out --prompt-tokens and --prefix-tokens"
+                "--conversations cannot be used with --prompt-tokens or --prefix-tokens"
             )
         prompt_tokens = self.prompt_tokens or PROMPT_TOKENS
         if self.prefix_tokens and self.prefix_tokens > prompt_tokens:
-            raise UsageError(
-                f"the prefix is part of the prompt, which has {prompt_tokens} tokens: "
-                "raise --prompt-tokens"
-            )
+            raise UsageError(f"--prefix-tokens cannot exceed --prompt-tokens ({prompt_tokens})")
 
     @property
     def names_a_load(self) -> bool:

@@ -35,7 +35,7 @@ def find_server(options: BenchOptions) -> ChatServer:
         headers = {"Authorization": f"Bearer {options.api_key}"} if options.api_key else {}
         tls = ssl.create_default_context() if url.startswith("https:") else None
     if not url.isascii():
-        raise UsageError("a URL has only ASCII characters")
+        raise UsageError("the URL must contain only ASCII characters")
     if not all(_VISIBLE_ASCII.fullmatch(v.removeprefix("Bearer ")) for v in headers.values()):
         raise UsageError("the key has a space or a special character; copy it again")
     return ChatServer(url, headers, options.model, tls=tls)
@@ -45,9 +45,9 @@ def base_url(given: str) -> str:
     """Accept HOST:PORT, a base URL, or the URL of the route. Raises `UsageError`."""
     parts = split_http_url(given)
     if parts is None or not _VISIBLE_ASCII.fullmatch(given):
-        raise UsageError("--url is not a server's URL; it looks like http://127.0.0.1:8080/v1")
+        raise UsageError("--url is not valid; expected something like http://127.0.0.1:8080/v1")
     if "@" in parts.netloc or parts.query:
-        raise UsageError("--url cannot have a password or a query; give a key with --api-key")
+        raise UsageError("--url cannot contain a password or a query; pass the key with --api-key")
     path = parts.path.rstrip("/").removesuffix("/chat/completions")
     return f"{parts.scheme}://{parts.netloc}{path or '/v1'}"
 
@@ -71,11 +71,11 @@ def wait_until_warm(
 
 def _remedy(error: RequestFailed, options: BenchOptions) -> str:
     if isinstance(error, ServerUnreachable):
-        return "; does the server run, and at this address?"
+        return "; is the server running at this address?"
     if not isinstance(error, ErrorResponse):
         return ""
     if error.status == 401:
         where = "--api-key or PXD_BENCH_API_KEY" if options.url else "PXD_API_KEY"
-        return f"; give a valid key in {where}"
+        return f"; set a valid key with {where}"
     wrong_path = options.url and not options.model and error.status in (404, 405)
     return "; is that the server's base URL?" if wrong_path or error.status // 100 == 3 else ""

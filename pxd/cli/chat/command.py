@@ -42,11 +42,11 @@ REASONING_CHARS = 60
 def run(
     name: Annotated[
         str | None,
-        typer.Argument(metavar="[MODEL]", help="Any name that `pxd pull` takes, or an alias."),
+        typer.Argument(metavar="MODEL", help="Any name that `pxd pull` takes, or an alias."),
     ] = None,
     prompt: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[PROMPT]", help="Without one, the chat is interactive."),
+        typer.Argument(metavar="PROMPT", help="Without one, the chat is interactive."),
     ] = None,
     system: Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")] = None,
     images: Annotated[

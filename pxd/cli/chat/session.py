@@ -34,8 +34,8 @@ COMMANDS = {
     "/image [PATH]": "attach an image to the next message; without PATH, remove them",
     "/system [TEXT]": "set the system prompt; without TEXT, clear it",
     "/clear": "start a new conversation",
-    "/save [FILE]": "write the conversation to a new file",
-    "/bye": "leave, as Ctrl-D does",
+    "/save [FILE]": "save the conversation to a file",
+    "/bye": "exit (or press Ctrl-D)",
 }
 _COMMAND = re.compile(r"/([a-z]+|\?)(?=\s|$)")
 _PROMPT = FormattedText([(f"{BLUE} bold", "> ")])
@@ -49,7 +49,7 @@ def _history(data_dir: Path | None) -> History:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(mode=0o600)
     except (OSError, NoHome) as error:
-        _note(f"This session will not be in the history: {error}")
+        _note(f"Input history will not be saved: {error}")
         return InMemoryHistory()
     return FileHistory(path)
 
@@ -106,7 +106,7 @@ class ChatSession:
             except EOFError:
                 return
             except KeyboardInterrupt:
-                _note("(Ctrl-D leaves)")
+                _note("(press Ctrl-D to exit)")
                 continue
             try:
                 if command := _COMMAND.match(message):
@@ -135,10 +135,10 @@ class ChatSession:
         heading = Text.assemble(("pxd ", f"bold {BLUE}"), (served or "no model yet", "bold"))
         Console(highlight=False).print(heading.append(f" at {name}"))
         if asked == DEMO_MODEL:
-            _note("demo is a toy that can do sums. `pxd search` recommends real ones.")
-        _note("Ctrl-C stops a reply, Alt-Enter starts a new line, /help lists the commands.")
+            _note("demo is a tiny test model that can only do sums. `pxd search` finds real ones.")
+        _note("Ctrl-C stops a response, Alt-Enter adds a line, /help lists the commands.")
         if status.aliases.get(asked, asked) in vision_models(status):
-            _note("This model sees images: drop one here, or write its path.")
+            _note("This model accepts images: drag one here, or type its path.")
 
     def _ask(self, typed: str) -> None:
         conversation = self._conversation
@@ -205,14 +205,12 @@ class ChatSession:
             case "/system":
                 conversation.system = text
                 _note(
-                    "System prompt set."
-                    if text
-                    else "System prompt cleared; the model's own counts."
+                    "System prompt set." if text else "System prompt reset to the model's default."
                 )
             case "/clear":
                 conversation.forget()
                 self._images = []
-                _note("A new conversation.")
+                _note("Started a new conversation.")
             case "/save":
                 path = Path(text or time.strftime("chat-%Y-%m-%d-%H%M%S.md")).expanduser()
                 try:
@@ -227,7 +225,7 @@ class ChatSession:
                     "the model's settings"
                 )
             case _:
-                raise CommandError(f"there is no command {command}; /help lists them")
+                raise CommandError(f"unknown command {command}; see /help")
 
     def _choose_model(self, name: str) -> None:
         client, options = self._conversation.client, self._conversation.options

@@ -12,7 +12,7 @@ from pxd.cli.options import UsageError
 from pxd.views import formats
 from pxd.views.formats import clean
 
-AS_TEXT = "To send a name as text, put it in backticks"
+AS_TEXT = "To send a file name as plain text, put it in backticks"
 
 _SIGNATURE = re.compile(
     rb"(?P<png>\x89PNG)|(?P<jpeg>\xff\xd8\xff)|(?P<gif>GIF8[79]a)|(?P<webp>RIFF....WEBP)", re.DOTALL
@@ -98,5 +98,5 @@ def with_images(
         note(f"Attached {image}")
     if found.unknown:
         names = formats.listed(map(clean, dict.fromkeys(found.unknown)))
-        note(f"Not attached, as there is no such file here: {names}")
+        note(f"Not attached (file not found): {names}")
     return UserMessage(found.text(len(attached)) if images else typed, [*attached, *images])

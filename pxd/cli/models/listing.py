@@ -13,6 +13,7 @@ from pxd.cli.options import (
     DataDir,
     Json,
     Node,
+    UsageError,
     print_json,
     print_wrapped,
     with_examples,
@@ -38,26 +39,30 @@ from pxd.views.stored import (
 from pxd.views.tables import Column, table
 
 LIST_HELP = with_examples(
-    "Show all models with their states, what each machine stores of them, and its free disk. "
-    "`external` files are yours or another program's, and pxd never deletes them.",
-    ("pxd list", "or `pxd list`"),
-    ("pxd list --local", "what the hub's cache, Ollama, LM Studio and llama.cpp have here"),
-    ("pxd list --json", "machine-readable output"),
+    "List the models on all machines, with their state and disk usage. Files marked `external` "
+    "belong to you or another program, and pxd never deletes them.",
+    ("pxd list", ""),
+    ("pxd list --local", "models downloaded by Ollama, LM Studio, llama.cpp or Hugging Face tools"),
 )
 PS_HELP = with_examples(
-    "Show the models that are loaded or loading, on which machines, and until when.",
-    ("pxd ps", "`pxd status` also shows their layers"),
+    "List the loaded models, which machines they run on, and when they will be unloaded.",
+    ("pxd ps", ""),
 )
 
 
 def list_models(
+    part: Annotated[
+        str, typer.Argument(metavar="NAME", help="List only models with this in their name.")
+    ] = "",
     local: Annotated[
-        bool, typer.Option("--local", help="Show what other programs keep on this machine.")
+        bool, typer.Option("--local", help="List other programs' models on this machine.")
     ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
+    if part and (local or as_json):
+        raise UsageError("NAME cannot be used with --local or --json")
     if local:
         _list_local(as_json=as_json)
         return
@@ -76,10 +81,10 @@ def list_models(
             }
         )
         return
-    if models := listed_models(status):
+    if models := [each for each in listed_models(status) if part.lower() in each.name.lower()]:
         _show_models(status, models)
     else:
-        print("No machine has a model. `pxd search` recommends some.")
+        print("No models found. `pxd search` recommends some.")
     _show_machines(status)
     notes = [f"{clean(each.name)}: {clean(each.note)}" for each in models if each.note]
     place = StatusText(status).place
@@ -103,8 +108,8 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
         Column("stored on", copies, min_width=20),
     ]
     if with_vision := vision_models(status):
-        sees = ["images" if each.name in with_vision else "-" for each in models]
-        columns.insert(2, Column("sees", sees))
+        sees = ["yes" if each.name in with_vision else "-" for each in models]
+        columns.insert(2, Column("vision", sees))
     show(_with_names([each.name for each in models], columns, width))
 
 
@@ -126,7 +131,7 @@ def _with_names(names: list[str], columns: list[Column], width: int) -> Renderab
 def _fact(column: Column, row: int) -> str:
     """A cell that is understood without its table's header."""
     cell = str(column.cells[row]).replace("\n", ", ")
-    formats = {"context": "{} context", "on": "on {}", "stored on": "on {}", "sees": "sees {}"}
+    formats = {"context": "{} context", "on": "on {}", "stored on": "on {}", "vision": "vision"}
     return cell if cell == "-" else formats.get(column.header, "{}").format(cell)
 
 
@@ -193,7 +198,7 @@ def _list_local(*, as_json: bool) -> None:
             _with_names(names, columns, screen_width()),
             "",
             *(clean(f"pxd cannot run {each.name}: {each.unusable}.") for each in unusable),
-            "`pxd run MODEL` chats with one of them.",
+            "Run one with `pxd run MODEL`.",
         )
     else:
-        print("No other program keeps models on this machine.")
+        print("Found no models from other programs on this machine.")

@@ -20,9 +20,8 @@ from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.wire import ModelOptions
 
 HELP = with_examples(
-    "Load a model and keep it loaded, even when idle and after restarts. If it has not been "
-    "pulled, each machine downloads the part it needs. Use `pxd set` to change its context length "
-    "and other settings.",
+    "Load a model and keep it loaded, even when idle and after restarts. It is downloaded if "
+    "needed. Use `pxd set` to change its context length and other settings.",
     ("pxd pin qwen3:8b", "alongside any other pinned models"),
     ("pxd pin qwen3:8b --only", "replace the other pinned models"),
 )

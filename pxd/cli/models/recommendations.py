@@ -16,30 +16,32 @@ def recommend(client: Client, *, as_json: bool) -> None:
         print_json(found)
         return
     if not found:
-        print("No machine offers memory to models; `pxd status` says why, `pxd invite` adds one.")
+        print("No machine has memory for models. See `pxd status`, or add one with `pxd invite`.")
         return
     encoders, found = [each for each in found if each.encoder], [e for e in found if not e.encoder]
     fitting = [each for each in found if not each.missing]
     show(
         table(
             Column("model", [each.name for each in found]),
-            Column("files", [_files(each) for each in found], rank=1),
+            Column("format", [_files(each) for each in found], rank=1),
             Column("size", [gib(each.size) for each in found], rank=1, right=True),
             Column("memory", [gib(each.memory) for each in found], right=True),
-            Column("here", [_speed(each) + _context(each) for each in found]),
+            Column("on this cluster", [_speed(each) + _context(each) for each in found]),
             Column("good at", [_good_at(each) for each in found], min_width=8),
             width=screen_width(),
         ),
         "",
     )
-    print("`memory` is for a context of 64k; `needs … more` is for one of 1k.")
-    print("A speed is shown once it is measured; `slow` is likely slower than you read.")
+    print("`memory` assumes a 64k context, and `needs … more` the minimum of 1k.")
+    print("`slow` means an estimate below reading speed. Other speeds are measured.")
+    if any(each.is_dequantized for each in found):
+        print("Some models need more memory than their size, as these machines dequantize them.")
     if fitting:
-        print(f"`pxd run {fitting[0].name}` downloads the first, and chats with it.")
+        print(f"To try the first one: `pxd run {fitting[0].name}`")
     if encoders:
         show("", _encoder_table(encoders), "")
-        print("These are for search, and run beside a chat model. The tokens are per text.")
-    print("`pxd search WORDS` finds others. `pxd list` shows what is on disk.")
+        print("These are for document search, and run alongside a chat model.")
+    print("`pxd search WORDS` searches Hugging Face. `pxd list` shows your models.")
 
 
 def _encoder_table(found: list[Recommendation]) -> RenderableType:
@@ -47,7 +49,7 @@ def _encoder_table(found: list[Recommendation]) -> RenderableType:
         Column("model", [each.name for each in found]),
         Column("for", [each.encoder for each in found]),
         Column("memory", [gib(each.memory) for each in found], rank=1, right=True),
-        Column("here", [_speed(each) + _longest_text(each) for each in found]),
+        Column("on this cluster", [_speed(each) + _longest_text(each) for each in found]),
         Column("good at", [each.good_at for each in found], min_width=8),
         width=screen_width(),
     )

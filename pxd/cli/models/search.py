@@ -24,7 +24,7 @@ HELP = with_examples(
 
 def search(
     terms: Annotated[
-        list[str] | None, typer.Argument(metavar="[WORDS]", help="Parts of a model's name.")
+        list[str] | None, typer.Argument(metavar="WORDS", help="Parts of a model's name.")
     ] = None,
     limit: Annotated[
         int, typer.Option(metavar="N", min=1, max=MAX_FOUND, help="Max results from Hugging Face.")
@@ -38,7 +38,7 @@ def search(
         recommend(client, as_json=as_json)
         return
     body = {"words": " ".join(terms), "limit": limit}
-    with progress.while_waiting(client, lambda _: "asking the hub", quiet=as_json):
+    with progress.while_waiting(client, lambda _: "searching Hugging Face", quiet=as_json):
         result = client.control("models/search", SearchResult, body, no_timeout=True)
     if as_json:
         print_json(result)
@@ -46,33 +46,39 @@ def search(
         # Names are long, and people copy them: so each has a line of its own.
         show(*(line for each in result.models for line in (Text(clean(each.name)), _facts(each))))
         print()
-        print_wrapped("`pxd run MODEL` downloads one and chats with it; `pxd pull` only downloads.")
+        print_wrapped("Chat with one: `pxd run MODEL`. Download only: `pxd pull MODEL`.")
     elif not result.error:
-        print("No model has these words in its name. Try fewer words.")
+        print("No models found. Try fewer words.")
     if result.error:
-        only = "; those above are from pxd's own list" if result.models and not as_json else ""
-        fail(f"{clean(result.error)}{only}. Check the node's network, HF_ENDPOINT, HF_HUB_OFFLINE")
+        only = (
+            "; the results above are from pxd's built-in list"
+            if result.models and not as_json
+            else ""
+        )
+        fail(f"{clean(result.error)}{only}. Check the network, HF_ENDPOINT and HF_HUB_OFFLINE")
 
 
 def _facts(model: FoundModel) -> Text:
     if model.runs == "no":
-        return Text(f"  cannot run: {clean(model.reason)}", RED)
+        return Text(f"not supported: {clean(model.reason)}", RED)
     parts = [(gib(model.size) if model.size else "size unknown", GREY)]
     if model.missing:
         parts.append((f"needs {gib(model.missing)} more memory", AMBER))
     elif model.missing == 0:
         context = f"{model.context // 1024}k" if model.context >= 1024 else model.context
         parts.append((f"fits, {context} context" if model.context else "weights fit", GREEN))
-    parts.append(("runs", GREEN) if model.runs == "yes" else ("may run", AMBER))
+    parts.append(("supported", GREEN) if model.runs == "yes" else ("may be supported", AMBER))
     if model.vision:
-        parts.append(("sees images", GREEN))
+        parts.append(("vision", GREEN))
     if model.gated:
         parts.append(("needs HF_TOKEN", AMBER))
-    parts.append(("pxd's list" if model.downloads is None else _downloads(model.downloads), GREY))
+    parts.append(
+        ("built-in list" if model.downloads is None else _downloads(model.downloads), GREY)
+    )
     return Text("  ") + Text(" · ", GREY).join(Text(*part) for part in parts)
 
 
 def _downloads(count: int) -> str:
     if count >= 1_000_000:
-        return f"{count / 1e6:.1f}M pulls"
-    return f"{count // 1000}k pulls" if count >= 1000 else f"{count} pulls"
+        return f"{count / 1e6:.1f}M downloads"
+    return f"{count // 1000}k downloads" if count >= 1000 else f"{count} downloads"

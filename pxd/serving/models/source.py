@@ -239,7 +239,7 @@ class ModelSource:
             with self.working_on(asked) as step:
 
                 def downloaded(done: float) -> None:
-                    step(f"fetching it from the hub, {done:.0%} here")
+                    step(f"downloading, {done:.0%} done")
 
                 return await in_thread(hugging_face.fetch_gguf, asked, downloaded)
 
@@ -269,7 +269,7 @@ class ModelSource:
                 return None
 
             def report(done: float, text: str = "") -> None:
-                step(f"{model} {done:.0%} here{text and f', {text}'}")
+                step(f"{model} {done:.0%} downloaded{text and f', {text}'}")
 
             async def fetch() -> Path:
                 return await self.verified(model, base.fingerprint, 0, None, report)

@@ -462,7 +462,7 @@ class AccessControl:
             if peers:
                 named = ", ".join(sorted(peers)[:NAMED])
                 more = f" and {len(peers) - NAMED} more" if len(peers) > NAMED else ""
-                log.warning("%s, on the word of %s: %s%s", now, source, named, more)
+                log.warning("%s%s: %s (reported by %s)", named, more, now, source)
         if self._network.peer_id in banned - before:
             log.warning("this node was kicked out of the cluster")
 

@@ -113,7 +113,7 @@ class Drains:
                 word = (
                     "drained by force" if force else "drained" if drained else "no longer drained"
                 )
-                log.warning("this node is %s, on the word of %s", word, self._cluster.name_of(peer))
+                log.warning("this node is %s (requested by %s)", word, self._cluster.name_of(peer))
             try:
                 await self._save(drained=drained, force=force, until=until)
             except OSError as error:

@@ -91,6 +91,7 @@ def _recommendation(
         needs_cpu=any(stage.host_layers or stage.node in cpus for stage in stages),
         slow=not cost.encoder and (not fastest or 1 / fastest < READABLE),
         measured_tokens_per_s=0.0 if cost.encoder else max(measured, default=0.0),
+        is_dequantized=expansion > 1,
         encoder=cost.encoder,
         vision=with_vision is not None,
     )

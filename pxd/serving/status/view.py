@@ -416,7 +416,7 @@ class Planning(msgspec.Struct, frozen=True):
     inputs: PlanInputs
     names: dict[str, str]
     labels: dict[str, str] = {}
-    measured: list[tuple[Placement, SpeedMetrics]] = []
+    measured: list[tuple[Placement, SpeedMetrics | None]] = []
     """The speeds of the model's pipelines that have any."""
     spec: ModelSpec = ModelSpec()
     why_no_images: Cause | None = None
@@ -435,7 +435,7 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     if has_fixed(model.basis.inputs):
         inputs = with_fixed_layers(inputs, members)
     lines = zip(model.pipelines, speeds(model, members), strict=True)
-    measured = [(line.placement, each.measured) for line, each in lines if each.measured]
+    measured = [(line.placement, each.measured) for line, each in lines]
     names, labels = _names_and_labels(inputs, members)
     return Planning(
         model.name,
