@@ -68,7 +68,12 @@ echo ${PXD_TORCH:-} "$@" ${PXD_RESOLVE:-} >>"$HOME/setups"
 mkdir -p "$PXD_VENV/bin"
 [ "$*" != sglang ] || [ ! -e "$HOME/no-network" ] || exit 1
 printf '#!/bin/sh\\n[ "$1" != status ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
+cp "$HOME/bin/fake-uv" "$PXD_VENV/bin/uv"
 chmod +x "$PXD_VENV"/bin/*
+"""
+UV = """
+while [ "$1" != --target ]; do shift; done
+mkdir -p "$2/nvidia/cu13/bin" && cp "$HOME/bin/fake-nvcc" "$2/nvidia/cu13/bin/nvcc"
 """
 TOOLS = "awk cat chmod cp fold head ln mkdir mktemp rm sed sort tail tee"
 
@@ -84,6 +89,8 @@ class Linux:
             "getconf": getconf,
             "id": "echo 1000",
             "c++": "",
+            "fake-uv": UV,
+            "fake-nvcc": "",
             "df": "echo; echo d 0 0 99000000",
         }
         write_commands(self.bin, LINUX | commands)
@@ -148,7 +155,7 @@ def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) ->
         assert not machine.sglang.exists()
 
 
-@pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free"])
+@pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free", "12 suit it"])
 def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -> None:
     machine = Linux(tmp_path)
     machine.has("580.95", "8.9")
@@ -156,10 +163,12 @@ def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -
         (tmp_path / "no-network").touch()
     elif trouble == "install g++":
         (machine.bin / "c++").unlink()
+    elif trouble == "12 suit it":
+        write_commands(machine.bin, {"fake-nvcc": "echo 'error: \"rsqrt\" differs'; exit 1"})
     else:
         write_commands(machine.bin, {"df": "echo; echo d 0 0 3000000"})
     for output in (machine.install()[1], machine.install("sglang", status=1)[1]):
-        assert f"{trouble}), so PyTorch runs all safetensors" in output
+        assert f"{trouble}), so pxd prefers GGUF models" in output
         assert (tmp_path / ".local/bin/pxd").exists()
         assert not machine.sglang.exists()
 

@@ -8,6 +8,16 @@ permissions:
   contents: read
 
 jobs:
+  compile:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
+      - run: scripts/setup sglang
+      - run: .venv-sglang/bin/python scripts/compile_kernels.py
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
