@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 import platformdirs
@@ -40,6 +40,17 @@ LAUNCHD_LABEL = "dev.pxd"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 ExecutorChoice = Literal["auto", "mlx", "torch", "sglang", "llama.cpp"]
+FastPathName = Literal[
+    "async-decode",
+    "batched-decode",
+    "cpu-kernels",
+    "cuda-graphs",
+    "flash-attention",
+    "fused-layers",
+    "mlx-speculation",
+    "op-offload",
+]
+FAST_PATHS: tuple[FastPathName, ...] = get_args(FastPathName)
 
 
 class NoHome(Exception):
@@ -290,6 +301,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "BACKEND",
         ),
     ] = "auto"
+    disable: Annotated[
+        str,
+        Option(f"Do without these fast paths, comma-separated: {', '.join(FAST_PATHS)}.", "PATHS"),
+    ] = ""
     devices: Annotated[
         str,
         Option(
@@ -393,6 +408,14 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def parse_fast_paths(value: str) -> list[str]:
+    """The names in `--disable`. Raises ValueError with a helpful message."""
+    names = [name.strip() for name in value.split(",") if name.strip()]
+    if unknown := [name for name in names if name not in FAST_PATHS]:
+        raise ValueError(f"{unknown[0]!r} is no fast path; there are {', '.join(FAST_PATHS)}")
+    return names
 
 
 def parse_devices(value: str) -> tuple[tuple[int, ...], int] | None:

@@ -33,6 +33,7 @@ from pxd.settings import (
     expand_home,
     keep_caches_below,
     parse_devices,
+    parse_fast_paths,
 )
 from pxd.units import parse_layers
 from pxd.views.status_types import Started
@@ -272,6 +273,7 @@ def build_settings(**options: Any) -> Settings:
     _checked("--announce", parse_announced, settings.announce)
     _checked("--trusted-link", parse_trusted_links, settings.trusted_link)
     _checked("--devices", parse_devices, settings.devices)
+    _checked("--disable", parse_fast_paths, settings.disable)
     if settings.is_endpoint and settings.tensor_parallel > 1:
         raise UsageError("--tp cannot be used with --memory 0")
     return settings

@@ -97,7 +97,8 @@ def _rank_state(
     if report is None:
         return status("planned"), None
     if report.state != "ready":
-        return status(report.state, progress=report.progress, detail=report.reason), None
+        detail = "compiling kernels" if report.compiling else report.reason
+        return status(report.state, progress=report.progress, detail=detail), None
     if tested and report.untested:
         failed = status("failed", detail=report.warning, self_test=True)
         return failed if report.warning else status("testing"), None

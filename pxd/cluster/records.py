@@ -27,6 +27,7 @@ MAX_DEMANDS = 24
 MAX_SOURCES = 2 * MAX_CHOSEN
 MAX_QUARANTINED = MAX_DOWNGRADES = 8
 MAX_FAST_PATH_REASON = 160
+MAX_QUARANTINE_REASON = 500
 
 PRESSURE_LEVELS = (700, 850, 950)
 """The KV cache usage, in thousandths, at which each level of KV pressure begins."""
@@ -117,12 +118,19 @@ FETCH_SHARE = 0.5
 """The share of a stage's `progress` that fetching the files takes."""
 
 
+FailureCause = Literal["trial", "load", "steps", "crash", "hang", "health-check"]
+"""How an executor has failed. The first two end a load: in or after the failed trial of a fast
+path, or elsewhere."""
+
+
 class FastPath(msgspec.Struct, frozen=True):
     """An optional kernel or mode, such as CUDA graphs. `reason` says why a stage runs without it,
     and is empty if it is in use."""
 
     name: Identifier
     reason: Annotated[str, msgspec.Meta(max_length=MAX_FAST_PATH_REASON)] = ""
+    cause: FailureCause | None = None
+    """Set if the node leaves it out because of earlier failures, which `reason` then quotes."""
 
 
 VISION_ENCODER = "the vision encoder"
@@ -152,6 +160,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The kind of executor that loads or runs it."""
     load_step: LoadStep | None = None
     """What it does while it loads."""
+    compiling: bool = False
+    """Its executor waits for a compiler."""
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     """The share of the weights that is loaded."""
     capabilities: Capabilities = Capabilities()
@@ -316,7 +326,7 @@ class Quarantine(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A model that a node keeps failing to run, so that others must serve it for now."""
 
     model: Name
-    reason: Annotated[str, msgspec.Meta(max_length=300)]
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_QUARANTINE_REASON)]
 
 
 class Downgrade(msgspec.Struct, frozen=True, array_like=True, order=True):

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 import numpy as np
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.array_ops import Array
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.fast_paths import record_fast_path, try_fast_path
+from pxd.executors.fast_paths import is_allowed, record_fast_path, try_fast_path
 from pxd.executors.findings import check_once
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
@@ -27,9 +27,9 @@ from pxd.executors.sampler import PendingSamples, Sampler
 from pxd.executors.validate import TOLERANCE, Validator
 from pxd.wire import Buffer, Row, Step
 
-FAST_PATH = "asynchronous decoding"
+FAST_PATH: Final = "async-decode"
 SWITCH = "PXD_ASYNC_DECODE"
-"""An environment variable: "on" uses it on a CPU, too, and "off" nowhere."""
+"""An environment variable: "on" uses it on a CPU, too, for tests."""
 
 MIN_HITS, MAX_PAUSE = 8, 64
 """An undone pass costs about what so many used ones save. After fewer, it pauses for a number of
@@ -137,16 +137,16 @@ def open_async_decoder(
     runner: ModelRunner, sampler: Sampler, requests: Mapping[int, RequestState]
 ) -> AsyncDecoder | None:
     """A decoder if it pays for this stage and passes validation."""
-    switch = os.environ.get(SWITCH)
+    is_forced = os.environ.get(SWITCH) == "on"
     is_whole = runner.config.first and runner.config.last
-    if not (is_whole and isinstance(runner, AsyncRunner)) or (runner.ops.on_cpu and switch != "on"):
+    if not (is_whole and isinstance(runner, AsyncRunner)) or (runner.ops.on_cpu and not is_forced):
+        return None
+
+    if is_allowed(FAST_PATH) and not runner.kv_cache.spec.capabilities.can_rollback:
+        record_fast_path(FAST_PATH, "its caches cannot take a token back")
         return None
 
     def validate() -> None:
-        if switch == "off":
-            raise RuntimeError(f"{SWITCH} is off")
-        if not runner.kv_cache.spec.capabilities.can_rollback:
-            raise RuntimeError("this model's caches cannot take a token back")
         for size in range(1, min(2, runner.kv_cache.spec.capabilities.max_requests or 2) + 1):
             with runner.kv_cache.scratch():
                 forward = partial(_forward_after_a_miss, runner)

@@ -16,7 +16,7 @@ from pxd.engine.blocks import blocks_for
 from pxd.executors.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.cache_budget import CacheBudget
-from pxd.executors.fast_paths import take_fast_paths
+from pxd.executors.fast_paths import fast_paths, forget_fast_paths
 from pxd.executors.kv_offload import KVOffloader, open_offloader
 from pxd.executors.kv_offload_files import SlotFiles
 from pxd.executors.kv_offload_thread import Report
@@ -88,7 +88,7 @@ class Engine:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
         if self.runner is not None:
             raise ExecutorError("this process already holds a stage; start another process")
-        take_fast_paths()  # of a load that failed
+        forget_fast_paths()  # of a load that failed
         self.runner = runner = self._load_runner(spec, progress)
         self._layers = f"layers {layer_range(spec.start, spec.end)}"
         self._sampler = Sampler(
@@ -112,7 +112,7 @@ class Engine:
         return StageInfo(
             capabilities=capabilities,
             clipped=self._budget.is_clipped(spec.kv_bytes),
-            fast_paths=take_fast_paths(),
+            fast_paths=fast_paths(),
         )
 
     def _open_async(self, runner: ModelRunner, sampler: Sampler) -> AsyncDecoder | None:

@@ -6,7 +6,7 @@ model of 100 million weights in bfloat16 it took a twentieth of MLX's processor 
 half of it per decoded token. For the smallest models, such as the bundled one, a token takes about
 the same with either.
 
-NVIDIA GPUs also get SGLang, if it is installed. `executor_per_model.py` decides between the two.
+NVIDIA GPUs also get SGLang, if it is installed. `fallbacks.py` decides between the two.
 """
 
 import os

@@ -1,30 +1,66 @@
-"""Tries optional kernels and modes when a stage loads, and keeps the outcomes for its report.
+"""Decides on optional kernels and modes when a stage loads, and keeps the outcomes for its report.
 
 Most of them need hardware that pxd's tests do not have, so none is used on trust. The outcomes
-belong to the process, which holds one stage.
+belong to the process, which holds one stage. As a path may end that process, the daemon is told
+beforehand which ones to suspect; see `fallbacks.py`.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from pxd.cluster.records import MAX_FAST_PATH_REASON, FastPath
+from pxd.executors.worker_messages import Suspects
+from pxd.settings import FastPathName
 
 log = logging.getLogger("pxd.executors")
 
 _outcomes: dict[str, FastPath] = {}
+_left_out: dict[str, FastPath] = {}
+_failed: list[str] = []
+_notify: Callable[[Suspects], None] | None = None
 
 
-def try_fast_path(name: str, validate: Callable[[], object]) -> bool:
-    """Whether the path `name` may be used. `validate` raises if it cannot run, or if its results
-    differ from those of the plain path."""
+def leave_out(paths: Iterable[FastPath], notify: Callable[[Suspects], None] | None = None) -> None:
+    """Neither try nor use these paths from now on. `notify` gets each change of the suspects."""
+    global _left_out, _notify
+    _left_out, _notify = {path.name: path for path in paths}, notify
+
+
+def is_allowed(name: FastPathName) -> bool:
+    """Whether a path is not left out. If it is, the report says so."""
+    if name in _left_out:
+        _outcomes[name] = _left_out[name]
+    return name not in _left_out
+
+
+def use_fast_path(name: FastPathName) -> bool:
+    """Whether to use a path that has no trial of its own."""
+    return try_fast_path(name, None)
+
+
+def try_fast_path(name: FastPathName, validate: Callable[[], object] | None) -> bool:
+    """Whether to use a path. `validate` raises if it cannot run, or if its results differ from
+    those of the plain path."""
+    if not is_allowed(name):
+        return False
+    reason = ""
     try:
-        validate()
+        if validate is not None:
+            _suspect(Suspects((name,), by_trial=True))
+            validate()
     except Exception as error:
         log.info("the validation of %s failed", name, exc_info=True)
-        record_fast_path(name, str(error).strip().partition("\n")[0] or type(error).__name__)
-        return False
-    record_fast_path(name)
-    return True
+        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        _failed.append(name)  # It may have left the device unusable.
+    record_fast_path(name, reason)
+    in_use = tuple(path.name for path in _outcomes.values() if not path.reason)
+    _suspect(Suspects(tuple(_failed) or in_use, by_trial=bool(_failed)))
+    return not reason
+
+
+def _suspect(suspects: Suspects) -> None:
+    if _notify is not None:
+        _notify(suspects)
 
 
 def record_fast_path(name: str, reason: str = "") -> None:
@@ -34,8 +70,12 @@ def record_fast_path(name: str, reason: str = "") -> None:
     _outcomes[name] = FastPath(name, reason[:MAX_FAST_PATH_REASON])
 
 
-def take_fast_paths() -> tuple[FastPath, ...]:
-    """Return the outcomes since the last call."""
-    outcomes = tuple(_outcomes.values())
+def fast_paths() -> tuple[FastPath, ...]:
+    """The outcomes since `forget_fast_paths`."""
+    return tuple(_outcomes.values())
+
+
+def forget_fast_paths() -> None:
     _outcomes.clear()
-    return outcomes
+    _failed.clear()
+    _suspect(Suspects())

@@ -44,6 +44,10 @@ class Mismatch(ModelRefused):
     """Two ways to compute the same differ by more than rounding explains."""
 
 
+class NoMemory(ExecutorError):
+    """Too little memory is free for a load."""
+
+
 class GpuUnusable(ExecutorError):
     """The worker's library finds no GPU, though the daemon counts on one."""
 
@@ -86,6 +90,8 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     shard: Shard | None = None  # None unless the stage is a group
     collective: CollectiveKind = "tls"  # for that TP group's all-reduces
     findings: Findings = Findings()  # of an earlier load of the same
+    left_out: tuple[FastPath, ...] = ()  # neither tried nor used
+    is_memory_promised: bool = False  # see `stage_memory.host_memory`
 
     @property
     def scratch_bytes(self) -> int:

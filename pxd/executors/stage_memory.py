@@ -2,8 +2,9 @@
 
 import logging
 
+from pxd import hardware
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.protocol import ExecutorError
+from pxd.executors.protocol import NoMemory
 from pxd.models.describe import ModelFiles
 
 log = logging.getLogger("pxd.executors")
@@ -17,10 +18,22 @@ DEFAULT_KV_TOKENS = 16_384
 ADVICE = "close other programs, offer less with --memory, or add a node to the cluster"
 
 _GIB = 1 << 30
+_is_promised = False
 
 
-class WeightsDoNotFit(ExecutorError):
+class WeightsDoNotFit(NoMemory):
     """Too little memory is free for a stage's weights."""
+
+
+def promise_memory(is_promised: bool) -> None:
+    global _is_promised
+    _is_promised = is_promised
+
+
+def host_memory() -> int:
+    """Bytes of the host's memory that a stage may still take. If the owner of a Mac has promised
+    them with `--memory`, only the plan limits them: macOS compresses or swaps other programs."""
+    return hardware.memory_total() if _is_promised else hardware.memory_available()
 
 
 def stage_bytes(model_files: ModelFiles, start: int, end: int) -> int:
@@ -46,12 +59,12 @@ def cache_capacity(
     sizes: CacheSizes, planned: int, free: int, context: int | None, advice: str = ADVICE
 ) -> tuple[int, int]:
     """How many blocks and states fit into the `planned` bytes, or into less if less is `free`.
-    Raises `ExecutorError`."""
+    Raises `NoMemory`."""
     # Without a budget, a stage without attention must not limit prompts.
     tokens = max(DEFAULT_KV_TOKENS, 0 if sizes.token_bytes else context or 0)
     budget = kv_cache_budget(planned or sizes.bytes_for(tokens), free, sizes.block_bytes, advice)
     if sizes.state_bytes and not sizes.num_blocks(budget):
-        raise ExecutorError(
+        raise NoMemory(
             f"the state of one request takes {sizes.state_bytes / 2**20:.1f} MiB in these layers, "
             f"but only {budget / 2**20:.1f} MiB are left for it and its KV; {advice}"
         )
@@ -62,11 +75,11 @@ def kv_cache_budget(planned: int, free: int, block_bytes: int, advice: str) -> i
     """Return the bytes for KV caches: as many as planned, or fewer if less memory is free. The rest
     follows when it becomes free (`cache_budget.py`).
 
-    `block_bytes` is the size of one block. Raises `ExecutorError` if not even that is free.
+    `block_bytes` is the size of one block. Raises `NoMemory` if not even that is free.
     """
     budget = min(planned, max(0, free - RESERVE))
     if budget < min(planned, block_bytes):
-        raise ExecutorError(
+        raise NoMemory(
             f"the weights leave no memory for KV caches: {max(0, free) / _GIB:.2f} GiB are free, "
             f"of which {RESERVE / _GIB:.2f} GiB are reserved; {advice}"
         )

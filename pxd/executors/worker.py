@@ -16,12 +16,13 @@ from pathlib import Path
 import msgspec
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.records import LLAMA_CPP, Device
+from pxd.cluster.records import LLAMA_CPP, Device, FastPath
 from pxd.engine.sampling import ConstraintError
 from pxd.executors.backends import Backend
 from pxd.executors.encoder_engine import EncoderEngine
 from pxd.executors.encoder_files import is_encoder
 from pxd.executors.engine import Engine
+from pxd.executors.fast_paths import fast_paths, leave_out
 from pxd.executors.findings import remembering
 from pxd.executors.group.membership import GroupMembership
 from pxd.executors.health_check import HealthCheck
@@ -34,12 +35,15 @@ from pxd.executors.protocol import (
     LoadSpec,
     ModelDescription,
     ModelRefused,
+    NoMemory,
     SampleResult,
     StageInfo,
     StepRejected,
     TokenWithLogprobs,
 )
+from pxd.executors.stage_memory import promise_memory
 from pxd.executors.step_checks import sample_positions
+from pxd.executors.step_errors import is_out_of_memory
 from pxd.executors.worker_messages import (
     Check,
     Checked,
@@ -71,6 +75,7 @@ from pxd.patches import index_transformers, without_torch
 from pxd.process import memory
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
+from pxd.settings import FAST_PATHS
 from pxd.wire import (
     Buffer,
     ModelVariant,
@@ -235,11 +240,12 @@ class Worker:
             return self._execute(command)
         except ExecutorError as error:
             kinds = isinstance(error, ModelRefused), isinstance(error, GpuUnusable)
-            return Failed(str(error)[:REASON_CHARACTERS], *kinds)
+            return Failed(str(error)[:REASON_CHARACTERS], *kinds, _lacks_memory(error))
         except Exception as error:
             # Nothing in a model directory may end the process.
             log.exception("%s failed", type(command).__name__)
-            return Failed(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
+            reason = f"{type(error).__name__}: {error}"[:REASON_CHARACTERS]
+            return Failed(reason, no_memory=_lacks_memory(error))
 
     def _execute(self, command: _Request) -> WorkerReply:
         match command:
@@ -270,6 +276,8 @@ class Worker:
                 return Measured(self._measure())
 
     def _load(self, spec: LoadSpec) -> StageInfo:
+        leave_out(spec.left_out, self._frames.send)
+        promise_memory(spec.is_memory_promised)
         with remembering(spec.findings.outcomes) as outcomes:
             info = self._load_stage(spec)
         assert self._health_check is not None
@@ -309,7 +317,7 @@ class Worker:
             engine = self._backend.encoder_engine(spec, self._progress)
         self._engine, self._health_check = engine, HealthCheck(engine, 0, spec.findings.baseline)
         memory.release()
-        return engine.info
+        return msgspec.structs.replace(engine.info, fast_paths=fast_paths())
 
     def _measure(self) -> Device:
         """Where the device uses the host's memory, its overhead includes this process as it is when
@@ -318,6 +326,8 @@ class Worker:
         if device.has_own_memory:
             return device
         if not KINDS[self._backend.kind].for_one_model:
+            # A trial that ends the process must not keep the node from starting.
+            leave_out(FastPath(name, "it only measures") for name in FAST_PATHS)
             engine = self._backend.engine()
             engine.load(LoadSpec(path=str(DEMO_DIRECTORY), start=1, end=2), lambda _: None)
             _try_chat(DEMO_DIRECTORY)
@@ -348,6 +358,11 @@ class Worker:
 
     def _progress(self, done: float) -> None:
         self._frames.send(LoadProgress(min(max(done, 0.0), 1.0)))
+
+
+def _lacks_memory(error: Exception) -> bool:
+    cause = error.__cause__ if isinstance(error.__cause__, Exception) else error
+    return isinstance(error, NoMemory) or is_out_of_memory(cause)
 
 
 def _runs(backend: Backend, path: Path, variant: ModelVariant) -> bool:

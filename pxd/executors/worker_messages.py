@@ -1,10 +1,9 @@
 """Defines the frames between the daemon and a worker process, in the framing of `pxd.wire`.
 
 The daemon sends commands. The worker runs them strictly in order and sends exactly one reply to
-each, except `SkipTo`, which has none; `LoadProgress` frames may come before the
-reply to `Load`, and `CopyDone`, `OffloadedBlocks` and `GroupEvent`s at any time.
- `EncodeImageInputs` runs beside
-later commands, so its reply may come at any time, too. The first command
+each, except `SkipTo`, which has none; `LoadProgress` and `Suspects` may come before the reply to
+`Load`, and `CopyDone`, `OffloadedBlocks` and `GroupEvent`s at any time. `EncodeImageInputs` runs
+beside later commands, so its reply may come at any time, too. The first command
 that names a model confines the worker to that model's files.
 """
 
@@ -19,6 +18,7 @@ from pxd.wire import (
     CollectiveKind,
     CopyDone,
     Count,
+    Identifier,
     ImageDigest,
     LinkSpec,
     ModelVariant,
@@ -115,6 +115,14 @@ class LoadProgress(msgspec.Struct, frozen=True, tag="progress"):
     done: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
+class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
+    """The fast paths to leave out if the load fails now: those in use or, `by_trial`, those whose
+    trial runs or has failed."""
+
+    paths: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=16)] = ()
+    by_trial: bool = False
+
+
 class Loaded(msgspec.Struct, frozen=True, tag="loaded"):
     info: StageInfo
 
@@ -147,6 +155,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     reason: Reason
     refused: bool = False  # as `ModelRefused` says
     no_gpu: bool = False  # as `GpuUnusable` says
+    no_memory: bool = False  # as `NoMemory` says
 
 
 Command = (
@@ -164,6 +173,7 @@ Command = (
 )
 WorkerReply = (
     LoadProgress
+    | Suspects
     | Loaded
     | Step
     | Sampled

@@ -34,6 +34,7 @@ from pxd.executors.protocol import (
     MemoryReport,
     ModelDescription,
     ModelRefused,
+    NoMemory,
     Progress,
     StageInfo,
     StepResult,
@@ -62,12 +63,14 @@ from pxd.executors.worker_messages import (
     Resize,
     Resized,
     SkipTo,
+    Suspects,
     WorkerReply,
     reply_decoder,
 )
 from pxd.models.image_inputs import ImageInputs
 from pxd.process import scratch
 from pxd.process.child_process import EXIT_GRACE_S, ChildProcess
+from pxd.process.compilers import CompilerWatch
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,
@@ -89,6 +92,8 @@ log = logging.getLogger("pxd.executors")
 REPLY_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 1.0
 OVERDUE = 0.8
+COMPILER_AFTER_S, MAX_COMPILE_S = 3.0, 4 * 3600.0
+"""After what silence to look for a compiler, and for how long in all that counts as progress."""
 CHECK_TOKENS = 16
 """A health check may take as long as a step of this many tokens."""
 
@@ -210,6 +215,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._died = trio.Event()
         self._closing = False
         self._hang = ""
+        self._was_stopped = False
+        self.suspects = Suspects()
+        """Of the latest load."""
+        self.compiling = False
+        """Whether it waits for a compiler."""
         self.on_group_event: Callable[[GroupEvent], None] = lambda _: None
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
@@ -227,6 +237,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         except OSError as error:
             raise ExecutorDied(f"it could not be started: {error}") from error
         self.pid = self._child.pid
+        self._compilers = CompilerWatch(self.pid)
         self._nursery = await self._nursery_manager.__aenter__()
         self._nursery.start_soon(self._supervise)
         return self
@@ -337,6 +348,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         if isinstance(call.reply, Failed):
             if call.reply.no_gpu:
                 raise GpuUnusable(call.reply.reason)
+            if call.reply.no_memory:
+                raise NoMemory(call.reply.reason)
             raise (ModelRefused if call.reply.refused else ExecutorError)(call.reply.reason)
         if not isinstance(call.reply, expected):
             raise ExecutorDied(self._death or "the worker sent an unexpected reply")
@@ -403,6 +416,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 if isinstance(reply, GroupEvent):
                     self.on_group_event(reply)
                     continue
+                if isinstance(reply, Suspects):
+                    self.suspects, self._silence = reply, 0.0
+                    continue
                 if not self._pending:
                     return "it sent an unexpected reply"
                 self._silence = 0.0
@@ -447,24 +463,40 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         either, such as a laptop's sleep, does not count.
         """
         pause = min(POLL_INTERVAL_S, self._reply_timeout / 4)
+        compiled_s, look_after = 0.0, min(COMPILER_AFTER_S, self._reply_timeout / 2)
         while True:
             await trio.sleep(pause)
             if (image := self._image) is not None:
                 image.waited += pause
                 if image.waited >= image.limit:
                     self._hang = f"its vision encoder took more than {image.limit:.0f} s"
+            is_silent = bool(self._pending) and (self.compiling or self._silence >= look_after)
+            self.compiling = is_silent and self._compilers.have_worked()
+            if self.compiling and compiled_s < MAX_COMPILE_S:
+                compiled_s, self._silence = compiled_s + pause, 0.0
             if self._pending:
                 self._silence += pause
                 if self._silence >= (limit := self._limit_of(self._pending[0])):
                     self._hang = f"no reply for {limit:.3g} s"
             if self._hang:
-                self._child.kill()
+                self.kill_as_hung(self._hang)
                 return
 
     @property
     def crashed(self) -> bool:
         """Whether the process has ended by a fault of its own, such as a failed assertion."""
         return self._child.signal in (signal.SIGABRT, signal.SIGSEGV, signal.SIGFPE)
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether a person or the system has ended or suspended the process."""
+        from_outside = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+        return self._was_stopped if self.hung else self._child.signal in from_outside
+
+    @property
+    def ending(self) -> str:
+        """How the process has ended, without its last output."""
+        return self._hang or self._child.exit_reason
 
     @property
     def hung(self) -> bool:
@@ -486,6 +518,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     def kill_as_hung(self, why: str) -> None:
         self._hang = self._hang or why
+        self._was_stopped |= self.is_stopped
         self._child.kill()
 
     def _limit_of(self, call: _Call | _StepCall) -> float:
@@ -497,6 +530,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def _reap(self, reason: str) -> None:
         """Make sure that the process is gone, then fail all pending calls."""
+        self._compilers.kill()
         await self._child.reap()
         if self._directory is not None:
             await trio.to_thread.run_sync(scratch.remove, self._directory)

@@ -133,6 +133,10 @@ class ChildProcess:
         return self._process.returncode
 
     @property
+    def exit_reason(self) -> str:
+        return _exit_reason(self._process.returncode)
+
+    @property
     def ended(self) -> bool:
         return self._process.returncode is not None
 
@@ -159,7 +163,7 @@ class ChildProcess:
 
     def explain(self, reason: str = "") -> str:
         """Say why a reaped process ended: `reason` or its exit code, and its last output."""
-        reason = reason or _exit_reason(self._process.returncode)
+        reason = reason or self.exit_reason
         lines = self._output.finish()
         return f"{reason}; its last output: {' | '.join(lines)}" if lines else reason
 

@@ -14,6 +14,7 @@ from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
 from pxd.units import layer_range
 from pxd.views.drain import node_argument
+from pxd.views.fallbacks import left_out
 from pxd.views.formats import clean, listed, plural, seconds, unique_names
 from pxd.views.status_types import ClusterStatus, ModelView, NodeView
 
@@ -153,7 +154,8 @@ class StatusText:
                 way = f"is reached through {self.name(node.through)} only, which is slower"
                 found.append((self.name(node.id), way))
             for stage in node.stages:
-                found += [(self.place(node.id, stage.device), each) for each in _remarks(stage)]
+                remarks = _remarks(stage, f"pxd resume{node_argument(node.name, node.id, status)}")
+                found += [(self.place(node.id, stage.device), each) for each in remarks]
         return found
 
     def _warnings(self) -> list[object]:
@@ -263,12 +265,12 @@ def _faults(stage: StageReport) -> Iterator[str]:
         yield f"{_restarted(stage)} {stage.state}" + (stage.reason and f": {clean(stage.reason)}")
 
 
-def _remarks(stage: StageReport) -> Iterator[str]:
+def _remarks(stage: StageReport, resume: str) -> Iterator[str]:
     """What a stage does without, and what it has got over."""
     where = _where(stage)
-    for path in stage.fast_paths:
-        if path.reason:
-            yield f"{where} runs without {clean(path.name)}: {clean(path.reason)}"
+    yield from (f"{where} {clause}" for clause in left_out(stage.fast_paths, resume))
+    if stage.compiling:
+        yield f"{where} is compiling kernels; that happens once, and can take an hour"
     if stage.out_of_memory:
         text = "ran out of memory in a step, and tried again with smaller steps"
         remedy = "`pxd start --memory SIZE` with a smaller value leaves more headroom"

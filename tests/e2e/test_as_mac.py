@@ -76,9 +76,8 @@ def test_doctor_and_join_name_the_missing_permission(mac: Daemon) -> None:
 
 def test_it_answers_and_stays_awake_no_longer_than_it_lives(mac: Daemon) -> None:
     [node] = mac.wait_status(serving_on(1), "it serves")["nodes"]
-    assert [each["name"] for each in node["stages"][0]["fast_paths"] if not each.get("reason")] == [
-        FAST_PATH
-    ]
+    paths = node["stages"][0]["fast_paths"]
+    assert FAST_PATH in [each["name"] for each in paths if not each.get("reason")]
     assert "Apple M4 Pro" in (mac.data_dir / "hardware.json").read_text()
     assert "Oslo" in mac.answer("What is the capital of Norway?")
     assert "Traceback" not in mac.log

@@ -6,6 +6,7 @@ Its vision encoder does what the name of an image's array says.
 """
 
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -57,6 +58,10 @@ class FakeEngine:
         if spec.path == "/slow":
             progress(0.1)
             time.sleep(600)
+        if spec.path.endswith("/nvcc"):  # A shell of that name, busy until this file exists.
+            subprocess.run(
+                [spec.path, "-c", 'until [ -e "$0.done" ]; do :; done; read _'], stdin=os.pipe()[0]
+            )
         if spec.path == "/vision":
             config = RunnerConfig(True, True, 1, 4, encode_image=self.encode_image)
             self.runner = SimpleNamespace(config=config)

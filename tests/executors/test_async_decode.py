@@ -73,7 +73,7 @@ def test_each_stage_waits_once_for_a_step(path: Path) -> None:
 def test_a_whole_model_has_started_the_next_token_when_it_waits(
     whole: ScheduledPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert whole.infos[0].fast_paths == (FastPath(FAST_PATH, ""),)
+    assert FastPath(FAST_PATH) in whole.infos[0].fast_paths
     monkeypatch.setattr(async_decode, "MAX_PAUSE", 0)
     pipeline = Pipeline(whole.engines)
     for samplings in ([GREEDY], [USUAL], [GREEDY, USUAL, NUCLEUS]):
@@ -152,10 +152,10 @@ def test_it_pauses_while_its_predictions_fail(whole: ScheduledPipeline) -> None:
 def test_it_is_off_on_a_cpu_and_if_it_fails_validation(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert Pipeline.load(path, LAYERS).infos[0].fast_paths == ()
+    assert FAST_PATH not in [each.name for each in Pipeline.load(path, LAYERS).infos[0].fast_paths]
     monkeypatch.setenv(SWITCH, "on")
     monkeypatch.setattr(runner, "undo_token", lambda _: lambda: None)
     pipeline = Pipeline.load(path, LAYERS)
-    [outcome] = pipeline.infos[0].fast_paths
+    *_, outcome = pipeline.infos[0].fast_paths
     assert "differ" in outcome.reason
     assert [wait.queued for wait in waits_of_decodes(pipeline, [GREEDY])] == [0]

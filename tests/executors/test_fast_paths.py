@@ -1,20 +1,34 @@
 """The outcomes of fast paths' trials."""
 
 import msgspec
+import pytest
 
 from pxd.cluster.records import FastPath
-from pxd.executors.fast_paths import take_fast_paths, try_fast_path
+from pxd.executors.fast_paths import (
+    fast_paths,
+    forget_fast_paths,
+    leave_out,
+    try_fast_path,
+    use_fast_path,
+)
+from pxd.executors.worker_messages import Suspects
 
 
-def test_a_failed_trial_turns_its_path_off_with_a_reason_that_peers_accept() -> None:
+def test_trials_are_announced_and_their_outcomes_suit_peers(request: pytest.FixtureRequest) -> None:
     def fails() -> None:
         raise RuntimeError("no kernel image " + "x" * 5000 + "\nmore advice")
 
-    take_fast_paths()
-    assert try_fast_path("flash attention", lambda: None)
-    assert not try_fast_path("CUDA graphs", fails)
-    sent = msgspec.msgpack.encode(take_fast_paths())
-    used, unused = msgspec.msgpack.decode(sent, type=list[FastPath])
-    assert used == FastPath("flash attention")
-    assert unused.reason.startswith("no kernel image")
-    assert not take_fast_paths()
+    told: list[Suspects] = []
+    forget_fast_paths()
+    leave_out([known := FastPath("async-decode", "SIGABRT", "trial")], told.append)
+    request.addfinalizer(lambda: leave_out(()))
+    assert not try_fast_path("async-decode", lambda: pytest.fail("it was tried"))
+    assert use_fast_path("flash-attention")
+    assert not try_fast_path("cuda-graphs", fails)
+    # A trial that has failed may have spoilt the device.
+    assert told == [Suspects(("flash-attention",)), *[Suspects(("cuda-graphs",), True)] * 2]
+    *others, failed = msgspec.msgpack.decode(
+        msgspec.msgpack.encode(fast_paths()), type=list[FastPath]
+    )
+    assert others == [known, FastPath("flash-attention")]
+    assert failed.reason.startswith("no kernel image")

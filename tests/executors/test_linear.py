@@ -6,7 +6,7 @@ from torch import nn
 from transformers import LlamaConfig
 
 from pxd.cluster.records import FastPath
-from pxd.executors.fast_paths import take_fast_paths
+from pxd.executors.fast_paths import fast_paths, forget_fast_paths
 from pxd.executors.torch.cpu import linear as module
 from pxd.executors.torch.cpu.linear import (
     CHUNK,
@@ -60,9 +60,9 @@ def test_the_kernel_is_used_where_it_pays_and_is_right(
     model.config = LlamaConfig(hidden_size=size)
     inputs = torch.randn(2, 3, size, dtype=torch.bfloat16)
     wanted = model(inputs)
-    take_fast_paths()
+    forget_fast_paths()
     use_linear(model)
     use_dense_kernel(model)
-    assert take_fast_paths() == tuple(FastPath(DENSE_KERNEL, reason) for reason in reasons)
+    assert fast_paths() == tuple(FastPath(DENSE_KERNEL, reason) for reason in reasons)
     assert [isinstance(layer, KernelLinear) for layer in model] == [reasons == [""], False]
     torch.testing.assert_close(model(inputs), wanted, rtol=0.02, atol=0.01)

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from mlx.utils import tree_flatten
 
+from pxd.cluster.records import FastPath
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.mlx import attention_pieces, vlm
 from pxd.executors.mlx.describe import describe
@@ -57,7 +58,7 @@ def test_batches_decode_ahead_and_offload_after_images(
     monkeypatch.setenv("PXD_ASYNC_DECODE", "on")
     reference = ImageReference(models(family))
     pipeline = load(reference.path, ["mlx"], offload_bytes=1 << 26, offload_directory=str(tmp_path))
-    assert [path.reason for path in pipeline.infos[0].fast_paths] == [""]
+    assert FastPath("async-decode") in pipeline.infos[0].fast_paths
     pipeline.start()
     run(reference, pipeline, reference.prompt)  # Otherwise the text would be done before it.
     assert run(reference, pipeline, reference.text, reference.prompt)[1] < TOLERANCE

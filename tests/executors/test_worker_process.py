@@ -277,6 +277,29 @@ async def test_a_worker_that_hangs_is_killed() -> None:
                 await executor.load(LoadSpec(path="/slow", start=0, end=1), lambda _: None)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="macOS names a process after a link's target")
+async def test_a_compiler_counts_as_progress_while_it_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PXD_SANDBOX", "off")
+    (nvcc := tmp_path / "nvcc").symlink_to("/bin/sh")
+
+    async def load() -> None:
+        with pytest.raises(ExecutorDied, match="no reply for 1 s"):
+            await executor.load(LoadSpec(path=str(nvcc), start=0, end=1), lambda _: None)
+
+    with trio.fail_after(DEADLINE_S):
+        async with fake_executor(reply_timeout=1.0) as executor, trio.open_nursery() as nursery:
+            nursery.start_soon(load)
+            compiled_s = 0.0
+            while compiled_s < 1.25:
+                await trio.sleep(0.25)
+                compiled_s += 0.25 * executor.compiling
+                assert not executor.hung
+            (tmp_path / "nvcc.done").touch()
+    assert not executor.was_killed
+
+
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(watchdog=StepWatchdog(min_s=0.5)) as executor:

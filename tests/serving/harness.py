@@ -39,7 +39,7 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
-from pxd.executors.worker_messages import Checked, ImageEncoded
+from pxd.executors.worker_messages import Checked, ImageEncoded, Suspects
 from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageArray, ImageInputs
@@ -258,6 +258,8 @@ class ArithmeticExecutor:
     def __init__(self, node: "ServingNode") -> None:
         self.pid = self.device = 0
         self.hung, self.kind = False, ""
+        self.was_killed = self.compiling = False
+        self.suspects, self.ending = Suspects(), "it has died"
         self.encoding_until = -math.inf
         self.images: dict[int, tuple[ImageSpan, ...]] = {}
         self.encoded: dict[bytes, bytes] = {}

@@ -7,11 +7,11 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_of
-from pxd.executors.executor_per_model import MAX_CRASHES, ExecutorSelector, combine
+from pxd.executors.executor_per_model import combine
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
@@ -107,25 +107,6 @@ def test_offers_follow_refusals_and_running_stages() -> None:
     assert offers()[0] == (2.0, False, False)
 
 
-def test_a_failure_lasts_until_the_weights_change() -> None:
-    plan = ServingCluster("a").make_plan("a")
-    [model], selector = plan.models, ExecutorSelector()
-    selector.failed("sums", selector.select(model, GPU), "no nvcc", loaded=False)
-    selection = selector.select(model, GPU)
-    assert selection.executor == "torch"
-    selector.planned(plan)
-    assert selector.select(model, GPU) == selection
-    assert [each.model for each in selector.downgrades] == ["sums"]
-    selector.planned(
-        replace(
-            plan,
-            models=(replace(model, spec=replace(model.spec, revision=Revision("other weights"))),),
-        )
-    )
-    assert not selector.downgrades
-    assert selector.select(model, GPU).executor == "sglang"
-
-
 def node_with(cluster: ServingCluster, **failures: Exception) -> ServingNode:
     """Node a, with a GPU on which these executors fail to load."""
 
@@ -158,22 +139,13 @@ async def test_pytorch_takes_over_at_once_if_sglang_fails_to_load(
         [report] = cluster.members["a"].record.stages
         assert (report.executor, report.restarts, report.reason) == ("torch", 0, "")
         [path] = report.fast_paths
-        assert (path.name, path.reason.endswith("no nvcc")) == ("SGLang", True)
+        assert path == FastPath(
+            "SGLang", "it has died" if error is ExecutorDied else "no nvcc", "load"
+        )
         assert [each.model for each in cluster.members["a"].record.downgrades] == ["sums"]
         node.executors[-1].die("killed")
         await trio.sleep(5)
         assert kinds(node) == ["sglang", "torch", "torch"]
-        assert not cluster.members["a"].record.quarantined
-
-
-async def test_pytorch_takes_over_if_sglang_keeps_dying(clock: MockClock) -> None:
-    async with ServingCluster("a").running() as cluster:
-        node, plan = node_with(cluster), cluster.publish("a")
-        for _ in range(MAX_CRASHES + 2):
-            await cluster.ready(plan)
-            node.executors[-1].die("killed")
-            await trio.sleep(20)
-        assert kinds(node) == ["sglang"] * MAX_CRASHES + ["torch"] * 3
         assert not cluster.members["a"].record.quarantined
 
 

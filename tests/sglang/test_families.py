@@ -24,7 +24,7 @@ from tests.sglang.as_gpu import as_gpu
 from tests.sglang.remote import RemoteEngine
 
 KV_BYTES = 4 << 20
-WITH_GRAPHS = (FastPath("CUDA graphs", ""),)
+WITH_GRAPHS = (FastPath("cuda-graphs", ""),)
 
 
 def make_reference(family: Family, path: Path) -> Reference:

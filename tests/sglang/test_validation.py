@@ -114,7 +114,7 @@ def test_a_stage_does_without_graphs_that_fail(fault: Prepare, words: str, tmp_p
     path = make_torch_model("llama", tmp_path / "model", num_hidden_layers=2)
     with closing(RemoteEngine(prepare=(as_gpu.as_gpu, fault))) as engine:
         [graphs] = load(engine, path, 0, 2).fast_paths
-        assert graphs.name == "CUDA graphs"
+        assert graphs.name == "cuda-graphs"
         assert words in graphs.reason
         pipeline = Pipeline([engine])
         pipeline.prefill(1, PROMPT)

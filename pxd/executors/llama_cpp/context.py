@@ -32,6 +32,8 @@ class ContextOptions(NamedTuple):
     yarn: Yarn | None = None
     output: bytes = b""  # the name of the tensor with hidden states to return, instead of logits
     pooling: int = llama.LLAMA_POOLING_TYPE_NONE  # an encoder's
+    flash_attention: bool = True  # where the device has it
+    op_offload: bool = True  # whether a GPU computes long batches with the host's weights
 
 
 class ContextSize(NamedTuple):
@@ -73,6 +75,9 @@ class LlamaContext:
         if model.architecture == "minimax-m3":  # In a unified cache, its attention would be dense.
             params.kv_unified, params.n_ctx = False, size.cells * size.sequences
         params.pooling_type, params.embeddings = options.pooling, bool(options.pooling)
+        params.op_offload = options.op_offload
+        if not options.flash_attention:
+            params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
         if options.kv_bits == 8:
             params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
         if options.yarn is not None:

@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from pxd.executors.encoder_engine import EncoderModel, Integers
+from pxd.executors.fast_paths import use_fast_path
 from pxd.executors.llama_cpp.context import Batch, ContextOptions, ContextSize, Floats, LlamaContext
 from pxd.executors.llama_cpp.library import count_cores, free_memory, llama
 from pxd.executors.llama_cpp.model import LlamaModel, simulate
@@ -27,7 +28,8 @@ class LlamaEncoder:
     """An `EncoderModel`. Each text's hidden states are a single one, the pooled."""
 
     def __init__(self, model: LlamaModel, pooling: str) -> None:
-        self._model, self._options = model, ContextOptions(pooling=_POOLINGS[pooling])
+        self._model, flash = model, use_fast_path("flash-attention")
+        self._options = ContextOptions(pooling=_POOLINGS[pooling], flash_attention=flash)
         self._reranks, self._threads = pooling == "rerank", ThreadCount(count_cores()).half()
         self._context = self._new_context(CALL_TOKENS)
 

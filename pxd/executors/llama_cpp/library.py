@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 from llama_cpp import llama_cpp
 
-from pxd import hardware
+from pxd.executors.stage_memory import host_memory
 
 log = logging.getLogger("pxd.executors")
 
@@ -112,7 +112,7 @@ def free_memory() -> int:
     on_gpus = sum(device_memory(gpu)[0] for gpu in find_gpus())
     if has_own_memory():
         return on_gpus
-    return min(on_gpus or sys.maxsize, hardware.memory_available())
+    return min(on_gpus or sys.maxsize, host_memory())
 
 
 def count_cores() -> int:

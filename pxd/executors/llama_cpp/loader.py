@@ -1,10 +1,11 @@
 """Loads layers of a GGUF model."""
 
+import os
 from pathlib import Path
 
 from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.fast_paths import record_fast_path
+from pxd.executors.fast_paths import is_allowed, record_fast_path, use_fast_path
 from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
@@ -26,7 +27,7 @@ from pxd.executors.model_files import (
     read_files,
     vision_to_run,
 )
-from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, ModelRefused, Progress
+from pxd.executors.protocol import DEFAULT_SCRATCH, ExecutorError, LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits
 from pxd.executors.unusable_gpu import refuse_cpu
 from pxd.models.gguf.directory import WEIGHTS, read_model
@@ -36,6 +37,18 @@ UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "minimax-m3", "
 """The architectures whose sequences llama.cpp can only copy whole."""
 SEQUENCES, SEQUENCES_WITH_STATE = 8, 2
 """How many conversations a new context holds. Each state takes memory."""
+
+
+def _with_fast_paths(options: ContextOptions) -> ContextOptions:
+    """Raises `ExecutorError`."""
+    if options.kv_bits == 8 and not is_allowed("flash-attention"):
+        raise ExecutorError("--kv-bits 8 needs flash-attention, which --disable names")
+    if b"CUDA" in llama.llama_print_system_info() and not use_fast_path("cuda-graphs"):
+        os.environ["GGML_CUDA_DISABLE_GRAPHS"] = "1"
+    return options._replace(
+        flash_attention=options.kv_bits == 8 or use_fast_path("flash-attention"),
+        op_offload=not find_gpus() or use_fast_path("op-offload"),
+    )
 
 
 @explained()
@@ -61,6 +74,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         stage = stage_header(header, spec.start, spec.end, grids=grids)
     stage = with_long_rope(stage)
     options = ContextOptions(spec.variant.kv_bits, files.yarn, b"" if last else output_name(stage))
+    options = _with_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
     measured = measure_layers(simulated, options)
     sizes = CacheSizes(sum(measured.token), 2 * sum(measured.state), simulated.hidden_size)
@@ -83,6 +97,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     else:
         # Without a GPU, or with another, values may be stored transposed.
         layout = llama.llama_print_system_info().decode() + str(bool(find_gpus()))
+        layout += str(options.flash_attention)
     context = LlamaContext(model, with_batch(ContextSize(CELL_PADDING, 1 + sequences)), options)
     cache = LlamaKVCache(context, sizes, (num_blocks, max_requests), with_batch, layout)
     embedding = Embedding(header) if spec.start == 0 and not is_whole else None

@@ -8,7 +8,8 @@ import numpy as np
 from llama_cpp import mtmd_cpp
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.llama_cpp.library import count_cores, find_gpus, logged, on_log
+from pxd.executors.fast_paths import is_allowed
+from pxd.executors.llama_cpp.library import count_cores, find_gpus, llama, logged, on_log
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.split import EMBEDDING, why_whole
 from pxd.executors.protocol import ExecutorError, ModelRefused
@@ -41,6 +42,8 @@ def why_no_images(directory: Path) -> str:
 def _params(directory: Path) -> Any:
     params, projector = mtmd.mtmd_context_params_default(), Projector(directory)
     params.use_gpu, params.n_threads, params.print_timings = bool(find_gpus()), count_cores(), False
+    if not is_allowed("flash-attention"):
+        params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
     if not projector.tiled:  # Images come scaled, and must stay as they are.
         params.image_min_tokens, params.image_max_tokens = 1, projector.max_tokens
     return params

@@ -5,9 +5,9 @@ from collections.abc import Callable
 import mlx.core as mx
 import psutil
 
-from pxd import hardware
 from pxd.cluster.records import Device
 from pxd.executors.device_speed import measure_speed
+from pxd.executors.stage_memory import host_memory
 from pxd.executors.unusable_gpu import refuse_cpu
 
 
@@ -61,5 +61,5 @@ def wired_limit() -> int:
 
 def free_memory() -> int:
     """Bytes that this process could still allocate on the device."""
-    free, limit = hardware.memory_available(), wired_limit()
+    free, limit = host_memory(), wired_limit()
     return min(free, limit - mx.get_active_memory()) if limit else free

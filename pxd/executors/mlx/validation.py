@@ -14,13 +14,15 @@ import mlx.core as mx
 from mlx.utils import tree_map
 
 from pxd.engine.capabilities import Capabilities
+from pxd.executors.fast_paths import try_fast_path
 from pxd.executors.findings import check_once
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import MlxStage
-from pxd.executors.protocol import DEFAULT_SCRATCH, Mismatch
+from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import CacheSpec, ForwardBatch, ForwardOutput
 from pxd.executors.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward, Validator
+from pxd.settings import FastPathName
 
 log = logging.getLogger("pxd.executors.mlx")
 
@@ -30,28 +32,26 @@ def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
     if _chooses_blocks(stage) or not getattr(stage.model, "can_batch", True):
         log.info("requests will decode one by one: padding would move the blocks they attend to")
         return False
-    return _passes(Validator.check_batched_decoding, stage, dtype, "requests decode one by one")
+    return _passes(Validator.check_batched_decoding, stage, dtype, "batched-decode")
 
 
 def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether several tokens in one pass get the same results as one by one."""
-    return _passes(Validator.check_draft_tokens, stage, dtype, "no speculative decoding")
+    return _passes(Validator.check_draft_tokens, stage, dtype, "mlx-speculation")
 
 
 def _passes(
-    check: Callable[[Validator, Forward], None], stage: MlxStage, dtype: mx.Dtype, otherwise: str
+    check: Callable[[Validator, Forward], None],
+    stage: MlxStage,
+    dtype: mx.Dtype,
+    name: FastPathName,
 ) -> bool:
     spec = CacheSpec(Capabilities())
     kv_cache = MlxKVCache(stage, dtype, spec, limited=False)
     runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
-    try:
-        nudged = partial(_forward_nudged, runner, dtype)
-        check_once(check.__name__, partial(check, Validator(runner, tolerance), nudged))
-    except (Mismatch, AttributeError, IndexError, RuntimeError, TypeError, ValueError) as failure:
-        log.info("%s: %s", otherwise, failure)
-        return False
-    return True
+    trial = partial(check, Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
+    return try_fast_path(name, partial(check_once, name, trial))
 
 
 def _forward_nudged(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> ForwardOutput:

@@ -22,10 +22,11 @@ from pxd.executors.sglang.stage_view import make_view
 from pxd.executors.sglang.validation import WITH_TRANSFORMERS, compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers, check_written, watching_weights
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
-from pxd.executors.torch.device import free_memory
+from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import read_vision_cost
 from pxd.planning.model import Sharding
+from pxd.process.compilers import limit_jobs
 from pxd.process.scratch import own_directory
 
 
@@ -86,6 +87,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             vision=vision,
             shard=spec.shard,
         )
+        limit_jobs(0 if device.type == "cuda" and not is_integrated(device) else share)
         runner = _load(stage, progress)
     if encoder is not None:
         runner.config = runner.config._replace(encode_image=encoder.encode)
@@ -101,6 +103,7 @@ def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
         check_written(sglang.model)
     progress(0.7)
     runner = (SglangShardedRunner if spec.shard else SglangRunner)(sglang, spec)
+    limit_jobs()  # The pools may have taken the host's memory.
     validate_stage(runner, spec, progress)
     gc.freeze()  # as `import_quickly` did, which the capture of graphs undoes
     return runner

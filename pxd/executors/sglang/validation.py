@@ -18,14 +18,14 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.fast_paths import record_fast_path, take_fast_paths, try_fast_path
+from pxd.executors.fast_paths import forget_fast_paths, is_allowed, record_fast_path, try_fast_path
 from pxd.executors.findings import check_once, has_passed
 from pxd.executors.group.collective import Collective
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
@@ -48,7 +48,7 @@ from pxd.wire import (
 
 log = logging.getLogger("pxd.executors")
 
-GRAPHS = "CUDA graphs"
+GRAPHS: Final = "cuda-graphs"
 LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
 """Of the prompts. The first is decoded across the end of a block."""
 CUTS = (40, 3, 2)
@@ -85,7 +85,7 @@ def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | No
         except WeightsDoNotFit as error:
             log.warning("layers [%d, %d) are not compared: %s", spec.start, end, error)
         finally:
-            take_fast_paths()  # PyTorch's, which this stage does not use
+            forget_fast_paths()  # PyTorch's, which this stage does not use
             memory.release()
     return None
 
@@ -116,7 +116,7 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
         prompts.compare_image_with_tokens()
     progress(0.9)
     with_graphs = partial(_check_graphs, runner, spec, prompts)
-    has_graphs = runtime.has_graphs(runner.sglang) and not spec.shard
+    has_graphs = runtime.has_graphs(runner.sglang) and is_allowed(GRAPHS) and not spec.shard
     if has_graphs and not try_fast_path(GRAPHS, with_graphs):
         runtime.drop_graphs(runner.sglang)
         # A capture that fails may leave CUDA unusable.
@@ -137,7 +137,9 @@ def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Coll
             if spec.reference:
                 prompts.compare_with_transformers(spec.reference)
     if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
-        _check_graphs(runner, spec, _WholePrompts(runner, spec, of_all))
+        objections = collective.all_reduce(np.array([not is_allowed(GRAPHS)], np.float32))
+        if not objections[0]:
+            _check_graphs(runner, spec, _WholePrompts(runner, spec, of_all))
     return runner.sglang.decode_cuda_graph_runner
 
 
@@ -150,7 +152,7 @@ def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, prompts: "_WholeP
     runtime.capture_graphs(runner.sglang)
     prompts.compare_with_steps()
     if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
-        raise ExecutorError(f"{GRAPHS} leave too little memory for steps")
+        raise ExecutorError("CUDA graphs leave too little memory for steps")
 
 
 def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:

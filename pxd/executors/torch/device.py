@@ -3,6 +3,7 @@
 import torch
 
 from pxd import hardware
+from pxd.executors.stage_memory import host_memory
 from pxd.executors.unusable_gpu import is_gpu_required, refuse_cpu
 
 
@@ -23,7 +24,7 @@ def choose_device() -> torch.device:
 def free_memory(device: torch.device) -> int:
     """Bytes that this process could still allocate on the device."""
     if device.type != "cuda":
-        return hardware.memory_available()
+        return host_memory()
     cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     # CUDA counts the page cache as used.
     free = (

@@ -103,10 +103,9 @@ class Drains:
         async with self._changing:
             record = self._cluster.record
             before = record.drained, record.drain_forced, record.drained_until
-            # Resuming also applies to a node that gave up a model by itself.
-            changed = before != (drained, force, until) or (
-                not drained and record.quarantined != ()
-            )
+            # Resuming also applies to a node that gave up a model or a fast path by itself.
+            gave_up = record.quarantined != () or self._stages.fallbacks.leaves_out
+            changed = before != (drained, force, until) or (not drained and gave_up)
             if changed:
                 if not self._allowance.take(trio.current_time()):
                     raise CallFailed("too-often", "it was drained and resumed too often just now")

@@ -4,7 +4,7 @@ import math
 from collections import deque
 
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import MAX_QUARANTINED, Quarantine
+from pxd.cluster.records import MAX_QUARANTINE_REASON, MAX_QUARANTINED, Quarantine
 
 FAILURES, FAILED_LOADS = 5, 3
 WITHIN_S = 600.0
@@ -21,7 +21,7 @@ class _History:
         self.failed_check = -math.inf
         self.pauses = 0
         self.until = -math.inf
-        self.reason = ""
+        self.reason = self.advice = ""
         self.refused_files: str | None = None
 
 
@@ -55,6 +55,10 @@ class CrashLoopBackoff:
         history.until, history.refused_files = now + PAUSES_S[-1], model.spec.files_digest
         history.reason = f"its executor refuses it: {why[:200]}"
 
+    def advise(self, model: str, advice: str) -> None:
+        """Set what the reason of a model's quarantine ends with, after a failure."""
+        self._histories[model].advice = advice and f"; {advice}"
+
     def planned(self, model: ModelPlan) -> None:
         """Forget a refusal of other files than the model has now."""
         history = self._histories.get(model.name)
@@ -75,7 +79,7 @@ class CrashLoopBackoff:
     def quarantined(self, now: float) -> tuple[Quarantine, ...]:
         """The models that this node must not run now."""
         found = [
-            Quarantine(name, history.reason)
+            Quarantine(name, (history.reason + history.advice)[:MAX_QUARANTINE_REASON])
             for name, history in self._histories.items()
             if now < history.until
         ]

@@ -175,7 +175,7 @@ class _Rank(Stage, ABC):
             self.supervisor.step_begins(has_tokens=True)
             return
         if event.own_failure is not None:
-            self.supervisor.step_failed(event.own_failure)
+            self.supervisor.step_failed(event.own_failure, event.reason)
         self._break(event.reason, has_failed=event.own_failure is not None)
 
     def _name_of(self, rank: int) -> str:

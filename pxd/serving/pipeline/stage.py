@@ -18,7 +18,7 @@ from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import NetworkError
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
-from pxd.serving.pipeline.supervisor import Supervisor
+from pxd.serving.pipeline.supervisor import STEP_FAULTS, Supervisor
 from pxd.wire import (
     Buffer,
     Nack,
@@ -118,7 +118,7 @@ class Stage:
         step, arrived = self._running.popleft()
         now = trio.current_time()
         if isinstance(result, Nack):
-            self.supervisor.step_failed(result.code)
+            self.supervisor.step_failed(result.code, result.reason)
         elif not isinstance(result, ExecutorError) and not self._host.has_encoded_since(arrived):
             self.reporter.timings.add(step.rows, now - max(arrived, self.supervisor.replied_at))
         self.supervisor.replied_at = now
@@ -131,7 +131,9 @@ class Stage:
             if step.pipeline != self.assignment.pipeline.id:
                 await self._nack(step, "unknown-pipeline", "this stage serves another pipeline now")
             elif isinstance(result, Nack):
-                await self._nack(step, result.code, result.reason, result.requests)
+                is_fault = result.code in STEP_FAULTS
+                reason = self.supervisor.with_advice(result.reason) if is_fault else result.reason
+                await self._nack(step, result.code, reason, result.requests)
             elif isinstance(result, ExecutorError):
                 await self._nack(step, "executor-failed", str(result))
             elif isinstance(result, Sampled):

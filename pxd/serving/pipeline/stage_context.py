@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
-from pxd.executors.executor_per_model import ExecutorSelector
+from pxd.executors.fallbacks import Fallbacks
 from pxd.executors.kv_offload_files import delete_model
 from pxd.executors.protocol import (
     ProbeResult,
@@ -21,7 +21,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
-from pxd.settings import Settings
+from pxd.settings import Settings, parse_fast_paths
 from pxd.units import layer_range
 from pxd.wire import (
     CollectiveKind,
@@ -107,10 +107,10 @@ class StageContext(ABC):
         self.requires_self_test = False
         """Whether new pipelines that begin here take no requests until they pass a self-test."""
         self.backoff = CrashLoopBackoff()
-        self.selector = ExecutorSelector()
-        self.baselines: dict[tuple[LoadedKey, str], ProbeResult | None] = {}
-        """The baselines of stages that have failed a health check, by executor. A new process on a
-        device that is still faulty would agree with itself."""
+        self.fallbacks = Fallbacks(parse_fast_paths(settings.disable))
+        self.baselines: dict[tuple[LoadedKey, tuple[str, ...]], ProbeResult | None] = {}
+        """The baselines of stages that have failed a health check, by `Selection.code`. A new
+        process on a device that is still faulty would agree with itself."""
 
     @abstractmethod
     def report_changed(self) -> None:

@@ -68,7 +68,7 @@ class StageHost(StageContext):
         self._plan = plan
         for model in plan.models:
             self.backoff.planned(model)
-        self.selector.planned(plan)
+        self.fallbacks.planned(plan)
         self._plan_changed.set()
 
     def reconcile_again(self) -> None:
@@ -106,7 +106,7 @@ class StageHost(StageContext):
             is_first = stage.assignment.is_first
             head = heads.get(key) if is_first else None
             stage.reporter.publish(head or HeadReport(), retires=is_first and key in retiring)
-            stage.supervisor.check_if_due()
+            stage.supervisor.poll()
         now = trio.current_time()
         faults = self.cluster.faults.recent(now)
         # A draft model is slow whenever the stages beside it have much to do. A group does not tell
@@ -135,15 +135,16 @@ class StageHost(StageContext):
 
     def report_changed(self) -> None:
         stages = tuple(stage.reporter.report for stage in self._stages.values())
-        self.cluster.update(stages=stages, downgrades=self.selector.downgrades)
+        self.cluster.update(stages=stages, downgrades=self.fallbacks.downgrades)
 
     def reset_failures(self) -> None:
         """Forget past failures and slowness, because a person has dealt with them."""
         self.backoff.reset()
         self.baselines.clear()
-        self.selector.reset()
+        self.fallbacks.reset()
         for stage in self._stages.values():
             stage.reporter.set(breaks=0)
+            stage.supervisor.follow_fallbacks("with all that it had left out")
         self.report_changed()
         self.cluster.faults.clear()
         self._slowdown = Slowdown()

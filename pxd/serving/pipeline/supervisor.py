@@ -1,9 +1,10 @@
 """Keeps the executor process of one stage loaded: fetches the files, loads them, resizes the KV
-cache, runs health checks, and restarts the process when it dies or fails one."""
+cache, runs health checks, and restarts the process when it fails, if need be with a fallback."""
 
 import contextlib
 import logging
 import math
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -13,9 +14,9 @@ import trio
 
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.cluster.records import FETCH_SHARE, Device, LoadStep
+from pxd.cluster.records import FETCH_SHARE, Device, FailureCause, LoadStep
 from pxd.engine.capabilities import Capabilities
-from pxd.executors.executor_per_model import Selection
+from pxd.executors.fallbacks import ExecutorFailure, Outcome, Selection
 from pxd.executors.health_check import agrees
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -24,6 +25,7 @@ from pxd.executors.protocol import (
     GpuUnusable,
     LoadSpec,
     ModelRefused,
+    NoMemory,
     StageInfo,
 )
 from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
@@ -38,6 +40,7 @@ from pxd.serving.models.source import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
+from pxd.views.fallbacks import other_files
 from pxd.wire import (
     MAX_REASON,
     NackCode,
@@ -55,6 +58,9 @@ CHECK_EVERY_S, CHECK_AFTER_FAILURE_S = 60.0, 1.0
 """The time between two health checks of a stage that is in use, and of one whose steps fail."""
 SHRINK_POLL_S = 0.1
 WATCH_FILES_S = 1.0
+STEP_FAULTS = ("executor-failed", "not-finite")
+MAX_DETAIL = 1500
+"""So much of a failure's reason leaves room for advice."""
 
 
 class Workload(Protocol):
@@ -66,6 +72,19 @@ class Workload(Protocol):
     async def abort_steps(self, code: NackCode, reason: str, /, *, corrupt: bool = False) -> None:
         """The executor has ended, and its steps are lost. If `corrupt`, earlier results may have
         been wrong."""
+
+
+class _Attempt(msgspec.Struct):
+    """One load of a stage, and what has happened to it."""
+
+    selection: Selection
+    process: WorkerExecutor | None = None
+    info: StageInfo | None = None  # None until it has loaded
+    failed_step: str = ""  # why, if one has failed since the last health check
+
+    @property
+    def in_use(self) -> tuple[str, ...]:
+        return tuple(p.name for p in self.info.fast_paths if not p.reason) if self.info else ()
 
 
 class Supervisor:
@@ -86,8 +105,7 @@ class Supervisor:
         """When the executor last finished a command, and so began the next."""
         self.used_at = -math.inf
         """When it last got a step with tokens."""
-        self._selection: Selection | None = None  # None until the files are here
-        self._has_loaded = False
+        self._attempt: _Attempt | None = None  # None until the files are here
         self._serving = trio.CancelScope()
         self._must_reload = ""  # why, for people
         self._is_suspect = False  # The next load relies on no earlier check.
@@ -132,16 +150,37 @@ class Supervisor:
             self.used_at = trio.current_time()
             self._in_use.set()
             self._check_after = min(self._check_after, CHECK_EVERY_S)
-            self.check_if_due()
+            self._check_if_due()
 
-    def step_failed(self, code: NackCode) -> None:
+    def step_failed(self, code: NackCode, reason: str) -> None:
         self._reporter.step_failed(code)
-        if code in ("executor-failed", "not-finite"):
-            # The request may be the cause. Only a failed check restarts the executor.
-            self._check_after = CHECK_AFTER_FAILURE_S
+        if code in STEP_FAULTS and self._attempt is not None:
+            # A health check shows whether the device has failed, or only such steps do.
+            self._check_after, self._attempt.failed_step = CHECK_AFTER_FAILURE_S, reason or code
 
-    def check_if_due(self) -> None:
-        """Start a health check if one is due. Call it about once a second."""
+    def follow_fallbacks(self, why: str) -> None:
+        """Load again if the stage would now be loaded in another way."""
+        if self.executor and self._attempt and self._attempt.selection.code != self._select().code:
+            self.reload(why)
+
+    def with_advice(self, reason: str) -> str:
+        """Add what may help to the reason of a failure, if no fallback does."""
+        if not self._host.fallbacks.is_exhausted(self.assignment.model, trio.current_time()):
+            return reason
+        return f"{reason[:MAX_DETAIL]}; {self._advice}"
+
+    @property
+    def _advice(self) -> str:
+        model = self.assignment.model
+        return other_files(model.name, self._host.cluster.record, is_gguf=model.spec.cost.gguf)
+
+    def poll(self) -> None:
+        """Call it about once a second."""
+        process = self._attempt.process if self._attempt else None
+        self._reporter.set(compiling=bool(process and process.compiling))
+        self._check_if_due()
+
+    def _check_if_due(self) -> None:
         if self.executor and trio.current_time() >= self._checked_at + self._check_after:
             self._checked_at = self._check_after = math.inf
             with contextlib.suppress(ExecutorDied):
@@ -155,36 +194,41 @@ class Supervisor:
         if result.fault:
             self.fault = result.fault
             self._serving.cancel()
+        elif (attempt := self._attempt) and attempt.failed_step:
+            failure = ExecutorFailure("steps", attempt.failed_step, attempt.in_use)
+            attempt.failed_step = ""
+            if self._fall_back(attempt, failure) != "retry":
+                self.follow_fallbacks("as its steps keep failing")
 
     async def run(self, workload: Workload) -> None:
         """Load, serve and restart, until cancelled."""
         deaths = 0
         while True:
-            began, self._selection, self._has_loaded = trio.current_time(), None, False
+            began, self._attempt = trio.current_time(), None
             try:
                 await self._load_and_serve(workload)
                 continue
-            except ExecutorDied as error:
-                deaths = 1 if trio.current_time() - began > STABLE_AFTER_S else deaths + 1
-                died, reason = True, str(error)
-                pause = BACKOFF_S[min(deaths, len(BACKOFF_S)) - 1]
-            except (ExecutorError, ModelError) as error:
-                died, reason, pause = False, str(error), RETRY_FAILED_S
-                if isinstance(error, ModelRefused) and not self._has_fallback:
-                    self._host.backoff.refused(self.assignment.model, trio.current_time(), reason)
-                if isinstance(error, GpuUnusable):
-                    self._report_lost_gpu(reason)
-                if isinstance(error, ModelError):
-                    self._selection = None  # No other executor would do better.
-            except Exception as error:
+            except (ExecutorDied, ExecutorError, ModelError) as failure:
+                error: Exception = failure
+            except Exception as failure:
                 log.exception("stage %s failed", self.assignment)
-                died, reason, pause = False, f"{type(error).__name__}: {error}", RETRY_FAILED_S
-            what = f"its executor died: {reason}" if died and not self.fault else reason
-            self._count_failure(what, died=died)
-            if self._has_fallback and not self._has_loaded:
-                self.fault, deaths = "", 0
-                self._reporter.set(progress=0.0)
+                error = ExecutorError(f"{type(failure).__name__}: {failure}")
+            died = isinstance(error, ExecutorDied)
+            what = f"its executor died: {error}" if died and not self.fault else str(error)
+            if isinstance(error, GpuUnusable):
+                self._report_lost_gpu(what)
+            outcome, what = self._count_failure(error, what)
+            corrupt, self.fault = bool(self.fault), ""
+            if outcome == "fall-back":
+                # Unlike a restart, this does not count against the requests that were running.
+                self._must_reload = "with a fallback"
+                self._reporter.set(
+                    state="loading", progress=0.0, reason="", capabilities=Capabilities()
+                )
+                await workload.abort_steps("not-ready", what, corrupt=corrupt)
                 continue
+            deaths = 1 if trio.current_time() - began > STABLE_AFTER_S else deaths + 1
+            pause = BACKOFF_S[min(deaths, len(BACKOFF_S)) - 1] if died else RETRY_FAILED_S
             log.error("stage %s: %s; it starts again in %g s", self.assignment, what, pause)
             self._reporter.set(
                 state="restarting" if died else "failed",
@@ -194,7 +238,6 @@ class Supervisor:
                 hangs=self._hangs,
                 reason=what[:MAX_REASON],
             )
-            corrupt, self.fault = bool(self.fault), ""
             await workload.abort_steps("executor-died", what, corrupt=corrupt)
             await trio.sleep(pause)
             if not died:
@@ -212,23 +255,52 @@ class Supervisor:
             log.error("%s", problem)
         cluster.report_problem(f"{LOST_GPU} {index}", problem)
 
-    @property
-    def _has_fallback(self) -> bool:
-        """Whether another executor takes over if this one fails. Then the node is not at fault."""
-        return self._selection is not None and self._selection.has_fallback
-
-    def _count_failure(self, what: str, *, died: bool) -> None:
-        name, now, backoff = self.assignment.model.name, trio.current_time(), self._host.backoff
-        if self._selection is not None:
-            self._host.selector.failed(name, self._selection, what, loaded=self._has_loaded)
+    def _count_failure(self, error: Exception, what: str) -> tuple[Outcome, str]:
+        """Also returns `what` has happened, with advice if there is any."""
+        model, now, backoff = self.assignment.model, trio.current_time(), self._host.backoff
         if self.fault:
-            self._host.cluster.faults.add(name, "health-check", what)
-        if self._has_fallback:
-            return
-        if self.fault:
-            backoff.failed_check(name, now, what)
+            self._host.cluster.faults.add(model.name, "health-check", what)
+        outcome: Outcome = "retry"
+        if self._attempt and (failure := self._blame(self._attempt, error)):
+            outcome = self._fall_back(self._attempt, failure)
+        if outcome == "fall-back":
+            return outcome, what
+        if isinstance(error, ModelRefused):
+            backoff.refused(model, now, what)
+        elif self.fault:
+            backoff.failed_check(model.name, now, what)
         else:
-            backoff.failed(name, now, what, FAILURES if died else FAILED_LOADS)
+            limit = FAILURES if isinstance(error, ExecutorDied) else FAILED_LOADS
+            backoff.failed(model.name, now, what, limit)
+        is_files = outcome == "exhausted" and not isinstance(error, NoMemory | GpuUnusable)
+        backoff.advise(model.name, self._advice if is_files else "")
+        return outcome, self.with_advice(what) if is_files else what
+
+    def _blame(self, attempt: _Attempt, error: Exception) -> ExecutorFailure | None:
+        """None if no other way to run the model would have done better."""
+        if isinstance(error, ModelError):
+            return None
+        process, detail = attempt.process, str(error) or type(error).__name__
+        # After other failures, it is this node that has killed the process.
+        if process and isinstance(error, ExecutorDied) and not self.fault:
+            if process.was_killed:
+                return None
+            detail = process.ending
+        if process and attempt.info:
+            cause: FailureCause = "hang" if process.hung else "crash"
+            return ExecutorFailure("health-check" if self.fault else cause, detail, attempt.in_use)
+        if process is None or self.fault or isinstance(error, NoMemory | GpuUnusable):
+            return ExecutorFailure("load", detail)
+        suspects = process.suspects
+        return ExecutorFailure("trial" if suspects.by_trial else "load", detail, suspects.paths)
+
+    def _fall_back(self, attempt: _Attempt, failure: ExecutorFailure) -> Outcome:
+        model, now = self.assignment.model, trio.current_time()
+        outcome = self._host.fallbacks.failed(model, attempt.selection, failure, now)
+        if outcome == "fall-back":
+            without = ", ".join(failure.suspects) or attempt.selection.executor
+            log.warning("stage %s goes on without %s: %s", self.assignment, without, failure.detail)
+        return outcome
 
     @property
     def _files(self) -> tuple[str, str, int, int]:
@@ -239,15 +311,20 @@ class Supervisor:
     async def _load_and_serve(self, workload: Workload) -> None:
         fetched = await self._fetch()
         weights = await self._host.models.weight_stamps(fetched)
-        selection = self._select_executor()
+        attempt = self._attempt = _Attempt(selection := self._select())
+        if selection.executor != self._reporter.report.executor:
+            self._reporter.reset_speeds()
+        self._reporter.set(executor=selection.executor, fast_paths=selection.passed_over)
         try:
             opened = self._host.open_executor(
                 fetched, self.assignment.stage.device, selection.executor
             )
             async with opened as executor:
+                attempt.process = executor
                 try:
-                    if info := await self._load(executor, selection, fetched, weights):
-                        await self._serve(executor, selection, info, workload, weights)
+                    attempt.info = await self._load(executor, selection, fetched, weights)
+                    if attempt.info:
+                        await self._serve(executor, selection, attempt.info, workload, weights)
                 finally:
                     self.executor = None
                     self._hangs += executor.hung
@@ -275,16 +352,10 @@ class Supervisor:
         reason = f"again, {self._must_reload}" if self._must_reload else doing
         self._reporter.load_progress(step, done, reason)
 
-    def _select_executor(self) -> Selection:
-        host, index = self._host, self.assignment.stage.device
-        devices = host.cluster.record.devices
+    def _select(self) -> Selection:
+        devices, index = self._host.cluster.record.devices, self.assignment.stage.device
         device = devices[index] if index < len(devices) else Device()
-        selection = host.selector.select(self.assignment.model, device)
-        if selection.executor != self._reporter.report.executor:
-            self._reporter.reset_speeds()
-        self._selection = selection
-        self._reporter.set(executor=selection.executor, fast_paths=selection.passed_over)
-        return selection
+        return self._host.fallbacks.select(self.assignment.model, device)
 
     def _memory(self) -> tuple[int, int]:
         """`LoadSpec.working_bytes` and `memory_limit`; 0 unless the plan was made for a device."""
@@ -301,7 +372,7 @@ class Supervisor:
         assignment, record = self.assignment, self._host.cluster.record
         files = assignment.model.spec.revision, list(weights.stamps.values())
         machine = record.software, [device.name for device in record.devices]
-        return key_of(files, assignment.loaded, working_bytes, selection.executor, machine)
+        return key_of(files, assignment.loaded, working_bytes, selection.code, machine)
 
     async def _load(
         self, executor: WorkerExecutor, selection: Selection, fetched: Path, weights: WeightStamps
@@ -327,6 +398,8 @@ class Supervisor:
             shard=self.assignment.shard,
             collective=stage.collective,
             findings=earlier,
+            left_out=selection.left_out,
+            is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
         )
         info = await executor.load(
             spec, lambda done: self._progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
@@ -338,7 +411,7 @@ class Supervisor:
         # Another copy of the same weights may have turned up, too.
         if directory != fetched and await _fingerprint(fetched) != model.spec.fingerprint:
             raise ModelError(f"the files of {model.name} were replaced while they were loaded")
-        expected = self._host.baselines.get((self.assignment.loaded, selection.executor))
+        expected = self._host.baselines.get((self.assignment.loaded, selection.code))
         if not agrees(info.findings.baseline, expected):
             self.fault = "a known computation gives another result than before its restart"
             raise ExecutorDied(FAILED_CHECK + self.fault)
@@ -350,13 +423,13 @@ class Supervisor:
         if info.findings.outcomes != earlier.outcomes or earlier == Findings():
             await results.put(key, info.findings)
         self.executor, self._must_reload = executor, ""
-        self._has_loaded, self._is_suspect = True, False
+        self._is_suspect = False
         self._checked_at, self._check_after = trio.current_time(), math.inf
         if skipped := self.assignment.skipped:
             executor.skip_to(stage.start + skipped)
         log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
         self._report_lost_gpu("")
-        self._host.selector.loaded(model.name, selection)
+        self._host.fallbacks.loaded(model, selection)
         self._reporter.set(
             load_step=None,
             progress=1.0,
@@ -387,9 +460,7 @@ class Supervisor:
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
-            self._host.baselines[self.assignment.loaded, selection.executor] = (
-                info.findings.baseline
-            )
+            self._host.baselines[self.assignment.loaded, selection.code] = info.findings.baseline
             raise ExecutorDied(FAILED_CHECK + self.fault)
         if not self._must_reload:
             raise ExecutorDied(death)

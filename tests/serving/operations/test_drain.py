@@ -8,6 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import NodeRecord, Quarantine
+from pxd.executors.fallbacks import Fallbacks
 from pxd.p2p.network import CallFailed
 from pxd.serving.operations.drain import CHANGES_AT_ONCE, DRAIN, Drain, Drains
 from pxd.serving.operations.find_node import NodeCallError
@@ -23,7 +24,7 @@ class Node:
         self.members = members
         members[name] = Member(NodeRecord(id=name, name=f"{name}-name"))
         self.records, self.disk = Described(name, members), Remembered()
-        self.resets = 0
+        self.resets, self.fallbacks = 0, Fallbacks()
         self.now, self.keeps_ready = NOW, True
         seen = view(name, gossip=self.records, saved=self.disk, clock=lambda: self.now)
         self.drains = Drains(self.network, seen, self, self.keep_ready)  # type: ignore[arg-type]

@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from pxd.executors.fast_paths import use_fast_path
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.linear import KernelLinear, linear
 
@@ -25,7 +26,7 @@ def _family_of(model: nn.Module) -> str:
 def fuse(model: Any) -> None:
     """Replace the parts of all layers, if the model is of a known family."""
     kind = _family_of(model)
-    if kind not in FAMILIES:
+    if kind not in FAMILIES or not use_fast_path("fused-layers"):
         return
     parts = {
         "RMSNorm": FusedRMSNorm,

@@ -7,7 +7,7 @@ results are the same to rounding, since all add up in float32.
 
 from collections.abc import Iterable
 from functools import cache, partial
-from typing import Any
+from typing import Any, Final
 
 import torch
 import torch.nn.functional as F
@@ -21,7 +21,7 @@ MIN_POSITIONS = 8
 """For fewer positions, converting the weights takes longer than it saves."""
 CHUNK = 1 << 18
 """How many weights to convert at a time, so that they stay in the processor's cache."""
-DENSE_KERNEL = "CPU kernel for 16-bit weights"
+DENSE_KERNEL: Final = "cpu-kernels"
 TRIAL_OUTPUTS = 64
 
 

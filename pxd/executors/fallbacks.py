@@ -1,0 +1,157 @@
+"""Decides how a node loads a model that has failed there. It has no I/O and no clock.
+
+Each fallback is the first of these that is left:
+
+1. Leave out the suspected fast paths: the one in whose trial a load failed, or all that were used.
+2. Use the device's next executor, if that has not refused the model. The node then publishes a
+   `Downgrade`, so that the next plan counts on that one's sizes, which may be larger.
+3. Take it all back, as it has not helped. The cause is a request, the device, or the files.
+
+A failed load leads to a fallback at once. A stage that has served must fail twice.
+"""
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.plans import ModelPlan, Plan
+from pxd.cluster.records import (
+    MAX_DOWNGRADES,
+    MAX_FAST_PATH_REASON,
+    Device,
+    Downgrade,
+    FailureCause,
+    FastPath,
+)
+from pxd.planning.model import MAX_REFUSAL
+
+WITHIN_S = 900.0
+"""Failures so close together count as repeated."""
+
+Outcome = Literal["retry", "fall-back", "exhausted"]
+
+
+class Selection(NamedTuple):
+    """How to load a stage. `passed_over` says why its executor is not the preferred one."""
+
+    executor: str
+    has_fallback: bool = False
+    passed_over: tuple[FastPath, ...] = ()
+    left_out: tuple[FastPath, ...] = ()
+
+    @property
+    def code(self) -> tuple[str, ...]:
+        """Identifies the code that computes."""
+        return self.executor, *sorted(path.name for path in self.left_out)
+
+
+class ExecutorFailure(NamedTuple):
+    """A failure that the executor itself may have caused, with the fast paths to suspect."""
+
+    cause: FailureCause
+    detail: str
+    suspects: tuple[str, ...] = ()
+
+
+@dataclass
+class _History:
+    variant: str
+    paths: dict[str, FastPath] = field(default_factory=dict)
+    executor: FastPath | None = None
+    downgrade: str = ""
+    failed_at: float = -math.inf
+    exhausted_at: float = -math.inf
+
+
+class Fallbacks:
+    """Remembers the failures of each model until its weights or options change, or `reset`."""
+
+    def __init__(self, disabled: Iterable[str] = ()) -> None:
+        """The `disabled` fast paths are always left out."""
+        self._disabled = {name: FastPath(name, "--disable names it") for name in disabled}
+        self._histories: dict[str, _History] = {}
+        self._planned: set[str] = set()
+
+    @property
+    def downgrades(self) -> tuple[Downgrade, ...]:
+        """For the node's record. They outlast their stages: a plan that counted on the preferred
+        executor again would bring back the stage that it could not run."""
+        downgrades = (
+            Downgrade(name, history.downgrade)
+            for name, history in self._histories.items()
+            if history.downgrade and name in self._planned
+        )
+        return tuple(sorted(downgrades)[:MAX_DOWNGRADES])
+
+    def _history(self, model: ModelPlan) -> _History:
+        history = self._histories.get(model.name)
+        if history is None or history.variant != model.variant_id:
+            return _History(model.variant_id)
+        return history
+
+    def select(self, model: ModelPlan, device: Device) -> Selection:
+        history = self._history(model)
+        left_out = tuple((history.paths | self._disabled).values())
+        kinds = device.executors_of(model.spec.cost.gguf)
+        if len(kinds) < 2:
+            return Selection("".join(kinds), left_out=left_out)
+        preferred, other = kinds
+        refusals = model.basis.inputs.model.refusals if model.basis else ()
+        refused = {each.executor: each.reason for each in refusals}
+        if preferred in refused:
+            why = FastPath(KINDS[preferred].title, refused[preferred][:MAX_FAST_PATH_REASON])
+            return Selection(other, False, (why,), left_out)
+        if other in refused or history.executor is None:
+            return Selection(preferred, other not in refused, left_out=left_out)
+        return Selection(other, False, (history.executor,), left_out)
+
+    def failed(
+        self, model: ModelPlan, selection: Selection, failure: ExecutorFailure, now: float
+    ) -> Outcome:
+        """Note a failure of a stage that was loaded as `selection` says."""
+        history = self._histories[model.name] = self._history(model)
+        cause, detail = failure.cause, failure.detail[:MAX_FAST_PATH_REASON]
+        if cause not in ("trial", "load"):
+            before, history.failed_at = history.failed_at, now
+            if now - before > WITHIN_S:
+                return "retry"
+        if cause == "steps" and self.is_exhausted(model, now):
+            return "retry"  # Otherwise one client could keep the stage loading.
+        if suspects := [name for name in failure.suspects if name not in selection.code]:
+            history.paths |= {name: FastPath(name, detail, cause) for name in suspects}
+            return "fall-back"
+        if selection.has_fallback:
+            title = KINDS[selection.executor].title
+            history.executor = FastPath(title, detail, cause)
+            history.downgrade = f"{title}: {failure.detail}"[:MAX_REFUSAL]
+            return "fall-back"
+        history.paths = {name: p for name, p in history.paths.items() if p.cause == "trial"}
+        history.executor, history.exhausted_at = None, now
+        return "exhausted"
+
+    def is_exhausted(self, model: ModelPlan, now: float) -> bool:
+        """Whether all fallbacks have failed lately."""
+        return now - self._history(model).exhausted_at <= WITHIN_S
+
+    def loaded(self, model: ModelPlan, selection: Selection) -> None:
+        """Note that a stage is ready."""
+        if selection.has_fallback and (history := self._history(model)).executor is None:
+            history.downgrade = ""
+
+    def planned(self, plan: Plan) -> None:
+        """Forget the models that are now planned with other weights or options."""
+        self._planned = {model.name for model in plan.models}
+        for model in plan.models:
+            if self._history(model) is not self._histories.get(model.name):
+                self._histories.pop(model.name, None)
+
+    @property
+    def leaves_out(self) -> bool:
+        """Whether `reset` would bring anything back."""
+        return any(each.paths or each.executor for each in self._histories.values())
+
+    def reset(self) -> None:
+        """Try everything again at the next load, because a person asked for that."""
+        self._histories.clear()

@@ -1,0 +1,33 @@
+"""Gives real workers the fault that INJECTED_FAULT names. Put this directory on PYTHONPATH."""
+
+import os
+import sys
+import threading
+
+
+def abort_in_trial() -> None:
+    from pxd.executors.validate import Validator
+
+    Validator.check_batched_decoding = lambda *_: os.abort()
+
+
+def break_flash_attention(fault: str) -> None:
+    from pxd.executors.llama_cpp.context import LlamaContext
+
+    decode = LlamaContext.decode
+
+    def faulty(context, batch):
+        if context._options.flash_attention and batch.positions.max() > 200:
+            if fault == "hang":
+                threading.Event().wait()
+            raise RuntimeError("the kernel takes at most 200 keys")
+        return decode(context, batch)
+
+    LlamaContext.decode = faulty
+
+
+if "pxd.executors.worker" in sys.orig_argv:
+    if (fault := os.environ["INJECTED_FAULT"]) == "abort" and "mlx" in sys.orig_argv:
+        abort_in_trial()
+    elif "llama.cpp" in sys.orig_argv:
+        break_flash_attention(fault)

@@ -1,0 +1,129 @@
+"""One long prompt gets its answer from the first way to run the model that works."""
+
+from collections.abc import Callable
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.model_spec import Revision
+from pxd.cluster.records import Device, FastPath, NodeRecord
+from pxd.executors.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
+from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
+from pxd.executors.worker_messages import Suspects
+from pxd.serving.requests.generation import GenerationFailed
+from pxd.views.fallbacks import left_out, other_files
+from pxd.wire import NackCode, Step
+from tests.serving.harness import ServingCluster, ServingNode
+from tests.serving.pipeline.test_executor_trouble import Frail
+from tests.serving.test_serving import ask, expected
+
+GPU = Device(kind="cuda", tflops=1.0, executors=("sglang", "torch"))
+GRAPHS, LONG = "cuda-graphs", "x" * 120
+LADDER = ["graphs", "sglang", "torch"]
+
+
+class Faulty(Frail):
+    """Fails beyond 100 positions as `trouble` says, if its `way` is `broken`."""
+
+    trouble, broken = "", ("",)
+
+    async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
+        has_graphs = self.kind == "sglang" and not spec.left_out
+        self.way = "graphs" if has_graphs else self.kind
+        self.suspects = Suspects((GRAPHS,) * has_graphs, by_trial=self.trouble == "trial")
+        if self.way in self.broken and self.trouble in ("trial", "no-memory"):
+            raise (ExecutorDied if self.trouble == "trial" else NoMemory)("bang")
+        paths = (FastPath(GRAPHS),) if has_graphs else spec.left_out * (self.kind == "sglang")
+        return replace(await super().load(spec, progress), fast_paths=paths)
+
+    def code_for(self, step: Step) -> NackCode | None:
+        if self.way not in self.broken or all(r.position + r.count <= 100 for r in step.rows):
+            return None
+        if self.trouble == "health-check":
+            self.fault = "bang"
+        elif self.trouble != "steps":
+            self.hung, self.was_killed = self.trouble == "hang", self.trouble == "killed"
+            self.die("bang")
+        return "executor-failed"
+
+
+async def serve(cluster: ServingCluster, trouble: str, broken: list[str]) -> ServingNode:
+    node = cluster.nodes["a"]
+    node.executor_type = type("Broken", (Faulty,), {"trouble": trouble, "broken": broken})
+    cluster.update("a", devices=(GPU,))
+    await cluster.ready(cluster.publish("a"))
+    return node
+
+
+def ways(node: ServingNode) -> list[str]:
+    return [executor.way for executor in node.executors if isinstance(executor, Faulty)]
+
+
+def runs_with_graphs(node: ServingNode) -> Callable[[], bool]:
+    return lambda: node.view.record.stages[0].fast_paths == (FastPath(GRAPHS),)
+
+
+@pytest.mark.parametrize("trouble", ["trial", "steps", "crash", "hang", "health-check"])
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_it_falls_back_until_somebody_resumes(
+    clock: MockClock, trouble: str, depth: int
+) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = await serve(cluster, trouble, broken := LADDER[:depth])
+        assert (await ask(node, LONG, 5))[0] == expected(LONG, 5, 1)
+        assert [*dict.fromkeys(ways(node))] == LADDER[: depth + 1]
+        [path] = node.view.record.stages[0].fast_paths
+        assert (path.name, path.cause) == ([GRAPHS, "SGLang"][depth - 1], trouble)
+        assert left_out((path,), "pxd resume")[0].endswith("`pxd resume` tries again")
+        broken.clear()
+        node.stages.reset_failures()
+        await cluster.until(runs_with_graphs(node))
+
+
+@pytest.mark.parametrize("trouble", ["steps", "crash"])
+async def test_a_request_that_fails_in_every_way_turns_nothing_off(
+    clock: MockClock, trouble: str
+) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = await serve(cluster, trouble, LADDER)
+        for _ in range(2):
+            with pytest.raises(GenerationFailed, match="`pxd pull OWNER/REPO:Q4_K_M`"):
+                await ask(node, LONG, 5)
+            assert (await ask(node, "short", 5))[0] == expected("short", 5, 1)
+            assert runs_with_graphs(node)()
+            assert not node.view.record.downgrades
+        assert trouble == "crash" or ways(node) == [*LADDER, "graphs"]
+
+
+async def test_kills_and_lack_of_memory_cost_no_fast_path(clock: MockClock) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = await serve(cluster, "killed", LADDER)
+        with pytest.raises(GenerationFailed, match=r"bang$"):
+            await ask(node, LONG, 5)
+        await trio.sleep(10)
+        assert ways(node) == ["graphs"] * 3
+    async with ServingCluster("a").running() as cluster:
+        assert ways(await serve(cluster, "no-memory", ["graphs"])) == ["graphs", "torch"]
+
+
+def test_rare_failures_do_not_count_and_others_last_until_the_weights_change() -> None:
+    plan = ServingCluster("a").make_plan("a")
+    [model], fallbacks = plan.models, Fallbacks(["op-offload"])
+    first, crash = fallbacks.select(model, GPU), ExecutorFailure("crash", "bang", (GRAPHS,))
+    outcomes = [fallbacks.failed(model, first, crash, n * WITHIN_S) for n in (0, 2, 2.5)]
+    assert outcomes == ["retry", "retry", "fall-back"]
+    fallbacks.planned(replace(plan, models=()))
+    fallbacks.planned(plan)
+    assert fallbacks.select(model, GPU).code == ("sglang", GRAPHS, "op-offload")
+    other = replace(model, spec=replace(model.spec, revision=Revision("other weights")))
+    assert fallbacks.select(other, GPU) == first
+
+
+def test_the_pull_names_the_other_format_of_a_known_model() -> None:
+    node = NodeRecord(id="a", name="a", devices=(GPU,))
+    gguf = other_files("Qwen/Qwen3-8B", node, is_gguf=False).split("`")[1].split()[-1]
+    assert "Qwen3-8B-GGUF:" in gguf
+    assert "GGUF" not in (back := other_files(gguf, node, is_gguf=True))
+    assert "Qwen3-8B" in back
