@@ -40,6 +40,7 @@ from pxd.serving.data_plane import DataPlane
 from pxd.serving.device_speeds import correct_devices
 from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
+from pxd.serving.memory_offer import follow_memory
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.download_progress import download_views
 from pxd.serving.models.downloads import Downloads
@@ -277,6 +278,8 @@ class Node:
         if sys.platform == "darwin":
             stages = self.data_plane.stages
             nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
+            if self.settings.memory is None:
+                nursery.start_soon(follow_memory, self.cluster)
         with announced(self.settings.files, self._http_url, self.control_token):
             started(await self.started())
             notify(f"READY=1\nSTATUS=API at {self._http_url}")

@@ -1,0 +1,67 @@
+"""Lets a Mac's offer follow the memory that its other programs leave."""
+
+import logging
+from contextlib import suppress
+
+import psutil
+import trio
+from msgspec.structs import replace
+
+from pxd import hardware
+from pxd.cluster.plan_memory import all_reservations
+from pxd.planning.model import offer_id
+from pxd.serving.cluster import Cluster
+
+log = logging.getLogger("pxd.serving.devices")
+
+CHECK_S = 5.0
+MIN_CHANGE = 1 / 32
+"""As a share of the machine's memory. Each change leads to a new plan."""
+
+
+def next_offer(offer: int, total: int, usable: int, reserved: int, limit: int) -> int:
+    """The bytes to offer instead of `offer`, if other programs leave `usable` bytes of `total`.
+    It takes nothing that is `reserved` for models. `limit` is the GPU's; 0 for none."""
+    wanted = min(hardware.memory_offer(total, usable), limit or total)
+    wanted = max(wanted, min(offer, reserved))
+    return wanted if abs(wanted - offer) >= MIN_CHANGE * total else offer
+
+
+def _resident() -> int:
+    """The bytes that the daemon and its descendants hold."""
+    daemon, resident = psutil.Process(), 0
+    for process in (daemon, *daemon.children(recursive=True)):
+        with suppress(psutil.Error):  # It may have ended.
+            resident += process.memory_info().rss
+    return resident
+
+
+async def follow_memory(cluster: Cluster) -> None:
+    """Publish new offers, until cancelled. All devices of the node must share the host's memory."""
+    while cluster.record.devices:
+        await trio.sleep(CHECK_S)
+        resident = await trio.to_thread.run_sync(_resident)
+        record, models = cluster.record, cluster.plan.models if cluster.plan else ()
+        if any(stage.state != "ready" for stage in record.stages):
+            continue  # What they hold changes too quickly.
+        devices, reservations = record.devices, all_reservations(models)
+        largest = max(reservations[offer_id(record.id, n)] for n in range(len(devices)))
+        reserved = largest * len(devices) + record.reserved
+        # Metal's buffers may count as neither resident nor available.
+        weights = sum(
+            _weights(cluster, stage.model, stage.start, stage.end) for stage in record.stages
+        )
+        usable = hardware.memory_available() + max(resident, weights)
+        before = sum(device.offer for device in devices)
+        limit = devices[0].memory_limit
+        if (
+            offer := next_offer(before, hardware.memory_total(), usable, reserved, limit)
+        ) != before:
+            log.info("this machine now offers %.1f GiB to models", offer / (1 << 30))
+            each = -(-offer // len(devices))
+            cluster.update(devices=tuple(replace(device, offer=each) for device in devices))
+
+
+def _weights(cluster: Cluster, name: str, start: int, end: int) -> int:
+    model = cluster.planned(name)
+    return sum(model.spec.cost.layer_bytes[start:end]) if model else 0
