@@ -44,6 +44,7 @@ from pxd.executors.worker_messages import (
     LoadProgress,
     Memory,
     ReadMemory,
+    Suspects,
     WorkerReply,
     reply_decoder,
 )
@@ -133,7 +134,7 @@ class RemoteEngine:
                 progress(reply.done)
             elif isinstance(reply, Failed):
                 raise ExecutorError(reply.reason)
-            else:
+            elif not isinstance(reply, Suspects):
                 return reply, body
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
