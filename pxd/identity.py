@@ -154,8 +154,6 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     models: Models | None = None
     sources: tuple[tuple[str, str], ...] = ()
     """The `sources` of that choice."""
-    drafts: tuple[tuple[str, str], ...] = ()
-    """Its `drafts`."""
     asked: str | None = None
     """What `--model` named, until that is part of the choice or people choose something else."""
     local_sources: Mapping[str, str] = {}
@@ -181,7 +179,6 @@ class StateChanges(TypedDict, total=False):
     term: int
     models: Models
     sources: tuple[tuple[str, str], ...]
-    drafts: tuple[tuple[str, str], ...]
     asked: str | None
     local_sources: Mapping[str, str]
     last_used: tuple[int, str]

@@ -57,7 +57,6 @@ from pxd.serving.operations.operations import Operations
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.served_models import ServedModels, from_state
-from pxd.serving.pipeline.choose_draft_model import DraftModelChooser
 from pxd.serving.plan_sync import PlanSync
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
@@ -180,7 +179,6 @@ class Node:
             Leader(self.network, cluster, specs, self.plans).run,
             SelfTest(cluster, self.data_plane, tokenizers).run,
             partial(self._model_manager.scrub, self.data_plane.stages.files_damaged),
-            DraftModelChooser(cluster, specs, self.data_plane.stages).run,
         )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
         served_models = ServedModels(

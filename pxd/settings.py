@@ -285,13 +285,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = DEFAULT_LEAVE_TIMEOUT_S
     speculate: Annotated[
-        Literal["auto", "on", "off"],
+        Literal["on", "off"],
         Option(
-            "Speculative decoding with prompt lookup. on uses it while it saves time, auto only if "
-            "links are slow, too; off also disables draft models. A pipeline uses the setting of "
-            "its first node."
+            "Speculative decoding, with prompt lookup and the model's MTP head. It runs only while "
+            "it saves time. A pipeline uses the setting of its first node."
         ),
-    ] = "auto"
+    ] = "on"
     executor: Annotated[
         ExecutorChoice,
         Option(

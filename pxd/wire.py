@@ -301,8 +301,10 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     output: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
 
 
-MAX_DRAFT_TOKENS = 16
-"""The max draft tokens of a row."""
+MAX_DRAFT_TOKENS, MAX_MTP_TOKENS = 31, 3
+"""The max draft tokens of a row, and the max that an MTP head makes at once."""
+MTP_CONTEXT = 8192
+"""The tokens that an MTP head's KV cache holds."""
 MAX_SCORED = 256
 """The max prompt tokens that a step scores. Each needs logits over the whole vocabulary."""
 MAX_VECTORS = 16
@@ -384,8 +386,7 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The positions before `cached` come from the blocks `hits`, in order. Blocks that are at the same
     index in the request's own block table stay where they are. The others are copied before
-    anything else in this step. Only requests with penalties or a grammar have a `history`. A
-    request that `drafts` runs on a draft model, so it may roll back any of its tokens.
+    anything else in this step. Only requests with penalties or a grammar have a `history`.
 
     If it starts from an offloaded `StateCheckpoint`, that will be loaded into `state_blocks`, which
     it holds until its first row. Their previous content is discarded.
@@ -399,7 +400,6 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     cached: Count = 0
     hits: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     history: History | None = None
-    drafts: bool = False
     task: Task = Generate()
     state_blocks: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     images: ImageSpans = ()
@@ -471,6 +471,10 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     `cache_limits` hold from this step on: a stage whose KV cache is to shrink waits for them.
     Blocks that are `evicted` hold nothing of use once the hits of `new_requests` are copied.
     `moves` (source, target) renumber blocks, all at once, after `releases` and before all else.
+
+    `token_ids` are the rows' tokens, which the last stage needs for draft tokens and for its MTP
+    head. Unless `mtp_tokens` is None, that head sees the step's only row, and drafts so many tokens
+    after the last sample that counts.
     """
 
     pipeline: Identifier
@@ -489,6 +493,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     cache_limits: CacheLimits | None = None
     evicted: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_EVICTED)] = ()
     moves: Annotated[tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_MOVES)] = ()
+    token_ids: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=65536)] = ()
+    mtp_tokens: Annotated[int, msgspec.Meta(ge=0, le=MAX_MTP_TOKENS)] | None = None
 
     @property
     def state_blocks(self) -> list[int]:
@@ -565,6 +571,13 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
         return cls(code, f"{_CAUSES.get(code, '')}{detail}"[:MAX_REASON])
 
 
+class Drafts(msgspec.Struct, frozen=True, array_like=True):
+    """Draft tokens from an MTP head, and the `seconds` that it took for them."""
+
+    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_MTP_TOKENS)]
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=1e6)]
+
+
 class SampledToken(msgspec.Struct, frozen=True, array_like=True):
     """The token sampled for `request`; `position` is its index in the sequence.
 
@@ -578,12 +591,14 @@ class SampledToken(msgspec.Struct, frozen=True, array_like=True):
     logprobs: Logprobs | None = None
     failure: Failure | None = None
     vector: Vector = b""
+    drafts: Drafts | None = None
 
 
 class Sampled(msgspec.Struct, frozen=True, tag="sampled", kw_only=True):
     """The result of a step, sent by the last stage directly to the head.
 
-    It has one token for each sample of the step's rows, in row order and then by position.
+    It has one token for each sample of the step's rows, in row order and then by position. Those
+    after a rejected draft token may be missing.
     """
 
     pipeline: Identifier

@@ -18,7 +18,6 @@ from platformdirs import user_cache_path
 import pxd
 from scripts.benchmarks import (
     active_weights,
-    draft,
     groups,
     head,
     hop,
@@ -31,6 +30,7 @@ from scripts.benchmarks import (
     planning,
     prefix_cache,
     report,
+    speculation,
     split,
 )
 from scripts.benchmarks.bench import DTYPE, Bench, say
@@ -65,7 +65,7 @@ Examples
 
   scripts/bench plan               planning time for up to 1,000 nodes
 
-  scripts/bench draft DIR DIR      what the second model gains as a draft for the first
+  scripts/bench speculation MODEL  what speculative decoding gains, on one node and on two
 
   scripts/bench groups DIR         two nodes as a group against one, and what pxd chooses
 
@@ -78,7 +78,7 @@ Examples
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 app.command()(planning.plan)
-app.command()(draft.draft)
+app.command()(speculation.speculation)
 app.command()(groups.groups)
 app.command()(llama.llama)
 app.command()(load.load)

@@ -18,7 +18,6 @@ from pxd.api.rules import CONFIGURE, CONTROL, Rule, RuledRoute
 from pxd.api.sharing import BaseUrl
 from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import KeyModels, KeyName
-from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.process.log_file import LogQuery
@@ -94,8 +93,6 @@ class UseBody(ModelBody):
     """Whether to stop serving the other models once this one is served."""
     trust_remote_code: bool | None = None
     """Whether the tokenizer's own code may run on this node; None leaves that as it is."""
-    draft: Annotated[str, Meta(max_length=256)] = ""
-    """Its draft model for speculative decoding, `auto` or `off`; empty changes nothing."""
 
 
 class SettingsBody(ModelBody):
@@ -204,7 +201,6 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             resolve(body.model),
             only=body.only,
             trust_code=body.trust_remote_code,
-            drafter=body.draft if body.draft in (AUTO, OFF) else resolve(body.draft),
         )
 
     async def add(body: NamedBody) -> object:

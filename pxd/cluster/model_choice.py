@@ -7,9 +7,6 @@ import msgspec
 from pxd.cluster.model_names import called, others
 from pxd.cluster.records import MAX_CHOSEN, MAX_SOURCES, ModelChoice
 
-AUTO, OFF = "auto", "off"
-"""Instead of a draft model's name: any suitable local model, and none."""
-
 
 class ChoiceError(Exception):
     """The models cannot be chosen. `code` is one word; the message is for people."""
@@ -56,21 +53,10 @@ def _with_models(
     )
 
 
-def draft(current: ModelChoice, by: str, name: str, drafter: str, source: str = "") -> ModelChoice:
-    """Return a choice in which `drafter` is the draft model of `name`, or `current` if it already
-    is. `drafter` may be `AUTO` or `OFF`; else `source` is where it comes from."""
-    if current.draft_of(name) == drafter:
-        return current
-    there = {other: own for other, own in current.drafts if other in served(current)}
-    drafts = ((other, own) for other, own in (there | {name: drafter}).items() if own != OFF)
-    choice = msgspec.structs.replace(current, stamp=current.stamp + 1, by=by, drafts=tuple(drafts))
-    return _with_source(choice, drafter, source)
-
-
 def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
     """Note where a model comes from, unless that is known or empty."""
     known = ({name: source} if source else {}) | dict(choice.sources)
-    needed = {*choice.names, *choice.outgoing, *dict(choice.drafts).values()}
+    needed = {*choice.names, *choice.outgoing}
     # Forget the oldest of those that are not needed.
     kept = sorted(known.items(), key=lambda pair: pair[0] not in needed)
     return msgspec.structs.replace(choice, sources=tuple(kept[:MAX_SOURCES]))
@@ -84,8 +70,7 @@ def stop(current: ModelChoice, by: str, name: str) -> ModelChoice:
         raise ChoiceError("unknown_model", message)
     names = tuple(other for other in current.names if other != found)
     outgoing = tuple(other for other in current.outgoing if other != found) if names else ()
-    drafts = tuple(pair for pair in current.drafts if pair[0] != found)
-    return msgspec.structs.replace(_with_models(current, by, names, outgoing), drafts=drafts)
+    return _with_models(current, by, names, outgoing)
 
 
 def without_source(current: ModelChoice, by: str, name: str) -> ModelChoice:

@@ -19,7 +19,7 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """`states` has the worst state of each stage's ranks, and `unready` the details. `lost` means
     that a node is gone or drained by force, so that only another plan helps.
 
-    `decode_s` is the time of all stages together for one token, 0 if not known. `warning` is what
+    `warning` is what
     looks wrong with the model, though it serves."""
 
     ready: bool
@@ -28,7 +28,6 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     unready: tuple[StageStatus, ...]
     capabilities: Capabilities
     """Of all stages and ranks together, within the nodes' `--max-requests`. Empty unless ready."""
-    decode_s: float
     warning: str
 
     @property
@@ -60,10 +59,10 @@ def has_leaving_node(pipeline: PipelinePlan, members: Members) -> bool:
     return any(node and node.record.leaving for node in map(members.get, pipeline.nodes))
 
 
-def head_report(pipeline: PipelinePlan, members: Members, prefix: str = "") -> StageReport | None:
-    """The report of the pipeline's first stage or, with `DRAFT_PREFIX`, of its draft model."""
+def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:
+    """The report of the pipeline's first stage."""
     head, device = members.get(pipeline.head), pipeline.stages[0].device
-    return stage_report(head.record, prefix + pipeline.id, device) if head else None
+    return stage_report(head.record, pipeline.id, device) if head else None
 
 
 def _stage_state(
@@ -113,7 +112,6 @@ def pipeline_status(
     states = tuple(state for state, *_ in stages)
     reports = [report for *_, ranks in stages for report in ranks]
     firsts = [ranks[0] for *_, ranks in stages if ranks]
-    decode_s = [report.decode_s for report in firsts]
     ready = len(firsts) == len(stages)
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return PipelineStatus(
@@ -122,7 +120,6 @@ def pipeline_status(
         states=states,
         unready=tuple(each for _, unready, _ in stages for each in unready)[:MAX_NAMED],
         capabilities=_combine(reports, pipeline, members) if ready else Capabilities(),
-        decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
         warning="; ".join(warnings) if ready else "",
     )
 

@@ -148,12 +148,5 @@ def usable_bytes(records: Iterable[NodeRecord]) -> Reservations:
     )
 
 
-def draft_reservations(records: Iterable[NodeRecord]) -> Reservations:
-    """The memory that these nodes want for draft models."""
-    return Reservations(
-        {offer_id(each.id, device): size for each in records for device, size in each.draft_bytes}
-    )
-
-
 def _is_within(sizes: StageSizes, stage: StagePlan) -> bool:
     return stage.start + stage.host_layers <= stage.end <= sizes.model.layers

@@ -29,8 +29,6 @@ from pxd.wire import (
 SPARE_PREFIX = "spare-"
 """Prefix of the pipeline id of a spare stage, which no pipeline needs but which stays loaded."""
 
-DRAFT_PREFIX = "draft-"
-"""Prefix of the id of a draft model's pipeline; the target pipeline's id follows."""
 
 MAX_PENDING = 32
 

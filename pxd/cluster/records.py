@@ -214,6 +214,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     ttft_tokens: Count = 0
     tokens_per_s: Measure = 0.0
     """Stage 0: tokens per second of the whole pipeline while it works."""
+    tokens_per_step: Measure = 0.0
+    """Stage 0: the tokens that a decode step of a single request yields."""
     slow: Measure = 0.0
     """How many times longer than usual its steps take now; 0 if they are normal."""
     untested: bool = False
@@ -397,15 +399,9 @@ class ModelChoice(msgspec.Struct, frozen=True, array_like=True, order=True):
     sources: Sources = ()
     """Each model's name, and the directory or hub id that people gave for it. Those without are
     found by name alone. Stopped models stay, so that no other one gets their names."""
-    drafts: Sources = ()
-    """The draft model of each model, or `auto`. Those without have none."""
 
     def source_of(self, name: str) -> str:
         return dict(self.sources).get(name, name)
-
-    def draft_of(self, name: str) -> str:
-        """This model's draft model, `auto`, or `off`."""
-        return dict(self.drafts).get(name, "off")
 
 
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -432,8 +428,6 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Its executors, and a digest of what else decides which models it can run."""
     reserved: Count = 0
     """The bytes of the host's memory that the daemon and its helper processes take."""
-    draft_bytes: PerDevice = ()
-    """The memory that the draft models of its pipelines need."""
     copy_bytes: Count = 0
     """The memory of its first device that it needs now to copy or describe a model."""
     max_layers: Count | None = None
@@ -567,7 +561,6 @@ class RecordChanges(TypedDict, total=False):
     former_members: tuple[FormerMember, ...]
     lost_answers: LostAnswers | None
     slow: float
-    draft_bytes: tuple[tuple[int, int], ...]
     copy_bytes: int
     resumed_answers: int
     access_digest: str

@@ -47,13 +47,9 @@ def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
     return max(reserved_kv(sizes, rank), sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
 
 
-def divide_kv(
-    models: Sequence[ModelPlan], usable: Reservations, drafts: Reservations
-) -> list[ModelPlan]:
-    """Set `kv_bytes` of all stages. Nodes keep the bytes that their `drafts` need, if these fit
-    beside the reservations."""
+def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPlan]:
+    """Set `kv_bytes` of all stages."""
     free = usable - all_reservations(models)
-    free -= Reservations({node: size for node, size in drafts.items() if size <= free[node]})
     caches = {
         pipeline.id: _Cache(
             [rank_sizes(model, sizes, stage) for stage in pipeline.stages],

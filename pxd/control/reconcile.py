@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from pxd.cluster.causes import MAX_NAMED, Cause
 from pxd.cluster.pipeline_status import resumes
 from pxd.cluster.plan_acceptance import model_flaw
-from pxd.cluster.plan_memory import Reservations, draft_reservations, usable_bytes
+from pxd.cluster.plan_memory import Reservations, usable_bytes
 from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
 from pxd.control.capacity import Capacity
 from pxd.control.describe import Description, describe
@@ -115,7 +115,7 @@ def _completed(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPla
             source=sources.get(model.name, ""),
             resumes=resumes(model, snapshot.model(model.name), snapshot.members),
         )
-        for model in divide_kv(models, usable_bytes(records) - copies, draft_reservations(records))
+        for model in divide_kv(models, usable_bytes(records) - copies)
     ]
 
 

@@ -58,6 +58,7 @@ class PlannedStep:
     cache_limits: CacheLimits | None = None
     evicted: tuple[int, ...] = ()
     moves: tuple[tuple[int, int], ...] = ()
+    mtp_tokens: int | None = None
     max_tokens: int = MAX_CONTEXT  # its budget, which a row that cannot be divided may exceed
     new_request_bytes: int = 0
     num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
@@ -99,7 +100,7 @@ class PlannedStep:
     def add_row(self, sequence: Sequence, count: int, draft_tokens: Items[int] = ()) -> None:
         """Run the next `count` tokens of an announced sequence, and then `draft_tokens`.
 
-        A decode samples after its token and after each draft token; a prefill chunk does not.
+        It samples after the sequence's last token, if it gets there, and after each draft token.
         """
         start, total = sequence.num_sent, count + len(draft_tokens)
         num_samples = 1 + len(draft_tokens) if start + count == len(sequence.tokens) else 0
@@ -114,6 +115,7 @@ class PlannedStep:
 
     def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
         """The step in the form that stages receive."""
+        needs_ids = self.mtp_tokens is not None or any(row.num_samples > 1 for row in self.rows)
         step = Step(
             pipeline=pipeline,
             session=session,
@@ -130,6 +132,8 @@ class PlannedStep:
             cache_limits=self.cache_limits,
             evicted=self.evicted,
             moves=self.moves,
+            token_ids=tuple(self.tokens) if needs_ids else (),
+            mtp_tokens=self.mtp_tokens,
         )
         return step, array("i", self.tokens).tobytes()
 

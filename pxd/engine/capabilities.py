@@ -27,6 +27,11 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     one piece cannot: they copy a block that is in use, and take over one that is not."""
     can_rollback: Annotated[bool, all] = False
     """Whether positions, such as draft tokens, can be removed from the end of the KV cache."""
+    has_mtp: Annotated[bool, any] = False
+    """Whether the last stage can draft with the model's MTP head."""
+    samples_with_prefill: Annotated[bool, all] = False
+    """Whether a prompt's last token runs with the chunk before it, as in llama.cpp. Else it is a
+    decode, as in mlx-lm. So a request computes what it would on the engine alone."""
     offload_slots: Annotated[Count, min] = 0
     """How many blocks it can offload. Offloading needs the prefix cache."""
     slot_bytes: Annotated[Count, max] = 0

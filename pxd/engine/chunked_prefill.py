@@ -38,3 +38,11 @@ def prefill_chunks(
             counts[sequence] = before + count
             work, tokens = work - count * per_token, tokens - count
     return list(counts.items())
+
+
+def aligned(sequence: Sequence, count: int) -> int:
+    """Round down a chunk that has a step to itself, unless it is the last. Kernels work in tiles,
+    and llama.cpp in batches of 512: a few tokens more would cost another."""
+    if sequence.images or count == sequence.max_chunk:
+        return count
+    return next((count - count % size for size in (512, BLOCK_TOKENS) if count >= size), count)

@@ -1,72 +1,81 @@
-"""Proposes draft tokens by n-gram lookup in a request's earlier tokens.
+"""Proposes draft tokens by looking up the end of a request's tokens among all its earlier ones.
 
 Prompt lookup (Saxena 2023): if the last few tokens occurred before, what followed them then is
-likely to follow again. The model verifies all draft tokens in one step, so they change only the
-speed. They pay off where a step takes long however few tokens it has.
+likely to follow again. The longer the match, the likelier that is, so long matches get long drafts,
+as in SuffixDecoding (https://arxiv.org/abs/2411.04975).
 """
 
+import sys
 from collections.abc import Sequence
 
 from pxd.engine.speculation_policy import AcceptanceRate
 
-MAX_NGRAM, MIN_NGRAM = 4, 2
-"""The longest match is preferred."""
+MIN_MATCH, MAX_MATCH = 2, 32
+"""In tokens. Longer matches count as `MAX_MATCH`."""
 
-LOOKBACK = 8192
-"""The max prompt tokens that are indexed: a long prompt must not hold up the head."""
+INITIAL_RATES = (0.3, 0.35, 0.55, 0.8, 0.9, 0.96)
+"""The acceptance rates after matches of 1, 2, 4, 8, 16 and 32 tokens, until they are measured."""
 
-INITIAL_RATE, RATE_WINDOW = 0.5, 16
-"""Acceptance rates begin at this, and are moving averages over so many tokens."""
+MIN_COPY, MAX_SKIP = 8, 64
+"""An edit interrupts a copy, which then goes on nearby. So when a match of `MIN_COPY` tokens ends,
+the next `MAX_SKIP` tokens there are searched first, and a single token is a match."""
 
 
 class PromptLookup:
     """The `Proposer` of one request.
 
-    It compares each new token with what it would have proposed, so it learns its acceptance rate
-    without a step of the model. Longer matches are right more often; each length has its own rate.
+    It compares each new token with what it would have proposed, so it learns its acceptance rates
+    without a step of the model.
     """
 
-    __slots__ = ("_known", "_rates", "_seen", "_skipped")
-
     def __init__(self) -> None:
-        self._known: list[int] = []
-        self._skipped = 0
-        # The index after the last occurrence of each n-gram.
-        self._seen: dict[tuple[int, ...], int] = {}
-        self._rates = {
-            length: AcceptanceRate(INITIAL_RATE, weight=2, window=RATE_WINDOW)
-            for length in range(MIN_NGRAM, MAX_NGRAM + 1)
-        }
-
-    @property
-    def acceptance_rate(self) -> float:
-        length, _ = self._match()
-        return self._rates[length].value if length else 0.0
+        # A character for each token. `str.rfind` scans 30,000 in microseconds, without an index.
+        self._text = ""
+        self._length = self._next = 0  # of the match, and the index after it
+        self._copy_end = 0
+        self._rates = [AcceptanceRate(rate) for rate in INITIAL_RATES]
 
     def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
         """Text that has begun to repeat itself is expected to go on repeating."""
-        self._index(tokens)
-        known, (length, start) = self._known, self._match()
-        period = len(known) - start
-        return [known[start + i % period] for i in range(max_tokens)] if length else []
+        new = [chr(token % sys.maxunicode) for token in tokens[len(self._text) :]]
+        if not self._text:
+            self._text = "".join(new)
+            self._search()
+        else:
+            for token in new:
+                self._append(token)
+        start, period = self._next, len(tokens) - self._next
+        return [tokens[start + i % period] for i in range(max_tokens)] if self._length else []
 
-    def _match(self) -> tuple[int, int]:
-        """The length of the longest ending that occurred before, and the index after that
-        occurrence; (0, 0) if there is none."""
-        for length in range(min(MAX_NGRAM, len(self._known)), MIN_NGRAM - 1, -1):
-            if (start := self._seen.get(tuple(self._known[-length:]))) is not None:
-                return length, start
-        return 0, 0
+    def acceptance_rates(self, count: int) -> list[float]:
+        return [self._rate(self._length + index).value for index in range(count)]
 
-    def _index(self, tokens: Sequence[int]) -> None:
-        known, is_output = self._known, bool(self._known)
-        if not known:
-            self._skipped = max(0, len(tokens) - LOOKBACK)
-        for token in tokens[self._skipped + len(known) :]:
-            matched, start = self._match() if is_output else (0, 0)
-            if matched:
-                self._rates[matched].add(known[start] == token)
-            # Index an n-gram only when another token follows, so that none matches itself.
-            for length in range(MIN_NGRAM, min(MAX_NGRAM, len(known)) + 1):
-                self._seen[tuple(known[-length:])] = len(known)
-            known.append(token)
+    def _rate(self, length: int) -> AcceptanceRate:
+        return self._rates[min(length, MAX_MATCH).bit_length() - 1]
+
+    def _append(self, token: str) -> None:
+        self._text += token
+        is_right = self._length > 0 and self._text[self._next] == token
+        if self._length:
+            self._rate(self._length).add(is_right)
+        if is_right and self._length >= MIN_COPY:
+            self._length, self._next = self._length + 1, self._next + 1
+            return
+        if self._length >= MIN_COPY:
+            self._copy_end = self._next
+        self._search()
+
+    def _search(self) -> None:
+        """Find the longest match: the one after the last copy, or else the latest."""
+        text, end = self._text, len(self._text) - 1
+        self._length = 0
+        for length in range(MIN_MATCH, min(MAX_MATCH, end) + 1):
+            # A longer match cannot end after a shorter one, so this is one pass over the text.
+            if (start := text.rfind(text[-length:], 0, end)) < 0:
+                break
+            self._length = length
+            self._next = end = start + length
+        if self._copy_end:
+            length, end = max(self._length, 1), min(self._copy_end + MAX_SKIP, len(text) - 1)
+            if (start := text.find(text[-length:], max(self._copy_end - length, 0), end)) >= 0:
+                self._length, self._next = length, start + length

@@ -10,6 +10,7 @@ import msgspec
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.wire import (
     MAX_CONTEXT,
+    Drafts,
     Failure,
     Finish,
     Generate,
@@ -54,7 +55,7 @@ class Generated(msgspec.Struct, frozen=True):
     `tokens` never include an end-of-sequence token. `logprobs` has an entry for each of them if the
     request asked for that. `cached` is how many positions of the prompt were in the KV cache; only
     the first result says so. With a `failure`, the request has ended unfinished.
-    `vector` is the result of an `Embed` task.
+    `vector` is the result of an `Embed` task. `drafts` are the MTP head's, for the next step.
     """
 
     request: int
@@ -64,6 +65,7 @@ class Generated(msgspec.Struct, frozen=True):
     cached: int = 0
     failure: Failure | None = None
     vector: bytes = b""
+    drafts: Drafts | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -85,6 +87,7 @@ class Sequence:
     num_computed: int = 0  # tokens that have been through every stage
     awaiting_token: bool = False  # a step in flight will sample its next token
     draft_tokens: list[int] = field(default_factory=list)  # those in that step
+    mtp_tokens: tuple[int, ...] = ()  # what the MTP head expects to follow `tokens`
     announced: bool = False  # the stages have been sent its `NewRequest`
     loading: bool = False  # offloaded KV is being loaded, and no step has rows of it
     blocks: list[int] = field(default_factory=list)  # its block table

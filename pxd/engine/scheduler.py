@@ -1,9 +1,7 @@
 """Schedules the steps of a pipeline: continuous batching with chunked prefill and preemption.
 
 Each step takes an even share of the running requests' decodes and fills up with prefill chunks
-(Sarathi-Serve, Agrawal et al. 2024), so that every pipeline stage stays busy. The last prompt token
-is always fed as a decode: prefill chunks then need no logits, and a request that runs alone
-computes exactly what `mlx_lm.generate_step` computes.
+(Sarathi-Serve, Agrawal et al. 2024), so that every pipeline stage stays busy.
 
 A request is admitted once its prompt fits in the KV cache. When blocks run out, the lowest-ranked
 request is preempted and recomputed later. A prefill stops before an image until that is encoded.
@@ -20,7 +18,7 @@ import msgspec
 from pxd.engine import fair_share, preemption
 from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
-from pxd.engine.chunked_prefill import prefill_chunks
+from pxd.engine.chunked_prefill import aligned, prefill_chunks
 from pxd.engine.deadlines import Deadlines
 from pxd.engine.image_cache import ImageCache, ImageJob, keyed_spans
 from pxd.engine.kv_cache import KVCacheManager
@@ -30,7 +28,7 @@ from pxd.engine.requests import EngineRequest, Generated, Sequence
 from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
 from pxd.engine.speculation import Proposer, Speculator
 from pxd.engine.waiting_queue import WaitingQueue
-from pxd.wire import MAX_SCORED, CacheLimits, EncoderPass, SampledToken
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_SCORED, CacheLimits, EncoderPass, Generate, SampledToken
 
 NO_LIMITS = StepLimits()
 MIN_ENCODER_TOKENS = 512
@@ -400,13 +398,25 @@ class Scheduler:
             if self._can_decode(sequence, step) and self._grow(sequence):
                 # Speculate only in a step with one decode, so that draft tokens delay no other.
                 spare = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
-                if spare and not self._can_snapshot(sequence):
-                    spare = 0
-                draft_tokens = self._speculator.propose(sequence, spare, limits)
-                if draft_tokens is not None:
-                    sequence.has_snapshot = bool(draft_tokens)
-                    self._add_row(step, sequence, 1, draft_tokens)
+                draft_tokens = self._propose(sequence, spare, limits)
+                sequence.has_snapshot = bool(draft_tokens)
+                self._add_row(step, sequence, 1, draft_tokens)
         self._add_prefills(step, sequences, limits)
+        if self.config.capabilities.has_mtp and limits.max_draft_tokens and len(step.rows) == 1:
+            self._speculator.plan_mtp(step, self._running[step.rows[0].request], limits)
+
+    def _propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
+        """Up to `budget` draft tokens, with slots. They take no block that a request needs."""
+        if not budget or not self._can_snapshot(sequence):
+            return []
+        pool, free_slots = self.kv_cache.pool, len(sequence.blocks) * BLOCK_TOKENS
+        free_slots -= len(sequence.tokens)
+        if self._waiting or pool.free < len(self._running):
+            budget = min(budget, free_slots)
+        draft_tokens = self._speculator.propose(sequence, min(budget, MAX_DRAFT_TOKENS), limits)
+        if len(draft_tokens) > free_slots:
+            sequence.blocks += pool.allocate(1)
+        return draft_tokens
 
     def _add_whole_prompts(
         self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
@@ -446,7 +456,9 @@ class Scheduler:
         for sequence, count in prefill_chunks(prompts, work, tokens, self.config.prefill_chunk):
             if not step.accepts(sequence):
                 continue
-            if sequence.prefill_left > 0:
+            if sequence.prefill_left > 0 and len(self._running) == 1:
+                self._add_row(step, sequence, self._lone_chunk(sequence, count))
+            elif sequence.prefill_left > 0:
                 self._add_row(step, sequence, count)
             elif (count := min(count, max_scored - step.num_scored)) > 0:
                 # Prompt tokens that need logprobs run like draft tokens that are always accepted.
@@ -456,6 +468,18 @@ class Scheduler:
             for row in step.rows[decodes:]:
                 spent[self._running[row.request].request.source] += work_of([row])
             self._credit.charge(spent, limits.work_budget)
+
+    def _lone_chunk(self, sequence: Sequence, count: int) -> int:
+        """The tokens for a step with nothing else. They may include the prompt's last token."""
+        end = sequence.num_sent + count
+        samples = (
+            self.config.capabilities.samples_with_prefill
+            and end == len(sequence.tokens) - 1
+            and isinstance(sequence.request.task, Generate)
+            and end / BLOCK_TOKENS not in sequence.save_at
+            and count < self.pressure.max_tokens
+        )
+        return count + 1 if samples else aligned(sequence, count)
 
     def _add_row(
         self, step: PlannedStep, sequence: Sequence, count: int, draft_tokens: Items[int] = ()

@@ -7,7 +7,6 @@ import msgspec
 
 from pxd.engine.cache_sizes import MAX_RUNNING
 from pxd.engine.capabilities import Capabilities, lowest_limit
-from pxd.engine.draft_model import DraftModel
 from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_SAMPLES
 
@@ -55,10 +54,8 @@ class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
     """How many steps may be in flight beyond `SchedulerConfig.max_in_flight`."""
     shared: bool = False
     """Whether to keep the step short because several tenants use the pipeline."""
-    max_lookup_tokens: int = 0
-    """The max draft tokens from prompt lookup. Like `draft_model`, they need stages that can roll
-    back."""
-    draft_model: DraftModel | None = None
+    max_draft_tokens: int = 0
+    """Draft tokens need stages that can roll back."""
     speculation: SpeculationPolicy | None = None
-    """Decides how many draft tokens pay. Without it, all of prompt lookup are verified."""
+    """Decides how many draft tokens pay. Without it, all are verified."""
     stores: Stores = "all"

@@ -1,9 +1,9 @@
 """Speculative decoding: who proposes draft tokens, and how they are verified.
 
-Draft tokens come from `prompt_lookup` or from a `draft_model`. The target model samples at every
-draft position in one step. A sample depends only on its seed, its position and the logits there,
-which are right if all earlier draft tokens were. So draft tokens are verified by equality, and the
-output is that of as many plain decode steps, unless rounding decides.
+Draft tokens come from `prompt_lookup`, or from the model's MTP head (`pxd.executors.mtp`). The
+model samples at every draft position in one step. A sample depends only on its seed, its position
+and the tokens before it, which are right if all earlier draft tokens were. So draft tokens are
+verified by equality, and the output is that of as many plain decode steps, unless rounding decides.
 """
 
 from collections.abc import Callable, Iterable
@@ -11,32 +11,26 @@ from collections.abc import Sequence as Items
 from itertools import takewhile
 from typing import Protocol
 
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.batch import PlannedStep
 from pxd.engine.finish_reason import finish_reason
 from pxd.engine.requests import Generated, Sequence
 from pxd.engine.scheduler_config import StepLimits
-from pxd.engine.speculation_policy import TRIAL_DRAFT_TOKENS
-from pxd.wire import MAX_DRAFT_TOKENS, Finish, SampledToken
+from pxd.engine.speculation_policy import AcceptanceRate
+from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Finish, Generate, SampledToken
 
-MIN_WAIT_S = 0.003
-"""The min time that a step spends outside computing, even between processes on one machine."""
-
-
-def links_dominate(compute_s: float, token_s: float) -> bool:
-    """Whether most of a token's `token_s` is spent outside the stages' `compute_s`."""
-    return compute_s > 0 and token_s - compute_s >= max(compute_s, MIN_WAIT_S)
+INITIAL_MTP_RATE = 0.75
 
 
 class Proposer(Protocol):
     """Proposes draft tokens for one request, from its tokens alone."""
 
-    @property
-    def acceptance_rate(self) -> float:
-        """The chance that the first of the tokens that were last proposed is accepted."""
-
     def propose(self, tokens: Items[int], max_tokens: int) -> list[int]:
         """Up to `max_tokens` draft tokens to follow `tokens`, which extend those of earlier
         calls."""
+
+    def acceptance_rates(self, count: int) -> list[float]:
+        """For each of the first `count` tokens that were last proposed, the chance that it is
+        accepted if those before it are."""
 
 
 class Speculator:
@@ -45,45 +39,53 @@ class Speculator:
     def __init__(self, new_proposer: Callable[[], Proposer]) -> None:
         self._new_proposer = new_proposer
         self._proposers: dict[int, Proposer] = {}
+        self._mtp_rates = [AcceptanceRate(INITIAL_MTP_RATE) for _ in range(MAX_MTP_TOKENS)]
+        self._lookup_cost = 1.0  # of a token, as expected of the latest proposal
 
-    def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int] | None:
-        """Up to `budget` draft tokens, as many as fit into the sequence's own blocks; None if it
-        pays to wait for the draft model.
-
-        Requests with penalties or a grammar never speculate: their samples depend on the tokens
-        before.
-        """
-        length, policy = len(sequence.tokens), limits.speculation
-        free_slots = len(sequence.blocks) * BLOCK_TOKENS - length
-        budget = min(budget, MAX_DRAFT_TOKENS, sequence.max_length - length - 1, free_slots)
-        if budget <= 0 or sequence.request.sampling.needs_history:
+    def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
+        """Up to `budget` draft tokens: the proposer's or the MTP head's, whichever save more."""
+        number, policy, self._lookup_cost = sequence.number, limits.speculation, 1.0
+        budget = min(
+            budget, limits.max_draft_tokens, sequence.max_length - len(sequence.tokens) - 1
+        )
+        if budget <= 0 or (policy is not None and not policy.allows(number)):
             return []
-        if policy is not None and not policy.allows(sequence.number):
-            return []
-        tokens = self._choose(sequence, budget, limits)
+        if number not in self._proposers:
+            self._proposers[number] = self._new_proposer()
+        proposer, eos = self._proposers[number], sequence.request.eos
         # Nothing follows an EOS token, so there is no point in running it.
-        return tokens and list(takewhile(lambda token: token not in sequence.request.eos, tokens))
-
-    def _choose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int] | None:
-        """The tokens of the proposer or of the draft model, whichever save more time."""
-        number, policy, model = sequence.number, limits.speculation, limits.draft_model
-        tokens: list[int] = []
-        if limits.max_lookup_tokens:
-            if number not in self._proposers:
-                self._proposers[number] = self._new_proposer()
-            most = min(budget, limits.max_lookup_tokens)
-            tokens = self._proposers[number].propose(sequence.tokens, most)
+        lookup, mtp = (
+            list(takewhile(lambda token: token not in eos, tokens))
+            for tokens in (proposer.propose(sequence.tokens, budget), sequence.mtp_tokens[:budget])
+        )
         if policy is None:
-            return tokens
-        if (tokens or model) and policy.needs_trial:
-            # Any tokens will do to time verification, so the draft model need not run yet.
-            return (tokens or sequence.tokens[-1:] * budget)[:TRIAL_DRAFT_TOKENS]
-        rate = self._proposers[number].acceptance_rate if tokens else 0.0
-        count, saved = policy.best(rate, len(tokens))
-        drafted, saved_by_model = model.plan(sequence, budget, policy) if model else (0, 0.0)
-        if model and saved_by_model > saved:
-            return model.propose(drafted, policy)
-        return tokens[:count]
+            return mtp or lookup
+        count, self._lookup_cost = policy.best(proposer.acceptance_rates(len(lookup)))
+        mtp_count, mtp_cost = policy.best([rate.value for rate in self._mtp_rates[: len(mtp)]])
+        return mtp[:mtp_count] if mtp_cost < self._lookup_cost else lookup[:count]
+
+    def plan_mtp(self, step: PlannedStep, sequence: Sequence, limits: StepLimits) -> None:
+        """Have the MTP head see a step whose only row is the sequence's, and draft if that pays."""
+        [row], policy = step.rows, limits.speculation
+        # The head has room for the end of a long prompt, and for as much output.
+        is_far_back = len(sequence.tokens) - sequence.num_sent > MTP_CONTEXT // 2
+        if is_far_back or not isinstance(sequence.request.task, Generate):
+            return
+        count = min(MAX_MTP_TOKENS, limits.max_draft_tokens) if row.num_samples else 0
+        if policy is not None:
+            rates = [rate.value for rate in self._mtp_rates[:count]]
+            count, cost = policy.best(rates, from_mtp=True)
+            count = count if policy.allows(row.request) and cost < self._lookup_cost else 0
+        step.mtp_tokens = count
+
+    def _rate_mtp(self, drafted: Items[int], output: Items[SampledToken]) -> None:
+        """Learn from the MTP head's draft tokens, also from those that no step has verified."""
+        for rate, token, item in zip(self._mtp_rates, drafted, output, strict=False):
+            rate.add(token == item.token)
+            if token != item.token:
+                break
+        for rate in self._mtp_rates[len(drafted) :]:
+            rate.fade()
 
     def verify(
         self, sequence: Sequence, sampled: Iterable[SampledToken]
@@ -118,12 +120,19 @@ class Speculator:
         rejected = len(draft_tokens) - accepted
         if sequence.awaiting_token:
             return None, rejected
+        self._rate_mtp(sequence.mtp_tokens, output)
+        drafts = output[-1].drafts if output else None
+        sequence.mtp_tokens = drafts.tokens if drafts else ()
         tokens = tuple(item.token for item in output)
         logprobs = tuple(item.logprobs for item in output if item.logprobs is not None)
         cached, sequence.num_cached = sequence.num_cached, 0
         vector = output[0].vector if output else b""
-        result = Generated(sequence.number, tokens, finish, logprobs, cached, failure, vector)
+        result = Generated(
+            sequence.number, tokens, finish, logprobs, cached, failure, vector, drafts
+        )
         return result, rejected
 
     def forget(self, request: int) -> None:
         self._proposers.pop(request, None)
+        for rate in self._mtp_rates:
+            rate.doubt()

@@ -3,132 +3,164 @@
 Their number maximises the expected tokens per second (goodput; Liu et al. 2024). Expectations can
 be wrong, so there is also a balance of the time that speculation has really saved or lost against
 plain decode steps. While that is negative, nothing speculates unless a large gain is expected.
+
+Costs are counted in plain steps, so they hold when the context or the machine's speed changes.
 """
 
+import math
 from collections import deque
-from statistics import median_low
+from collections.abc import Sequence
+from statistics import fmean, median_low
 
-from pxd.engine.step_times import StepTimes
+DRAFT_SIZES = (1, 2, 3, 7, 11, 15, 23, 31)
+"""The numbers of draft tokens to choose from. With the token before them, they fill the tiles of
+matrix kernels."""
 
 MIN_SPEEDUP = 1.1
 """Speculation must be expected to gain this much, because timings and rates are never exact."""
 
-ALLOWANCE, RESERVE, MAX_SAVED = 0.01, 2.0, 16.0
-"""In plain steps: what each token adds to the balance, so that there are trials now and then; up to
-what balance it does; and how much of real gains later requests may risk."""
+ALLOWANCE, RESERVE, MAX_SAVED = 0.01, 2.0, 4.0
+"""What each token adds to the balance, so that there are trials now and then; up to what balance it
+does; and how much of real gains later requests may risk."""
 
-CREDIT_TOKENS, CLEAR_SAVING = 32, 0.2
+CREDIT_TOKENS, CLEAR_SAVING = 32, 0.3
 """The balance may be overdrawn by what so many tokens are expected to save beyond this share of
 their time. Otherwise a few rejections in a row would pause speculation where it clearly pays."""
 
-PLAIN_STEPS, PLAIN_EVERY = 3, 48
+PLAIN_STEPS, PLAIN_EVERY = 2, 48
 """A request begins with so many plain steps, to time them at its own context length. They are timed
 again after so many steps with draft tokens."""
 
-TRIAL_DRAFT_TOKENS, TRIAL_PREFILL = 2, 16
-"""The sizes of the steps that first time verification, and the draft model's prefill."""
+UNMEASURED_COST = 0.05
+"""What a draft token is taken to cost at first. It is low, so that there is a trial."""
 
-FORGET_TOKENS = 2048
-"""Costs are measured anew after so many tokens, since those that seem too high never are."""
+FORGET_TOKENS, FORGET_RATIO = 2048, 2.0
+"""Costs are measured anew after so many tokens, since those that seem too high never are; and if
+plain steps become so many times slower or faster."""
 
 MAX_SURPRISE = 3.0
 """A step that takes more than this many times its expected time has met a pause of the machine."""
 
 
 class AcceptanceRate:
-    """A moving average over `window` draft tokens. Its initial `value` counts as `weight`."""
+    """The chance that a draft token is accepted if those before it are, as a moving average."""
 
-    __slots__ = ("_weight", "_window", "value")
+    __slots__ = ("_initial", "_weight", "value")
+    INITIAL_WEIGHT, WINDOW = 6, 48
 
-    def __init__(self, value: float, *, weight: int, window: int) -> None:
-        self.value, self._weight, self._window = value, weight, window
+    def __init__(self, value: float) -> None:
+        self.value, self._initial, self._weight = value, value, self.INITIAL_WEIGHT
 
     def add(self, accepted: float) -> None:
-        self._weight = min(self._weight + 1, self._window)
+        self._weight = min(self._weight + 1, self.WINDOW)
         self.value += (accepted - self.value) / self._weight
 
-    def fade(self, prior: float) -> None:
+    def doubt(self) -> None:
+        """Note that another text begins, of which less is known."""
+        self.value, self._weight = (self.value + self._initial) / 2, self.INITIAL_WEIGHT
+
+    def fade(self) -> None:
         """Note a token that was not compared, after which less is known."""
-        self.value += (prior - self.value) / (2 * self._window)
+        self.value += (self._initial - self.value) / (16 * self.WINDOW)
 
 
 class SpeculationPolicy:
     """For the requests that run alone in one pipeline. Callers pass the times, in seconds."""
 
     def __init__(self) -> None:
-        self.verify = StepTimes()
-        """What draft tokens add to a plain step, by their number."""
-        self.draft = StepTimes()
-        """The draft model's steps, by their tokens."""
+        self._verify: dict[int, deque[float]] = {}  # what so many draft tokens add to a step
+        self._mtp: deque[float] = deque(maxlen=7)  # what the MTP head takes for a draft token
         self._request: int | None = None
-        self._plain: deque[float] = deque(maxlen=PLAIN_STEPS)
+        self._plain: deque[float] = deque(maxlen=3)
+        self._usual_plain = 0.0  # when those were first measured
+        self._yields: deque[int] = deque(maxlen=256)
         self._speculative_steps = self._tokens = 0
         self._follows_plain = True
         self._balance = RESERVE
-        self._drafting_s = 0.0  # since the last step of the pipeline
-        self._prefill = 0.0  # of the draft model, which the whole request has to earn back
+
+    @property
+    def tokens_per_step(self) -> float:
+        """The mean over the latest steps; 0 before the first."""
+        return fmean(self._yields or [0])
 
     def allows(self, request: int) -> bool:
         """Whether the request's plain steps are timed, so that `best` may be asked."""
-        is_timed = request == self._request and len(self._plain) == PLAIN_STEPS
+        is_timed = request == self._request and len(self._plain) >= PLAIN_STEPS
         return is_timed and min(self._plain) > 0
 
-    @property
-    def needs_trial(self) -> bool:
-        """Whether verification is yet to be timed, and the balance allows that."""
-        return not self.verify.knows(1) and self._balance > 0
-
-    def best(self, rate: float, max_tokens: int, draft_s: float = 0.0) -> tuple[int, float]:
-        """How many draft tokens to verify if each takes `draft_s` to make and is accepted at this
-        `rate`, and the seconds that this saves per token of output. (0, 0) if none pay."""
-        plain = median_low(self._plain)
-        found, token_s = 0, plain / MIN_SPEEDUP
+    def best(self, rates: Sequence[float], *, from_mtp: bool = False) -> tuple[int, float]:
+        """How many draft tokens with these acceptance `rates` to verify, and the cost of a token of
+        output then. (0, 1) if none pay. `from_mtp` says that the MTP head has yet to make them."""
+        each = _typical(self._mtp, UNMEASURED_COST) if from_mtp else 0.0
+        best, cost = 0, 1 / MIN_SPEEDUP
         tokens = chance = 1.0
-        for count in range(1, max_tokens + 1):
+        for count, rate in enumerate(rates, 1):
             chance *= rate
             tokens += chance
-            seconds = plain + self.verify.estimate(count) + count * draft_s
-            if seconds / tokens < token_s:
-                found, token_s = count, seconds / tokens
-        credit = CREDIT_TOKENS * max(1 - token_s / plain - CLEAR_SAVING, 0.0)
-        pays = found and self.verify.knows(1) and self._balance + credit > 0
-        return (found, plain - token_s) if pays else (0, 0.0)
+            if count in DRAFT_SIZES or count == len(rates):
+                step = 1 + self._verify_cost(count) + count * each
+                best, cost = (count, step / tokens) if step / tokens < cost else (best, cost)
+        credit = CREDIT_TOKENS * max(1 - cost - CLEAR_SAVING, 0.0)
+        return (best, cost) if best and self._balance + credit > 0 else (0, 1.0)
 
-    def step_done(self, request: int, draft_tokens: int, tokens: int, seconds: float) -> None:
-        """Note a decode step of a request that is alone, which has yielded `tokens`."""
+    def _verify_cost(self, count: int) -> float:
+        """The estimate for a size that is not measured is on the low side, so that it is tried."""
+        sizes = [size for size, costs in self._verify.items() if len(costs) > 1]
+        if not sizes:
+            return UNMEASURED_COST * count
+        size = min(sizes, key=lambda size: abs(math.log(size / count)))
+        ratio = count / size
+        return median_low(self._verify[size]) * min(ratio, ratio**0.75)
+
+    def step_done(
+        self,
+        request: int,
+        draft_tokens: int,
+        tokens: int,
+        seconds: float,
+        mtp: tuple[int, float] = (0, 0.0),
+    ) -> None:
+        """Note a decode step of a request that is alone, which has yielded `tokens`. `mtp` has the
+        draft tokens that the MTP head made for the next step, and its share of the `seconds`."""
         if request != self._request:
             self._begin(request)
-        plain = median_low(self._plain) if self._plain else 0.0
-        is_plain = not draft_tokens and not self._drafting_s
-        if not plain or (is_plain and self._follows_plain):
+        plain, (mtp_tokens, mtp_s) = median_low(self._plain or [0.0]), mtp
+        seconds = max(seconds - mtp_s, 0.0)
+        if not plain or (not draft_tokens and self._follows_plain):
             self._plain.append(seconds)
             self._speculative_steps = 0
+            self._forget_stale_costs()
         else:
             # This includes the first plain step after speculation: it may have to roll back.
-            spent = min(seconds, MAX_SURPRISE * (1 + draft_tokens) * plain) + self._drafting_s
-            self._balance += tokens - spent / plain
+            expected = 1 + (self._verify_cost(draft_tokens) if draft_tokens else 0.0)
+            self._balance += tokens - min(seconds / plain, MAX_SURPRISE * expected)
+        if mtp_tokens and plain:
+            self._mtp.append(mtp_s / plain / mtp_tokens)
+            self._balance -= mtp_tokens * _typical(self._mtp, UNMEASURED_COST)
         if draft_tokens and plain:
-            self.verify.add(draft_tokens, max(seconds - plain, 0.0))
+            costs = self._verify.setdefault(draft_tokens, deque(maxlen=7))
+            costs.append(max(seconds / plain - 1, 0.0))
             self._speculative_steps += 1
             if self._speculative_steps >= PLAIN_EVERY:
-                self._plain = deque([plain], maxlen=PLAIN_STEPS)
-        self._follows_plain, self._drafting_s = is_plain, 0.0
+                self._plain = deque([plain], self._plain.maxlen)
+        self._follows_plain = not draft_tokens
         self._balance = max(self._balance, min(self._balance + ALLOWANCE * tokens, RESERVE))
         self._tokens += tokens
+        self._yields.append(tokens)
 
-    def draft_step_done(self, tokens: int, seconds: float) -> None:
-        """Note a step of the draft model."""
-        expected = self.draft.estimate(tokens) if self.draft.knows(tokens) else seconds
-        self.draft.add(tokens, seconds)
-        seconds = min(seconds, MAX_SURPRISE * expected)
-        if tokens > TRIAL_PREFILL and any(self._plain):
-            self._prefill += seconds / max(self._plain)
-        else:
-            self._drafting_s += seconds
+    def _forget_stale_costs(self) -> None:
+        plain = median_low(self._plain)
+        is_alike = self._usual_plain / FORGET_RATIO <= plain <= self._usual_plain * FORGET_RATIO
+        if len(self._plain) == PLAIN_STEPS and (not is_alike or self._tokens >= FORGET_TOKENS):
+            self._verify, self._tokens, self._usual_plain = {}, 0, plain
+            self._mtp.clear()
 
     def _begin(self, request: int) -> None:
-        self._request, self._follows_plain, self._drafting_s = request, True, 0.0
-        self._balance, self._prefill = min(self._balance - self._prefill, MAX_SAVED), 0.0
+        self._request, self._follows_plain = request, True
+        self._balance = min(self._balance, MAX_SAVED)
         self._plain.clear()
-        if self._tokens >= FORGET_TOKENS:
-            self.verify, self.draft, self._tokens = StepTimes(), StepTimes(), 0
+
+
+def _typical(costs: Sequence[float], default: float) -> float:
+    """The first measurement alone does not count, as it may be cold."""
+    return median_low(costs) if len(costs) > 1 else default

@@ -80,7 +80,13 @@ class AsyncDecoder:
         if (prediction := self._prediction) is None:
             return
         [tokens] = self._runner.ops.to_numpy(prediction.tokens)
-        predicted = replace(prediction.step, step=step.step, cache_limits=step.cache_limits)
+        predicted = replace(
+            prediction.step,
+            step=step.step,
+            cache_limits=step.cache_limits,
+            token_ids=step.token_ids,
+            mtp_tokens=step.mtp_tokens,
+        )
         if step != predicted or bytes(body) != tokens.astype("<i4").tobytes():
             self.cancel()
 
@@ -100,7 +106,7 @@ class AsyncDecoder:
 
     def start(self, step: Step, samples: PendingSamples) -> None:
         """Start the pass that is likely to follow `step`, with the tokens that it samples."""
-        if samples.known or not self._will_repeat(step.rows):
+        if samples.known or step.mtp_tokens or not self._will_repeat(step.rows):
             return
         if self._pause:
             self._pause -= 1
@@ -110,7 +116,9 @@ class AsyncDecoder:
         tokens = self._sampler.device_tokens(samples).reshape(-1)
         images = BatchImages.of(rows, [self._requests[row.request].images for row in rows])
         output, undo = self._runner.forward_async(
-            ForwardBatch.build(rows, tables, images=images), tokens, samples.arrays
+            ForwardBatch.build(rows, tables, images=images, for_mtp=step.mtp_tokens is not None),
+            tokens,
+            samples.arrays,
         )
         following = Step(
             pipeline=step.pipeline, session=step.session, step=0, rows=rows, tensor=step.tensor
@@ -127,7 +135,6 @@ class AsyncDecoder:
                 row.count == row.num_samples == 1
                 and (row.position + 1) % BLOCK_TOKENS  # else the head must allocate a block first
                 and row.position + 2 <= self._runner.config.max_model_len
-                and not self._requests[row.request].drafts
                 for row in rows
             )
         )

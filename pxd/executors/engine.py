@@ -5,8 +5,10 @@ has the `ModelRunner` run it, and returns hidden states or, on the last stage, s
 """
 
 import copy
+import dataclasses
 import logging
 from collections.abc import Callable, Collection, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import cast
 
@@ -20,6 +22,7 @@ from pxd.executors.fast_paths import fast_paths, forget_fast_paths
 from pxd.executors.kv_offload import KVOffloader, open_offloader
 from pxd.executors.kv_offload_files import SlotFiles
 from pxd.executors.kv_offload_thread import Report
+from pxd.executors.mtp import MtpDrafter
 from pxd.executors.probe import probe_step, prompt_step
 from pxd.executors.protocol import (
     CacheSize,
@@ -30,6 +33,10 @@ from pxd.executors.protocol import (
     StageInfo,
     StepOutput,
     StepRejected,
+    StepSample,
+    TokenWithDrafts,
+    TokenWithLogprobs,
+    token_of,
 )
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner, StatefulKVCache
@@ -45,6 +52,7 @@ from pxd.executors.step_checks import (
     check_output,
     check_rows,
     check_tokens,
+    draft_tokens_before,
     requests_of,
     sample_positions,
 )
@@ -81,6 +89,7 @@ class Engine:
         """By the digests in spans. `ImageThread` adds to them, and evicts as the head says."""
         self._offloader: KVOffloader | None = None
         self._async: AsyncDecoder | None = None
+        self._mtp: MtpDrafter | None = None
         self._session = _NO_SESSION
         self._cache_limits: CacheLimits | None = None
 
@@ -96,6 +105,8 @@ class Engine:
         )
         self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
         self._async = self._open_async(runner, self._sampler)
+        if runner.config.mtp_head is not None:
+            self._mtp = MtpDrafter(runner.config.mtp_head, self._sampler)
         if spec.offload_bytes:
             self._offloader = open_offloader(
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
@@ -108,6 +119,7 @@ class Engine:
             offload_slots=files.slots if files else 0,
             slot_bytes=files.slot_bytes if files else 0,
             takes_images=runner.config.takes_images,
+            has_mtp=self._mtp is not None,
         )
         return StageInfo(
             capabilities=capabilities,
@@ -258,6 +270,8 @@ class Engine:
         self._replays.clear()
         self._kept_drafts.clear()
         self._checkpoints.clear()
+        if self._mtp is not None:
+            self._mtp.forget()
         runner.kv_cache.clear()
 
     def _start_session(self, runner: ModelRunner, step: Step) -> None:
@@ -376,6 +390,8 @@ class Engine:
         cache = runner.kv_cache
         pooled = {row.request for row in step.rows if self._requests[row.request].is_pooled}
         forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
+        if self._mtp is not None and step.mtp_tokens is not None:
+            forward_batch = dataclasses.replace(forward_batch, for_mtp=True)
         if cache.spec.state_bytes:
             self._prepare_replays(runner, step, forward_batch)
         started = self._async.take() if self._async is not None else None
@@ -390,12 +406,15 @@ class Engine:
 
     def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
         if runner.config.last:
-            return self._sample(step, output)
+            results = self._sample(step, output)
+            if self._mtp is not None and step.mtp_tokens is not None:
+                self._run_mtp(runner, self._mtp, step, output, results)
+            return tuple(results)
         tensor, hidden_states = runner.to_wire(output.values)
         check_finite(step.rows, tensor, hidden_states)
         return tensor, hidden_states
 
-    def _sample(self, step: Step, output: ForwardOutput) -> StepOutput:
+    def _sample(self, step: Step, output: ForwardOutput) -> list[StepSample]:
         states = {
             row.request: state
             for row in step.rows
@@ -407,14 +426,47 @@ class Engine:
                 pool.add(output.normed[index], row.position)
         samples = sample_positions(step.rows)
         if not samples:
-            return ()
+            return []
         requests = [request for request, _ in samples]
         positions = [position for _, position in samples]
         sampling = [states[request] for request in requests]
+        if step.token_ids and any(row.num_samples > 1 for row in step.rows):
+            drafts = draft_tokens_before(step, self._requests)
+            return [*self._sampler.verify(output.values, sampling, positions, requests, drafts)]
         pending = self._sampler.start(output.values, sampling, positions, requests)
         if self._async is not None:
             self._async.start(step, pending)
-        return tuple(self._sampler.finish(pending))
+        return [*self._sampler.finish(pending)]
+
+    def _run_mtp(
+        self,
+        runner: ModelRunner,
+        mtp: MtpDrafter,
+        step: Step,
+        output: ForwardOutput,
+        results: list[StepSample],
+    ) -> None:
+        """Show the MTP head the step's row, and add its draft tokens to `results`."""
+        [row] = step.rows
+        request = self._requests[row.request]
+        if output.mtp_hidden is None or request.sampling is None:
+            return
+        known = row.count - request.num_draft_tokens
+        pairs = zip(step.token_ids[known:], results, strict=False)
+        accepted = len(list(takewhile(lambda pair: pair[0] == token_of(pair[1]), pairs)))
+        try:
+            [hidden] = runner.ops.to_numpy(runner.ops.float32(output.mtp_hidden))
+            # The ids come from another node, and one out of range would read out of bounds.
+            tokens = [token % runner.config.vocab_size for token in step.token_ids]
+            mtp.add(row, tokens[: known + accepted], hidden[: known + accepted])
+            last = results[accepted] if results else None
+            if step.mtp_tokens and isinstance(last, int | TokenWithLogprobs):
+                token = last if isinstance(last, int) else last.token
+                drafts = mtp.draft(token, step.mtp_tokens, request.sampling.params)
+                results[accepted] = TokenWithDrafts(last, drafts)
+        except Exception:
+            log.exception("the MTP head has failed, and is not used any more")
+            self._mtp = None
 
     def _discard(self, runner: ModelRunner, step: Step) -> tuple[int, ...]:
         """Drop the requests of a failed step, whose KV is now unknown. Returns all lost ones."""

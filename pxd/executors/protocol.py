@@ -17,6 +17,7 @@ from pxd.wire import (
     Buffer,
     CollectiveKind,
     Count,
+    Drafts,
     Logprobs,
     ModelVariant,
     Nack,
@@ -164,9 +165,27 @@ StepResult = Sampled | Nack | tuple[Step, Buffer] | ExecutorError | ExecutorDied
 """The result of a step: a step to forward, the sampled tokens, or why there is neither."""
 
 SampleResult = int | bytes | TokenWithLogprobs | ConstraintError
-StepOutput = tuple[Tensor, Buffer] | tuple[SampleResult, ...]
+
+
+class TokenWithDrafts(NamedTuple):
+    """A token, and the MTP head's draft tokens to follow it."""
+
+    result: int | TokenWithLogprobs
+    drafts: Drafts
+
+
+StepSample = SampleResult | TokenWithDrafts | None
+StepOutput = tuple[Tensor, Buffer] | tuple[StepSample, ...]
 """Hidden states; from the last stage, one token or vector for each of
-`step_checks.sample_positions`, or why there can be none."""
+`step_checks.sample_positions`, or why there can be none. It may be None after a rejected draft
+token."""
+
+
+def token_of(result: StepSample) -> int | None:
+    """The token id of a result from the sampler, if it has one."""
+    if isinstance(result, TokenWithLogprobs):
+        return result.token
+    return result if isinstance(result, int) else None
 
 
 class StepRejected(Exception):

@@ -13,8 +13,7 @@ class RequestState:
     seq_len: int  # tokens in the KV cache
     num_draft_tokens: int = 0  # the last tokens, which the next row may roll back
     num_scored: int  # prompt tokens that get logprobs; they are no draft tokens
-    drafts: bool  # it runs on a draft model, and may roll back any token
-    needs_history: bool  # it has penalties or a grammar, which rule out draft tokens
+    needs_history: bool  # it has penalties or a grammar, so a sample depends on earlier ones
     sampling: SamplingState | None  # only on the last stage
     is_pooled: bool = False  # its result is an embedding
     state_blocks: tuple[int, ...] = ()  # see `NewRequest`
@@ -31,7 +30,6 @@ class RequestState:
         return cls(
             seq_len=new_request.cached,
             num_scored=len(scored_tokens(new_request.task)),
-            drafts=new_request.drafts,
             needs_history=new_request.sampling.needs_history,
             sampling=sampling,
             is_pooled=isinstance(new_request.task, Embed),

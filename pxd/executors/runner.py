@@ -48,6 +48,7 @@ class ForwardBatch:
     logits_indices: Indices  # (samples,): the tokens whose logits are sampled, ascending
     pooled: Collection[int]  # requests for which the last stage returns `ForwardOutput.normed`
     images: BatchImages | None = None
+    for_mtp: bool = False  # the batch has one row, which `RunnerConfig.mtp_head` is to see
 
     @classmethod
     def build(
@@ -58,6 +59,8 @@ class ForwardBatch:
         body: Buffer = b"",
         pooled: Collection[int] = (),
         images: BatchImages | None = None,
+        *,
+        for_mtp: bool = False,
     ) -> "ForwardBatch":
         """Lay out at least one row. `block_tables` has the table of each row's request."""
         tables = np.zeros((len(rows), max(map(len, block_tables))), np.int64)
@@ -86,6 +89,7 @@ class ForwardBatch:
             logits_indices=np.flatnonzero(positions >= (seq_lens - num_samples)[row_indices]),
             pooled=pooled,
             images=images,
+            for_mtp=for_mtp,
         )
 
 
@@ -99,6 +103,8 @@ class ForwardOutput:
     normed: Mapping[int, NDArray[np.float32]] = field(default_factory=dict)
     """By row of a `pooled` request, the input of `lm_head`, ``(row's tokens, hidden)``. If a runner
     leaves it out, the request fails."""
+    mtp_hidden: Array | None = None
+    """For a batch `for_mtp`, the float hidden states that the head takes, ``(tokens, hidden)``."""
 
 
 class CacheSpec(NamedTuple):
@@ -241,6 +247,13 @@ EncodeImage = Callable[[ImageInputs], ImageEmbeddings]
 share no state with them. May raise anything."""
 
 
+MtpHead = Callable[[Sequence[int], NDArray[np.float32], int], tuple[Array, NDArray[np.float32]]]
+"""Runs tokens ``(n,)``, each with the hidden state before it ``(n, hidden)``, at a position of the
+head's own KV cache, below `pxd.wire.MTP_CONTEXT`. It first drops its KV from that position on. At
+position 0, the hidden state is zeros. Returns the logits ``(1, vocab)`` after the last token, and
+the hidden state ``(1, hidden)`` to feed back. May raise anything."""
+
+
 class RunnerConfig(NamedTuple):
     """What the engine needs to know about a loaded stage."""
 
@@ -254,6 +267,7 @@ class RunnerConfig(NamedTuple):
     takes_images: bool = False  # it honours `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
     step_tokens: int = 0  # given if it keeps to its working memory by itself; see `step_size.py`
+    mtp_head: MtpHead | None = None  # only on the last stage, and not in a TP group
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
     """Asks it to keep the state after each of so many draft tokens of the next batch. If it
     agrees, a `KVCache.truncate` right after that batch rolls back state, too."""

@@ -23,7 +23,7 @@ from pxd.engine.sampling import (
     noise_key,
 )
 from pxd.executors.array_ops import Array, ArrayOps
-from pxd.executors.protocol import DEFAULT_SCRATCH, SampleResult, TokenWithLogprobs
+from pxd.executors.protocol import DEFAULT_SCRATCH, SampleResult, TokenWithLogprobs, token_of
 from pxd.executors.step_errors import NotFinite
 from pxd.executors.structured_output import GrammarMasks
 from pxd.wire import MIN_LOGPROB, Logprobs, NewRequest
@@ -111,6 +111,36 @@ class Sampler:
         Logits may be -inf. Raises `NotFinite` for rows with NaN or +inf, or with nothing but -inf.
         """
         return self.finish(self.start(logits, states, positions, requests))
+
+    def verify(
+        self,
+        logits: Array,
+        states: Sequence[SamplingState],
+        positions: Sequence[int],
+        requests: Sequence[int],
+        draft_tokens: Sequence[int | None],
+    ) -> list[SampleResult | None]:
+        """As `sample`, where a row with one of `draft_tokens` counts only if the row before it
+        gives that token. Rows that do not count may have the result None.
+
+        With penalties or a grammar, such a row waits for the one before it, so that only accepted
+        tokens advance the state. On a CPU, waiting also saves the work of rejected rows.
+        """
+        waits = [
+            token is not None
+            and (state.params.needs_history or (self._ops.on_cpu and not state.is_greedy))
+            for token, state in zip(draft_tokens, states, strict=True)
+        ]
+        results: list[SampleResult | None] = [None] * len(states)
+        rows = [row for row in range(len(states)) if not waits[row]]
+        while rows:
+            given = [[each[row] for row in rows] for each in (positions, requests)]
+            sampled = self.sample(self._take(logits, rows), [states[row] for row in rows], *given)
+            for row, result in zip(rows, sampled, strict=True):
+                results[row] = result
+            following = (row + 1 for row in rows if row + 1 < len(states) and waits[row + 1])
+            rows = [row for row in following if draft_tokens[row] == token_of(results[row - 1])]
+        return results
 
     def start(
         self,
@@ -329,9 +359,12 @@ class Sampler:
 
     def _select(self, logits: Array, rows: Sequence[int]) -> Array:
         """Some rows, in ascending order, as float32 ``(len(rows), vocab)``."""
+        return self._ops.float32(self._take(logits, rows))
+
+    def _take(self, logits: Array, rows: Sequence[int]) -> Array:
         if rows[-1] - rows[0] == len(rows) - 1:
-            return self._ops.float32(logits[rows[0] : rows[-1] + 1])
-        return self._ops.float32(logits[self._ops.asarray(np.array(rows, np.int32))])
+            return logits[rows[0] : rows[-1] + 1]
+        return logits[self._ops.asarray(np.array(rows, np.int32))]
 
     def _per_row(self, values: Sequence[float], dtype: type = np.float32) -> Array | float:
         """As `_column`, but a value that all rows share stays a scalar, which needs no copy."""

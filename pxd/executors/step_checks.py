@@ -35,7 +35,7 @@ def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, in
         min_position = seq_len = seq_lens[row.request]
         state = None if row.request in seen else requests.get(row.request)
         if state is not None:
-            min_position = 0 if state.drafts else seq_len - state.num_draft_tokens
+            min_position = seq_len - state.num_draft_tokens
         if row.request in sampled or not min_position <= row.position <= seq_len:
             raise StepRejected(
                 "bad-step",
@@ -77,21 +77,19 @@ def check_copies(step: Step, *, has_offload: bool) -> None:
 
 
 def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: CacheSpec) -> None:
-    """Raises `StepRejected` for draft tokens that the cache could not roll back, or on which
-    penalties or a grammar would depend. Call it after `check_rows`."""
+    """Raises `StepRejected` for draft tokens that the cache could not roll back, or that the last
+    stage could not verify. Call it after `check_rows`."""
     states = {**requests, **{new.request: RequestState.of(new) for new in step.new_requests}}
     rows = tuple(row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored))
-    drafting = any(new_request.drafts for new_request in step.new_requests)
-    # State can return only to the last step, but a draft model may have to go further back.
-    if ((rows or drafting) and not cache.capabilities.can_rollback) or (
-        drafting and cache.state_bytes
-    ):
+    if rows and not cache.capabilities.can_rollback:
         reason = "this model's caches cannot roll back draft tokens"
         raise StepRejected("bad-step", reason, requests_of(rows))
-    for row in rows:
-        if states[row.request].needs_history:
-            reason = "penalties and grammars cannot depend on draft tokens"
-            raise StepRejected("bad-step", reason, (row.request,))
+    has_ids = len(step.token_ids) == sum(row.count for row in step.rows)
+    needs_ids = step.mtp_tokens is not None or any(states[r.request].needs_history for r in rows)
+    if not has_ids and (step.token_ids or needs_ids):
+        raise StepRejected("bad-step", "the step lacks its token ids", requests_of(step.rows))
+    if step.mtp_tokens is not None and len(step.rows) != 1:
+        raise StepRejected("bad-step", "an MTP head takes one row", requests_of(step.rows))
 
 
 def check_images(
@@ -216,3 +214,15 @@ def sample_positions(rows: Iterable[Row]) -> list[tuple[int, int]]:
 
 def requests_of(rows: tuple[Row, ...]) -> tuple[int, ...]:
     return tuple(dict.fromkeys(row.request for row in rows))
+
+
+def draft_tokens_before(step: Step, requests: Mapping[int, RequestState]) -> list[int | None]:
+    """For each of `sample_positions`, the draft token that it follows, if the step tells."""
+    tokens: list[int | None] = []
+    end = 0
+    for row in step.rows:
+        end += row.count
+        count = row.num_draft_tokens(requests[row.request].num_scored) if step.token_ids else 0
+        tokens += [None] * (row.num_samples - count)
+        tokens += step.token_ids[end - count : end]
+    return tokens

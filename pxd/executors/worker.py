@@ -39,6 +39,7 @@ from pxd.executors.protocol import (
     SampleResult,
     StageInfo,
     StepRejected,
+    TokenWithDrafts,
     TokenWithLogprobs,
 )
 from pxd.executors.stage_memory import promise_memory
@@ -119,13 +120,17 @@ def run_step(
     tokens = tuple(
         _result(request, position, token)
         for (request, position), token in zip(sample_positions(step.rows), output, strict=True)
+        if token is not None
     )
     sampled = Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
     return sampled, b""
 
 
-def _result(request: int, position: int, result: SampleResult) -> SampledToken:
+def _result(request: int, position: int, result: SampleResult | TokenWithDrafts) -> SampledToken:
     match result:
+        case TokenWithDrafts():
+            token = _result(request, position, result.result)
+            return msgspec.structs.replace(token, drafts=result.drafts)
         case ConstraintError():
             return SampledToken(request, position, 0, failure=result.failure)
         case bytes():

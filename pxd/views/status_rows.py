@@ -18,6 +18,7 @@ from pxd.views.status_types import (
     ModelView,
     NodeView,
     PipelineStageView,
+    SpeculationView,
     SpeedMetrics,
 )
 
@@ -84,7 +85,7 @@ class StatusRows(StatusText):
         notes = [
             *map(Note, group_notes(model, self.place)),
             Note(self.spares(model)),
-            Note(model.draft and f"draft: {clean(model.draft)}"),
+            Note(_speculation(model.speculation) if model.speculation else ""),
             Note(clean(reason), "reason"),
             Note(clean(model.context_note), "warning" if model.context_warning else "info"),
             *(Note(clean(each)) for each in model.lacks),
@@ -126,3 +127,9 @@ def brief_reason(status: ClusterStatus, model: ModelView) -> str:
         return model.reason
     reasons = (stage.reason for stage in stage_reports(status, model.name))
     return "; ".join(dict.fromkeys(filter(None, reasons)))
+
+
+def _speculation(view: SpeculationView) -> str:
+    method = "MTP and prompt lookup" if view.mtp else "prompt lookup"
+    gain = f": {view.tokens_per_step:.1f} tokens per step" if view.tokens_per_step else ""
+    return f"speculative decoding with {method}{gain}"

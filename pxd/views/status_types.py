@@ -187,6 +187,15 @@ class ContextPrice(msgspec.Struct, frozen=True):
         return round(max(self.token_slowdown, self.prompt_slowdown), 1) > 1
 
 
+class SpeculationView(msgspec.Struct, frozen=True, kw_only=True):
+    """What speculative decoding gains for a request that runs alone."""
+
+    tokens_per_step: float
+    """Over the latest decode steps; 0 before the first."""
+    mtp: bool
+    """Whether the model's MTP head drafts tokens, beside prompt lookup."""
+
+
 class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """`metrics` and `kv` have one entry for each of `pipelines`, but none for an encoder.
     `retiring` pipelines serve until others replace them.
@@ -207,8 +216,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     spares: list[SpareView] = []
     retiring: list[list[PipelineStageView]] = []
     warning: str = ""
-    draft: str = ""
-    """Its draft model for speculative decoding; empty while there is none."""
+    speculation: SpeculationView | None = None
+    """None unless the model has an MTP head, or prompt lookup has saved steps."""
     context: int = 0
     """The context length: max tokens of prompt and completion together. 0 while it has no
     pipeline."""

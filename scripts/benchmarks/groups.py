@@ -18,14 +18,14 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from pxd.cluster.plans import DRAFT_PREFIX, SPARE_PREFIX
+from pxd.cluster.plans import SPARE_PREFIX
 from pxd.control.moves import IDLE_S
 from scripts.benchmarks import report
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.delay import Switch, switch
-from scripts.benchmarks.draft import TEXTS, WARM_UP
 from scripts.benchmarks.errors import BenchError, CannotRun
 from scripts.benchmarks.nodes import Cluster, started_nodes
+from scripts.benchmarks.speculation import TEXTS, WARM_UP
 
 OPTIONS = ("--executor", "torch", "--devices", "cpu")
 POLL_S = 2.0
@@ -48,16 +48,6 @@ def groups(
     links: Annotated[
         str, typer.Option(metavar="MS,…", help="Added delays of one way; '' for none.")
     ] = "0.1,0.5,2",
-    draft: Annotated[
-        Path | None,
-        typer.Option(
-            exists=True,
-            file_okay=False,
-            resolve_path=True,
-            metavar="DIR",
-            help="Also measure the group with this draft model.",
-        ),
-    ] = None,
     choice: Annotated[bool, typer.Option(help="Find out what pxd chooses at each delay.")] = True,
     tokens: Annotated[int, typer.Option(min=4, max=200, help="Of each answer.")] = 32,
     rounds: Annotated[int, typer.Option(min=1, help="Of each comparison.")] = 4,
@@ -78,7 +68,7 @@ def groups(
             try:
                 with switch(Path(name)) as delayed:
                     run = _Run(Path(name), model.resolve(), delayed, tokens, texts)
-                    speeds = run.compare(delays, draft)
+                    speeds = run.compare(delays)
                     if choice and delays:
                         run.show_choices(speeds)
             except (BenchError, CannotRun) as error:
@@ -92,13 +82,13 @@ class _Run:
         self._root, self._model, self._links = root, model, links
         self._tokens, self._texts = tokens, texts
 
-    def compare(self, delays: Sequence[float], draft: Path | None) -> Speeds:
+    def compare(self, delays: Sequence[float]) -> Speeds:
         say("    loading")
         with self._cluster("one", 1, _are_ready) as one:
-            self._on_loopback(one, draft)
+            self._on_loopback(one)
             return self._with_delays(one, delays) if delays else Speeds([], {})
 
-    def _on_loopback(self, one: Cluster, draft: Path | None) -> None:
+    def _on_loopback(self, one: Cluster) -> None:
         """Not through the switch, whose thread takes its time from the ranks' cores."""
         with self._cluster("group", 2, _are_grouped, "--tp", "2") as group:
             with self._cluster("other", 1, _are_ready, first_core=1) as other:
@@ -111,16 +101,6 @@ class _Run:
                 _row("group vs one node", grouped, alone),
                 _row("its limit: two nodes apart vs one", apart, alone),
             )
-            if draft is not None:
-                say("    loading the draft")
-                group.use(str(self._model), draft)
-                _wait(group, _are_grouped)
-                later, drafted = self._in_turns(
-                    partial(self._rate, one), partial(self._rate, group)
-                )
-                # The machine's speed drifts, so the single node says what the group would do now.
-                gain = median(ours / theirs for ours, theirs in zip(grouped, alone, strict=True))
-                _print(_row("group with a draft vs without", drafted, [gain * n for n in later]))
             _check_grouped(group)
 
     def _with_delays(self, one: Cluster, delays: Sequence[float]) -> Speeds:
@@ -192,12 +172,12 @@ class _Run:
 
 
 def _stages(served: Cluster) -> Stages:
-    """The reports of all stages and ranks but spares and a draft model's."""
+    """The reports of all stages and ranks but spares."""
     return [
         stage | {"node": node["id"]}
         for node in served.nodes[0].status()["nodes"]
         for stage in node["stages"]
-        if not stage["pipeline"].startswith((DRAFT_PREFIX, SPARE_PREFIX))
+        if not stage["pipeline"].startswith(SPARE_PREFIX)
     ]
 
 

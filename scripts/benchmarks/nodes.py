@@ -11,7 +11,6 @@ from typing import Any, ClassVar
 
 import httpx
 
-from pxd.cluster.plans import DRAFT_PREFIX
 from scripts.benchmarks.client import Client, Prompts, Result
 from scripts.benchmarks.delay import Host, Switch
 from scripts.benchmarks.errors import BenchError
@@ -133,19 +132,6 @@ class Cluster:
     def url(self) -> str:
         """Of the node with the head."""
         return self._asked.url()
-
-    def use(self, model: str, draft: Path) -> None:
-        """Use `draft` as the draft model, and wait until it is loaded."""
-        node = self.nodes[0]
-        node.command("pin", model, "--draft", str(draft))
-        self._asked.program.wait_for(self._drafts, "loading the draft")
-
-    def _drafts(self) -> bool | None:
-        """Whether the node with the head has the draft ready."""
-        status = self._asked.status()
-        stages = next(node["stages"] for node in status["nodes"] if node["id"] == status["self"])
-        ready = (each["pipeline"] for each in stages if each["state"] == "ready")
-        return any(pipeline.startswith(DRAFT_PREFIX) for pipeline in ready) or None
 
     def _served(self, node: Node) -> list[dict[str, Any]] | None:
         pipeline = _pipeline(node.status())

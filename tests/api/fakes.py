@@ -15,7 +15,7 @@ from pxd.api.server import serve
 from pxd.api.sharing import Sharing
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
-from pxd.cluster.model_choice import ChoiceError, draft, stop, use
+from pxd.cluster.model_choice import ChoiceError, stop, use
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import ModelChoice, StageReport
 from pxd.doctor.findings import DoctorReport, Finding, note, ok
@@ -378,7 +378,6 @@ class FakeChoices:
         *,
         only: bool = False,
         trust_code: bool | None = None,
-        drafter: str = "",
         hub_only: bool = False,
     ) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
@@ -386,7 +385,7 @@ class FakeChoices:
         if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense cannot be served: no such model")
         choice = use(self.choice, "a", name, only=only)
-        return self._chosen(name, draft(choice, "a", name, drafter) if drafter else choice)
+        return self._chosen(name, choice)
 
     async def stop(self, name: str) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()

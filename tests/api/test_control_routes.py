@@ -43,8 +43,6 @@ def test_models(server: LiveServer) -> None:
         "on_demand": False,
         "notes": [],
     }
-    post(server, "models/use", {"model": "other", "draft": "auto"})
-    assert server.daemon.served_models.choice.draft_of("other") == "auto"
     only = post(server, "models/use", {"model": "third", "only": True}).json()
     assert (only["names"], only["outgoing"]) == (["third"], ["demo", "other"])
     assert post(server, "models/stop", {"model": "third"}).json()["names"] == []

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 from gguf import GGUFWriter
+from pxd.chat.shared_vocabulary import shares_vocabulary
 from sentencepiece import SentencePieceProcessor, SentencePieceTrainer
 
 from pxd.chat import gguf_tokenizer
 from pxd.chat.conversation import Message
 from pxd.chat.gguf_tokenizer import load_gguf_tokenizer
-from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.models.gguf_files import TOKENS, directory_of, split_gguf, write_gguf

@@ -86,18 +86,6 @@ async def test_the_context_follows_the_machines(clock: MockClock) -> None:
     assert tokens(leader) == [alone]
 
 
-async def test_a_draft_model_gets_memory_beyond_the_context_only(clock: MockClock) -> None:
-    leader = Leader(Models(model), a=20)
-    await settle(leader)
-    [before] = tokens(leader)
-    leader.record("a", draft_bytes=((0, 3 * GIB // 2),))
-    await settle(leader)
-    assert tokens(leader) == [before - 16_384]
-    leader.record("a", draft_bytes=((0, 4 * GIB),))
-    await settle(leader)
-    assert tokens(leader) == [before]
-
-
 async def test_a_cache_lends_memory_for_a_copy_but_keeps_its_context(clock: MockClock) -> None:
     leader = Leader(Models(model), a=20)
     await settle(leader)

@@ -297,9 +297,8 @@ def difference(found: Any, wanted: Any) -> float:
 
 
 def make_models(family: str, directory: Path) -> Path:
-    """Returns the model's path. Its draft model and its adapter are beside it."""
+    """Returns the model's path. Its adapter is beside it."""
     path = make_vision_model(family, directory / "model", **SIZES)
-    make_vision_model("qwen3_vl", directory / "draft", **SIZES)
     name = "base_model.model.model.language_model.layers.5.self_attn.o_proj.lora_{}.weight"
     shapes = {name.format("A"): (RANK, 4 * SIZES["head_dim"]), name.format("B"): (64, RANK)}
     write_peft(directory / "adapted", shapes, target_modules=["o_proj"])

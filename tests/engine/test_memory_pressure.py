@@ -127,7 +127,7 @@ def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:
     assert again is not None
     assert again.releases == [1]
     assert [new_request.request for new_request in again.new_requests] == [1]
-    assert len(again.tokens) == 25
+    assert len(again.tokens) == 16
 
 
 def test_who_came_back_while_the_release_was_lost_begins_once_more() -> None:

@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.engine.prompt_lookup import LOOKBACK, MAX_NGRAM, MIN_NGRAM, PromptLookup
+from pxd.engine.prompt_lookup import MIN_MATCH, PromptLookup
 
 
 def test_what_followed_before_is_proposed_again() -> None:
@@ -14,11 +14,15 @@ def test_what_repeats_itself_is_taken_to_go_on() -> None:
     assert PromptLookup().propose([8, 1, 2, 1, 2], 4) == [1, 2, 1, 2]
 
 
-def test_of_a_long_prompt_only_the_end_is_looked_at() -> None:
-    lookup = PromptLookup()
-    tokens = [1, 2, 3, *range(10, 10 + LOOKBACK), 1, 2]
-    assert lookup.propose(tokens, 1) == []
-    assert lookup.propose([*tokens, 10 + LOOKBACK - 2, 10 + LOOKBACK - 1], 2) == [1, 2]
+def test_the_whole_conversation_is_searched() -> None:
+    assert PromptLookup().propose([1, 2, 3, *range(10, 200_000), 1, 2], 1) == [3]
+
+
+def test_a_copy_goes_on_after_an_edit() -> None:
+    lookup, original = PromptLookup(), list(range(100, 140))
+    tokens = [*original, 121, 5, 6, *original[:20]]
+    assert lookup.propose(tokens, 2) == [120, 121]
+    assert lookup.propose([*tokens, 7, 121], 2) == [122, 123]
 
 
 def test_a_longer_match_wins_over_a_later_one() -> None:
@@ -26,31 +30,29 @@ def test_a_longer_match_wins_over_a_later_one() -> None:
 
 
 @given(st.lists(st.integers(0, 3), max_size=60), st.integers(1, 4), st.data())
-def test_draft_tokens_continue_an_earlier_match(tokens: list[int], most: int, data) -> None:
+def test_draft_tokens_continue_a_longest_match(tokens: list[int], most: int, data) -> None:
     lookup = PromptLookup()
     lookup.propose(tokens[: data.draw(st.integers(0, len(tokens)))], most)
-    propose = lookup.propose(tokens, most)
-    assert propose == PromptLookup().propose(tokens, most)
-    starts = [
-        place
-        for length in range(MIN_NGRAM, MAX_NGRAM + 1)
+    proposed = lookup.propose(tokens, most)
+    matches = [
+        (length, place)
+        for length in range(1, len(tokens))
         for place in range(length, len(tokens))
         if tokens[place - length : place] == tokens[-length:]
     ]
-    assert bool(propose) == bool(starts)
-    if propose:
-        whole_text = tokens + propose
-        assert len(propose) == most
-        assert any(whole_text[place : place + most] == propose for place in starts)
+    longest = max(matches, default=(0, 0))[0]
+    assert proposed or longest < MIN_MATCH
+    if proposed:
+        text, enough = tokens + proposed, min(longest, 8)
+        assert any(text[at : at + most] == proposed for size, at in matches if size >= enough)
 
 
-def test_the_acceptance_rate_is_learnt_from_the_output_alone() -> None:
-    def rate(output: list[int]) -> float:
+def test_acceptance_rates_are_learnt_from_the_output_alone() -> None:
+    def rates(output: list[int]) -> list[float]:
         lookup = PromptLookup()
-        lookup.propose([1, 2] * 20, 4)
-        assert lookup.propose([*[1, 2] * 20, *output], 4)
-        return lookup.acceptance_rate
+        lookup.propose([1, 2, 3], 4)
+        assert lookup.propose([1, 2, 3, *output, 1, 2], 4)
+        return lookup.acceptance_rates(20)
 
-    assert rate([]) == 0.5
-    assert rate([1, 2] * 10) > 0.9
-    assert rate([token for other in range(10, 30) for token in (other, 1, 2)]) < 0.1
+    assert rates([]) == sorted(rates([]))
+    assert rates([token for other in range(10, 50) for token in (1, 2, other)])[0] < 0.1

@@ -173,9 +173,9 @@ def test_behind_a_long_context_pieces_are_smaller_but_never_below_a_block() -> N
     scheduler.limit(work_budget=500)
     scheduler.add(request(0, range(20_000), 1))
     pieces = [counts(scheduler, pipeline)[0] for _ in range(60)]
-    assert pieces[0] == 500
+    assert pieces[0] == 7 * BLOCK_TOKENS
     assert pieces == sorted(pieces, reverse=True)
-    assert 100 < pieces[-1] < 150
+    assert pieces[-1] == 2 * BLOCK_TOKENS
     scheduler.limit(work_budget=1)
     assert counts(scheduler, pipeline) == {0: BLOCK_TOKENS}
 

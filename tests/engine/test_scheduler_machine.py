@@ -167,7 +167,7 @@ class SchedulerMachine(RuleBasedStateMachine):
 
     @rule(most=st.sampled_from([0, 1, 4, MAX_DRAFT_TOKENS]))
     def speculation_changes(self, most: int) -> None:
-        self.scheduler.limit(max_lookup_tokens=most)
+        self.scheduler.limit(max_draft_tokens=most)
 
     @precondition(lambda self: self.flying)
     @rule(count=st.integers(1, 3))
@@ -269,7 +269,8 @@ class SchedulerMachine(RuleBasedStateMachine):
         assert set(here) == self.prompts.keys() - self.ended.keys()
         pool = self.scheduler.kv_cache.pool
         assert pool.free + pool.used == pool.capacity
-        assert self.scheduler.waiting <= MAX_WAITING
+        queue = self.scheduler._waiting.sequences  # Preempted requests are never turned away.
+        assert sum(not each.preemptions for each in queue) <= MAX_WAITING
 
     def something_happens(self) -> bool:
         if self.flying:

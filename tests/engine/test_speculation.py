@@ -43,7 +43,7 @@ class Run:
             step_tokens=step_tokens,
         )
         self.scheduler = LimitedScheduler(config, lambda: self.proposer)
-        self.scheduler.limit(max_lookup_tokens=draft_tokens)
+        self.scheduler.limit(max_draft_tokens=draft_tokens)
         self.pipeline = Pipeline()
 
     def send(self) -> tuple[PlannedStep, list[SampledToken]]:
@@ -122,14 +122,14 @@ def test_each_token_that_is_taken_has_its_log_probabilities() -> None:
     assert len(result.tokens) == 2
 
 
-def test_with_penalties_nothing_is_proposed() -> None:
+def test_with_penalties_the_last_stage_is_told_the_draft_tokens() -> None:
     run = Run()
     run.scheduler.add(
         request(0, PROMPT, 20, sampling=SamplingParams(temperature=0, presence_penalty=0.5))
     )
     run.prefill()
     step, _ = run.step()
-    assert step.rows[0].num_samples == 1
+    assert step.frame("p", 0)[0].token_ids == (PROMPT[-1], *answer(PROMPT, 4))
 
 
 def test_only_the_single_decode_of_a_step_speculates() -> None:
@@ -145,7 +145,7 @@ def test_only_the_single_decode_of_a_step_speculates() -> None:
     assert [row.num_samples for row in step.rows] == [5]
 
 
-def test_draft_tokens_stay_within_the_step_and_the_blocks_at_hand() -> None:
+def test_draft_tokens_stay_within_the_step_and_the_free_blocks() -> None:
     run = Run(draft_tokens=16, step_tokens=4)
     run.scheduler.add(request(0, PROMPT, 60))
     run.prefill()
@@ -153,13 +153,12 @@ def test_draft_tokens_stay_within_the_step_and_the_blocks_at_hand() -> None:
     assert len(step.tokens) == 4
 
     prompt = list(range(BLOCK_TOKENS - 3))
-    run = Run(draft_tokens=16)
-    run.scheduler.add(request(0, prompt, 60))
-    run.prefill()
-    step, _ = run.step()
-    assert (step.rows[0].position, step.rows[0].count) == (BLOCK_TOKENS - 4, 4)
-    step, _ = run.step()
-    assert (step.rows[0].position, step.rows[0].count) == (BLOCK_TOKENS, 17)
+    for blocks, count in ((1, 3), (2, 17)):
+        run = Run(draft_tokens=16, blocks=blocks)
+        run.scheduler.add(request(0, prompt, 60))
+        run.prefill()
+        step, _ = run.step()
+        assert (step.rows[0].position, step.rows[0].count) == (BLOCK_TOKENS - 4, count)
 
 
 def test_blocks_are_cached_only_as_far_as_draft_tokens_were_accepted() -> None:

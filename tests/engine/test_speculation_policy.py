@@ -6,11 +6,10 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from pxd.engine.draft_model import DraftModel
 from pxd.engine.scheduler import Scheduler
 from pxd.engine.scheduler_config import StepLimits
 from pxd.engine.speculation_policy import SpeculationPolicy
-from pxd.wire import MAX_DRAFT_TOKENS, Row, SampledToken
+from pxd.wire import MAX_DRAFT_TOKENS, Drafts, SampledToken
 from tests.engine.configs import scheduler_config
 
 from .pipeline import request
@@ -18,20 +17,19 @@ from .pipeline import request
 
 @dataclass(frozen=True)
 class Machine:
-    """Milliseconds: a `plain` step; what any draft tokens add, and `each` of them; a `draft` step,
-    and each further token in it; and what a step takes more after a rejection."""
+    """Milliseconds: a `plain` step; what any draft tokens add, and `each` of them; a pass of the
+    `mtp` head; and what a step takes more after a rejection."""
 
     plain: float
     any: float
     each: float
-    draft: float
-    prefill: float
+    mtp: float
     rollback: float = 0.0
 
 
-CPU = Machine(plain=75, any=0, each=27, draft=25, prefill=3)
-SLOW_LINKS = Machine(plain=200, any=0, each=20, draft=15, prefill=2)
-GPU = Machine(plain=30, any=8, each=0.3, draft=2.5, prefill=0.05)
+CPU = Machine(plain=75, any=0, each=27, mtp=15)
+SLOW_LINKS = Machine(plain=200, any=0, each=20, mtp=15)
+GPU = Machine(plain=30, any=8, each=0.3, mtp=2.5)
 RECURRENT = replace(GPU, rollback=45)
 
 Rate = Callable[[int], float]
@@ -45,57 +43,44 @@ def bursts(position: int) -> float:
 class Simulation:
     def __init__(self, machine: Machine, *, lookup: bool = False) -> None:
         self.machine, self.dice, self.number = machine, random.Random(1), 0
-        self.scheduler = Scheduler(scheduler_config(kv_tokens=16384, prefix_cache=False))
-        self.policy, self.draft = SpeculationPolicy(), DraftModel(16384)
-        self.limits = StepLimits(
-            speculation=self.policy,
-            draft_model=None if lookup else self.draft,
-            max_lookup_tokens=MAX_DRAFT_TOKENS if lookup else 0,
-        )
+        config = scheduler_config(kv_tokens=16384, prefix_cache=False, has_mtp=not lookup)
+        self.scheduler, self.policy = Scheduler(config), SpeculationPolicy()
+        self.limits = StepLimits(speculation=self.policy, max_draft_tokens=MAX_DRAFT_TOKENS)
+        self.lookup = lookup
 
     def speedup(self, rate: float | Rate, prompt: int = 100, output: int = 200) -> float:
-        """Of one request, which ends unexpectedly. Its text repeats itself where the draft model is
-        right, and has few different tokens elsewhere, so that lookups find something."""
+        """Of one request, which ends unexpectedly. Draft tokens are right by chance. For lookup,
+        the text repeats itself there, and has few different tokens elsewhere."""
         self.number += 1
         chance = rate if callable(rate) else lambda _: rate
         right = [self.dice.random() < chance(place) for place in range(prompt + output + 40)]
         text: list[int] = []
         for place, repeats in enumerate(right):
-            text.append(text[-50] if repeats and place >= 50 else self.dice.randrange(10, 30))
+            other = self.dice.randrange(10, 30 if self.lookup else 9000)
+            text.append(text[-50] if self.lookup and repeats and place >= 50 else other)
         self.scheduler.add(request(self.number, text[:prompt], 10_000))
         machine, spent, length, rejected = self.machine, 0.0, prompt, False
         while length < prompt + output:
-            if (step := self.scheduler.schedule(self.limits)) is None:
-                spent += self._run_draft(lambda place: text[place] if right[place] else 0)
-                continue
-            [row] = step.rows
-            for result in self.scheduler.step_done(step.number, _samples(row, text.__getitem__)):
+            step = self.scheduler.schedule(self.limits)
+            assert step is not None
+            [row], count = step.rows, step.mtp_tokens or 0
+            end, mtp_ms = row.position + row.count, count * machine.mtp
+            samples = []
+            for place in range(end - row.num_samples + 1, end + 1):
+                ahead = range(place + 1, place + 1 + count)
+                drafts = Drafts(tuple(text[at] * right[at] for at in ahead), 0)
+                samples.append(SampledToken(self.number, place, text[place], drafts=drafts))
+            for result in self.scheduler.step_done(step.number, samples):
                 drafted, tokens = row.count - 1, len(result.tokens)
                 ms = machine.plain + bool(drafted) * machine.any + drafted * machine.each
-                ms = (ms + rejected * machine.rollback) * self.dice.uniform(0.95, 1.05)
-                self.policy.step_done(self.number, drafted, tokens, ms / 1000)
+                ms = (ms + rejected * machine.rollback) * self.dice.uniform(0.95, 1.05) + mtp_ms
+                self.policy.step_done(self.number, drafted, tokens, ms, (count, mtp_ms))
                 spent, length, rejected = spent + ms, length + tokens, tokens <= drafted
         self.scheduler.cancel(self.number)
-        self.draft.release(self.number)
         return (length - prompt) * machine.plain / spent
-
-    def _run_draft(self, token_at: Callable[[int], int]) -> float:
-        step = self.draft.schedule()
-        assert step is not None
-        [row] = step.rows
-        ms = self.machine.draft + (row.count - 1) * self.machine.prefill
-        self.policy.draft_step_done(row.count, ms / 1000)
-        self.draft.step_done(_samples(row, token_at))
-        return ms
 
     def overall(self, requests: int, rate: float | Rate, **lengths: int) -> float:
         return requests / sum(1 / self.speedup(rate, **lengths) for _ in range(requests))
-
-
-def _samples(row: Row, token_at: Callable[[int], int]) -> list[SampledToken]:
-    end = row.position + row.count
-    places = range(end - row.num_samples + 1, end + 1)
-    return [SampledToken(row.request, place, token_at(place)) for place in places]
 
 
 @pytest.mark.parametrize("rate", [0.0, 0.5, 0.7, bursts])
@@ -120,14 +105,10 @@ def test_it_gains_where_it_can(machine: Machine, rate: float, lookup: bool, leas
     assert Simulation(machine, lookup=lookup).overall(3, rate) >= least
 
 
-def test_a_long_prompt_is_worth_a_long_answer() -> None:
-    assert Simulation(GPU).speedup(0.8, prompt=8000, output=500) >= 1.5
-
-
 def test_gains_are_not_spent_on_a_text_where_there_are_none() -> None:
     run = Simulation(SLOW_LINKS)
     assert run.speedup(0.95) > 1.5
-    assert run.speedup(0.0) >= 0.97
+    assert run.speedup(0.0) >= 0.96
 
 
 def test_where_it_clearly_pays_an_earlier_loss_does_not_stop_it() -> None:
@@ -141,7 +122,7 @@ def test_it_resumes_when_the_text_or_the_machine_changes() -> None:
     run = Simulation(GPU)
     run.overall(2, 0.0)
     assert run.speedup(0.9, output=800) > 1.3
-    run = Simulation(replace(GPU, draft=100))
+    run = Simulation(replace(GPU, mtp=100))
     assert run.speedup(0.9, output=2100) < 1.01
     run.machine = GPU
     assert run.speedup(0.9) > 1.5

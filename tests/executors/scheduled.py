@@ -21,12 +21,13 @@ from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.executors.step_checks import sample_positions
+from pxd.executors.worker import run_step
 from pxd.models.image_inputs import ImageInputs
-from pxd.wire import CopyDone, ImageSpan, SampledToken, SamplingParams
+from pxd.wire import CopyDone, ImageSpan, Sampled, SampledToken, SamplingParams
 from tests.engine.configs import scheduler_config
 
 TIMEOUT_S = 60
+GREEDY = SamplingParams(temperature=0, logprobs=20)
 
 
 @dataclass
@@ -40,8 +41,6 @@ class Output:
 
 class Guesser:
     """Proposes the continuation of `text`, but gets every third token wrong."""
-
-    acceptance_rate = 0.5
 
     def __init__(self, text: Sequence[int]) -> None:
         self._text = text
@@ -110,14 +109,14 @@ class ScheduledPipeline:
         count: int,
         *,
         drafts: int = 0,
+        sampling: SamplingParams = GREEDY,
         after_step: Callable[[], object] = lambda: None,
         images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
         **request: Any,
     ) -> list[Output]:
-        """Generate greedily for all prompts at once, until the scheduler has nothing to do.
+        """Generate for all prompts at once, until the scheduler has nothing to do.
         `images` has those of the first prompts."""
         outputs = {next(self._numbers): Output() for _ in prompts}
-        sampling = SamplingParams(temperature=0, logprobs=20)
         own_images = dict(zip(outputs, images, strict=False))
         for number, tokens in zip(outputs, prompts, strict=True):
             request["images"] = tuple(span for span, _ in own_images.get(number, ()))
@@ -128,7 +127,7 @@ class ScheduledPipeline:
             )
         in_flight: deque[PlannedStep] = deque()
         while True:
-            if (step := self.scheduler.schedule(StepLimits(max_lookup_tokens=drafts))) is not None:
+            if (step := self.scheduler.schedule(StepLimits(max_draft_tokens=drafts))) is not None:
                 in_flight.append(step)
             elif not in_flight and (job := self.scheduler.next_image()):
                 self._encode(job, own_images[job.request.number][job.index][1])
@@ -156,14 +155,9 @@ class ScheduledPipeline:
         for engine in self.engines[:-1]:
             tensor, hidden = engine.step(step, body)
             step, body = replace(step, tensor=tensor), bytes(hidden)
-        outputs: Any = self.engines[-1].step(step, body)
-        samples = zip(sample_positions(step.rows), outputs, strict=True)
-        return [
-            SampledToken(*where, 0, vector=one)
-            if isinstance(one, bytes)
-            else SampledToken(*where, *one)
-            for where, one in samples
-        ]
+        sampled, _ = run_step(self.engines[-1], step, body)
+        assert isinstance(sampled, Sampled), sampled
+        return list(sampled.tokens)
 
     def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:
         first: Any = self.engines[0]

@@ -92,7 +92,7 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
 
     def run(steps: int, drafts: int = 0) -> None:
         for _ in range(steps):
-            if step := scheduler.schedule(StepLimits(max_lookup_tokens=drafts)):
+            if step := scheduler.schedule(StepLimits(max_draft_tokens=drafts)):
                 results.extend(scheduler.step_done(step.number, pipeline._execute(step)))
 
     add(1, TEXT[:3], 100, temperature=0)

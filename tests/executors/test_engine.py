@@ -359,8 +359,7 @@ def test_a_batch_is_laid_out_as_flat_arrays() -> None:
 
 def test_a_block_that_is_rolled_back_is_no_prefix_hit() -> None:
     driven = Driven()
-    driven.step([(1, 0, [1] * BLOCK_TOKENS * 2, 0)], **opened(1, 4, 0, drafts=True))
-    driven.step([(1, 3, [1], 0)])
-    driven.step([(1, 4, [1] * (BLOCK_TOKENS - 4), 0)])
+    driven.step([(1, 0, [1] * BLOCK_TOKENS * 2, 9)], **opened(1, 4, 0))
+    driven.step([(1, BLOCK_TOKENS * 2 - 8, [1], 0)])
     stale = opened(2, 1, 2, 3, cached=2 * BLOCK_TOKENS, hits=(4, 0))
     assert "block 0 does not hold" in driven.refused([(2, 128, [1], 1)], **stale).reason

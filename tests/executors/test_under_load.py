@@ -172,7 +172,7 @@ def test_everybody_gets_what_it_would_get_alone(
         ),
         lambda: knowing,
     )
-    limits = StepLimits(max_lookup_tokens=draft_tokens)
+    limits = StepLimits(max_draft_tokens=draft_tokens)
     arrivals = deque(requests)
     cancelled = set(rng.sample(range(REQUESTS), 8))
     answers: dict[int, list[int]] = {number: [] for number in range(REQUESTS)}

@@ -266,7 +266,6 @@ class ArithmeticExecutor:
         self.node = node
         self.caches: dict[int, list[float]] = {}
         self.num_draft_tokens: dict[int, int] = {}
-        self.drafts: set[int] = set()
         self.scored: dict[int, tuple[int, ...]] = {}
         self.samplings: dict[int, SamplingParams] = {}
         self.send_tier, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
@@ -355,7 +354,6 @@ class ArithmeticExecutor:
             self.samplings[new_request.request] = new_request.sampling
             self.images[new_request.request] = new_request.images
             self.scored[new_request.request] = scored_tokens(new_request.task)
-            self.drafts |= {new_request.request} if new_request.drafts else set()
 
     def result(self, request: int, values: list[float]) -> SampledToken:
         """Log probabilities depend on all values so far, too."""
@@ -385,11 +383,7 @@ class ArithmeticExecutor:
             cache = self.caches[row.request]
             num_draft_tokens = self.num_draft_tokens.pop(row.request, 0)
             back = len(cache) - row.position
-            assert (
-                back == 0
-                or 0 < back <= num_draft_tokens
-                or (back > 0 and row.request in self.drafts)
-            )
+            assert 0 <= back <= num_draft_tokens
             del cache[row.position :]
             for span in self.images[row.request] if self.start == 0 else ():
                 for at in range(

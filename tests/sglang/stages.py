@@ -56,7 +56,7 @@ class Stages:
         flights = 2 if proposer is None else 6
         config = scheduler_config(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
         scheduler = Scheduler(config, PromptLookup if proposer is None else lambda: proposer)
-        limits = StepLimits(max_lookup_tokens=0 if proposer is None else MAX_DRAFT_TOKENS)
+        limits = StepLimits(max_draft_tokens=0 if proposer is None else MAX_DRAFT_TOKENS)
         answers: dict[int, list[int]] = {request.number: [] for request in requests}
         for request in requests:
             scheduler.add(request)

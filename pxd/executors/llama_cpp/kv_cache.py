@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 
+from msgspec.structs import replace
+
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import MAX_RUNNING, CacheSizes
 from pxd.engine.capabilities import Capabilities
@@ -26,6 +28,7 @@ from pxd.wire import MAX_DRAFT_TOKENS, Buffer, Step
 SPARE = 0
 """The sequence for health checks, and for blocks on their way in or out."""
 GROWTH = 1.5
+SNAPSHOTS = (3, 15, MAX_DRAFT_TOKENS)
 MAX_BORROWED = 1 << 30
 CELL_METADATA, LAYER_METADATA = 64, 256
 """Upper bounds of what llama.cpp saves beside the values."""
@@ -72,11 +75,14 @@ class LlamaKVCache(PagedKVCache):
 
     def _make_spec(self) -> CacheSpec:
         if self._layout is None:
-            return CacheSpec(Capabilities(), block_bytes=self._sizes.block_bytes)
+            return CacheSpec(
+                Capabilities(samples_with_prefill=True), block_bytes=self._sizes.block_bytes
+            )
         model = self.context.model
         metadata = LAYER_METADATA * (model.layers + 1)
         state_bytes = self._sizes.state_bytes // 2 + CELL_METADATA * model.window + metadata
         return self.spec._replace(
+            capabilities=replace(self.spec.capabilities, samples_with_prefill=True),
             state_bytes=state_bytes if self.has_state else 0,
             block_bytes=self._sizes.block_bytes + CELL_METADATA * BLOCK_TOKENS + metadata,
             sizes=self._sizes,
@@ -251,7 +257,8 @@ class LlamaKVCache(PagedKVCache):
         overwrites it."""
         context, self._keeps_states = self.context, is_one_call
         if context.model.is_recurrent:
-            self.make_room(snapshots=min(1 << (count - 1).bit_length(), MAX_DRAFT_TOKENS))
+            # Few sizes, since each new one rebuilds the context.
+            self.make_room(snapshots=next(n for n in SNAPSHOTS if n >= min(count, SNAPSHOTS[-1])))
             has_snapshots = context.can_snapshot and count <= context.size.snapshots
             self._keeps_states = has_snapshots and (is_one_call or not context.model.window)
         return self._keeps_states

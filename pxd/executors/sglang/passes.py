@@ -12,7 +12,9 @@ import numpy as np
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.runner import ForwardBatch, Indices
-from pxd.wire import MAX_DRAFT_TOKENS
+
+MAX_DECODED = 16
+"""The max decoded tokens of a request. Each reads all of its KV, so more are extended."""
 
 MAX_SEQS = 128
 """The max sequences in a pass. Each takes a row of SGLang's slot table, as wide as the context."""
@@ -56,7 +58,7 @@ def split_batch(
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
         tokens.setdefault(row.request, []).extend(range(start, start + row.count))
     decodable = {*batch.logits_indices.tolist()} - {*_image_tokens(batch).tolist()}
-    max_decoded = 1 if recurrent else 1 + MAX_DRAFT_TOKENS
+    max_decoded = 1 if recurrent else MAX_DECODED
     extends, decodes = [], []
     for request, own in tokens.items():
         if len(own) <= max_decoded and decodable.issuperset(own) and request not in batch.pooled:

@@ -52,7 +52,7 @@ GRAPHS: Final = "cuda-graphs"
 LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
 """Of the prompts. The first is decoded across the end of a block."""
 CUTS = (40, 3, 2)
-"""Where their second chunks begin. Two of these are longer than any run of draft tokens."""
+"""Where their second chunks begin. Two of these are longer than `MAX_DECODED`."""
 WITH_TRANSFORMERS = "comparison with transformers"
 COMPARED = Span(1, 0, LENGTHS[1])
 """The prompt that transformers computes, too."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from pxd import hardware
-from pxd.cluster.plan_memory import all_reservations, draft_reservations, usable_bytes
+from pxd.cluster.plan_memory import all_reservations, usable_bytes
 from pxd.models.convert.copy_jobs import (
     COMMAND,
     CopyJob,
@@ -166,7 +166,7 @@ class Converter:
         """The bytes that the plan in force leaves; see `reservations_of`."""
         record, plan = self._cluster.record, self._cluster.plan
         reservations = all_reservations(plan.models if plan else (), whole_cache=whole_cache)
-        return (usable_bytes([record]) - reservations - draft_reservations([record]))[record.id]
+        return (usable_bytes([record]) - reservations)[record.id]
 
     async def _watch(self, child: ChildProcess) -> None:
         while not child.ended:

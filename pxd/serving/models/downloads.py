@@ -10,7 +10,6 @@ import trio
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import name_for
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.plans import DRAFT_PREFIX
 from pxd.cluster.records import MAX_MODELS
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ChecksumError, ConversionError, ModelError
@@ -146,10 +145,8 @@ class Downloads:
 
     def refuse_in_use(self, name: str) -> None:
         """Raises `ChoiceError` if this node needs a model's files now."""
-        if stages := [stage for stage in self._cluster.record.stages if stage.model == name]:
+        if any(stage.model == name for stage in self._cluster.record.stages):
             message = f"it is loaded; `pxd stop {name}` first"
-            if all(stage.pipeline.startswith(DRAFT_PREFIX) for stage in stages):
-                message = "it is a draft model"
             raise ChoiceError("in_use", message)
         for copy, recipe in self._recipes.items():
             # The next try would download the model again.

@@ -9,7 +9,6 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from pxd.cluster.model_choice import AUTO
 from pxd.cluster.model_names import is_same_source, name_for, split_adapter
 from pxd.cluster.model_settings import RevisionEntry
 from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, HeldModel
@@ -48,7 +47,7 @@ class _Found(NamedTuple):
 
 class Inventory:
     """Finds files of all models that have or had a name here: those that the cluster serves or
-    served, their drafts, those added here, and whatever pxd has stored or downloaded."""
+    served, those added here, and whatever pxd has stored or downloaded."""
 
     def __init__(self, cluster: Cluster, library: ModelLibrary) -> None:
         self._cluster = cluster
@@ -90,7 +89,7 @@ class Inventory:
         """The models that others may have to fetch now."""
         choice, plan = self._cluster.choice, self._cluster.plan
         planned = (model.name for model in (plan.models if plan else ()))
-        names = {*choice.names, *dict(choice.drafts).values(), *planned} - {AUTO}
+        names = {*choice.names, *planned}
         return [*sorted(names), *sorted({*self._cluster.state.added} - names)]
 
     def _others(self) -> list[str]:

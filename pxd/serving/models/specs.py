@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
-from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import check_tokenizer
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec, Revision
@@ -98,12 +97,6 @@ class ModelSpecs:
         if isinstance(with_vision, Cause):
             return msgspec.structs.replace(spec, why_no_images=with_vision)
         return msgspec.structs.replace(spec, cost_with_vision=with_vision, why_no_images=None)
-
-    async def shares_vocabulary(self, name: str, draft: str) -> bool:
-        """Whether `draft` can be a draft model for `name`."""
-        own = await self._source.metadata(name)
-        other = await self._source.metadata(draft)
-        return await in_thread(shares_vocabulary, own, other)
 
     def holders(self, name: str) -> list[str]:
         """The members that have files of a model, and so can describe it without a download."""

@@ -15,7 +15,6 @@ from pxd.cluster.model_choice import ChoiceError, served
 from pxd.cluster.model_names import others
 from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.plans import DRAFT_PREFIX
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.executors.kv_offload_files import delete_model
 from pxd.models.catalogue import asked_for
@@ -154,9 +153,6 @@ class ModelRemover:
         choice = self._cluster.choice
         if name in choice.names:
             raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {name}` first")
-        for model in (model for model in choice.names if choice.draft_of(model) == name):
-            message = f"{name} is a draft model of {model}"
-            raise ChoiceError("in_use", message)
 
     async def _unload(self, name: str) -> None:
         """Wait until no node runs the model. Raises `ChoiceError`."""
@@ -164,8 +160,7 @@ class ModelRemover:
 
         def is_loaded() -> bool:
             stages = (stage for record in cluster.live_records() for stage in record.stages)
-            own = (stage for stage in stages if not stage.pipeline.startswith(DRAFT_PREFIX))
-            return cluster.planned(name) is not None or any(stage.model == name for stage in own)
+            return cluster.planned(name) is not None or any(stage.model == name for stage in stages)
 
         model = cluster.planned(name)
         if model and model.on_demand:

@@ -10,10 +10,7 @@ import trio
 
 from pxd import identity
 from pxd.cluster.model_choice import (
-    AUTO,
-    OFF,
     ChoiceError,
-    draft,
     served,
     stop,
     use,
@@ -121,12 +118,10 @@ class ServedModels:
         *,
         only: bool = False,
         trust_code: bool | None = None,
-        drafter: str = "",
         hub_only: bool = False,
     ) -> ModelChoiceResult:
         """Have the cluster serve a model. `trust_code` says whether its remote code may run here
         from now on; None changes nothing.
-        `drafter` is its draft model, `auto` or `off`; empty changes nothing.
         `located` explains `hub_only`. Raises `ChoiceError`, also if there is no such model."""
         await self._settle()
         cluster, manager = self._cluster, self._model_manager
@@ -141,8 +136,6 @@ class ServedModels:
                 async with named(cluster, source) as name:
                     await manager.choose(name, cluster.options_of(name))
                     left_out = (await manager.models.config(name)).left_out
-                    if drafter not in ("", AUTO, OFF):
-                        drafter = await self._drafter(name, drafter)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 message = f"{name_for(asked)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
@@ -152,23 +145,10 @@ class ServedModels:
                 with suppress(AccessError):
                     await self._store_settings(name, {})
             choice = use(cluster.choice, cluster.me, name, self._source(name), only=only)
-            if drafter:
-                choice = draft(choice, cluster.me, name, drafter, self._source(drafter))
             if only:
                 self._forget_asked()
             result = await self._choose(name, choice, left_out)
             return msgspec.structs.replace(result, notes=tuple(notes))
-
-    async def _drafter(self, model: str, asked: str) -> str:
-        """Find and check the draft model of `model`; return its name. Raises what `use` expects."""
-        source = await self._model_manager.models.located(asked)
-        async with named(self._cluster, source) as name:
-            await self._model_manager.choose(name, ModelOptions())
-            if name == model:
-                raise ModelError("it cannot be its own draft")
-            if not await self._model_manager.specs.shares_vocabulary(model, name):
-                raise ModelError(f"{name} cannot be its draft, since it has another vocabulary")
-            return name
 
     async def _trust(self, source: str, *, trust: bool) -> None:
         # A name can mean something else tomorrow, and other nodes have a say in that.
@@ -279,7 +259,7 @@ class ServedModels:
         }
         if choice := self._cluster.record.choice:
             changes["models"] = to_state(choice)
-            changes["sources"], changes["drafts"] = choice.sources, choice.drafts
+            changes["sources"] = choice.sources
             changes["local_sources"] = dict(self._cluster.local_sources)
         await self._cluster.save(**changes)
 
@@ -311,4 +291,4 @@ def to_state(choice: ModelChoice) -> identity.Models:
 
 
 def from_state(state: identity.NodeState) -> ModelChoice | None:
-    return state.models and ModelChoice(*state.models, state.sources, state.drafts)
+    return state.models and ModelChoice(*state.models, state.sources)

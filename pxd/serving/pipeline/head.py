@@ -17,10 +17,9 @@ from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
     has_leaving_node,
-    head_report,
     pipeline_status,
 )
-from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
+from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.capabilities import Capabilities
 from pxd.engine.image_cache import ImageJob
@@ -29,7 +28,6 @@ from pxd.engine.scheduler import NeverFits, Scheduler
 from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed
-from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
 from pxd.serving.pipeline.offload_pacer import OffloadPacer
 from pxd.serving.pipeline.outbox import Outbox
@@ -124,7 +122,6 @@ class Head:
         self._outbox = outbox
         self._state: PipelineStatus | None = None
         self._scheduler: Scheduler | None = None
-        self._draft_runner = DraftRunner(pipeline, stages)
         self._pacer = OffloadPacer(pipeline.id, stages)
         self._images, self._encoding = images, trio.CancelScope()
         self._session = 0
@@ -159,7 +156,6 @@ class Head:
             self._check_deadlines()
             while (step := self._schedule()) is not None:
                 await self._stages.begin(self.pipeline.stages[0].device, *step)
-            await self._draft_runner.feed(self._timings.speculation)
             # Submit the next step to the stages before delivering tokens.
             for result in generated:
                 self._deliver(result)
@@ -193,11 +189,6 @@ class Head:
     def take(self, peer: str, frame: ToHead) -> None:
         """Queue a frame about a step from the stage on `peer`, for `run` to handle."""
         self._frames.append((peer, frame))
-        self._wake.set()
-
-    def take_draft(self, frame: ToHead) -> None:
-        """Take a frame from the pipeline's draft model."""
-        self._draft_runner.take(frame, self._timings.speculation)
         self._wake.set()
 
     def _take_frame(self) -> list[Generated]:
@@ -246,8 +237,7 @@ class Head:
             self._fail(number, failure)
 
     def _schedule(self) -> tuple[Step, Buffer] | None:
-        """The next step in the form that stages receive; None if there is none, or if it pays to
-        wait for the draft model."""
+        """The next step in the form that stages receive; None if there is none."""
         scheduler, state, now = self._scheduler, self._state, trio.current_time()
         if scheduler is None or state is None:
             return None
@@ -258,12 +248,11 @@ class Head:
         limits = step_limits(
             self._timings,
             state,
-            self._draft_runner,
             stages=len(self.pipeline.stages),
             speculate=self._stages.settings.speculate,
             shared=self._tenants.count(now) > 1,
             prefill_work=scheduler.prefill_work,
-            alone=scheduler.running == 1,
+            alone=scheduler.running <= 1,
             stores=self._pacer.stores(scheduler),
         )
         step = scheduler.schedule(limits)
@@ -316,15 +305,13 @@ class Head:
             self._quota.release(client.source, client.tokens)
             self._tenants.ended(client.tenant, trio.current_time())
             self._pacer.note_busy()
-            if self._draft_runner.draft is not None:
-                self._draft_runner.draft.release(number)
         return client
 
     def _next_deadline(self, began: float) -> float:
         """When to wake up. A wait that was over at `began` is already handled."""
         request = self._scheduler.next_deadline if self._scheduler else math.inf
         pause = 0.0 if self._clients else self._pacer.pause_at
-        waits = self._draft_runner.late_at, self._restores_until or 0.0, pause
+        waits = self._restores_until or 0.0, pause
         again = trio.current_time() + STEP_DEADLINE_S / 4
         return min(request, again, *(end for end in waits if end > began))
 
@@ -442,10 +429,6 @@ class Head:
                 )
         elif self._scheduler is not None:
             self._resize(self._scheduler, state.capabilities)
-        draft = self._draft_runner.draft
-        self._draft_runner.on_change(head_report(self.pipeline, members, DRAFT_PREFIX))
-        if self._draft_runner.draft is not draft:
-            self._wake.set()
 
     def _resize(self, scheduler: Scheduler, capabilities: Capabilities) -> None:
         """Follow the capacity of the stages, which changes with the plan."""

@@ -5,7 +5,7 @@ from collections import Counter
 import trio
 
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plans import DRAFT_PREFIX, Plan
+from pxd.cluster.plans import Plan
 from pxd.p2p.network import CallFailed, Network
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import Head
@@ -106,12 +106,8 @@ class HeadHost:
 
     def take(self, peer: str, frame: ToHead) -> None:
         """Hand a frame to its head, if it comes from a stage of that pipeline."""
-        head = self._heads.get(frame.pipeline.removeprefix(DRAFT_PREFIX))
+        head = self._heads.get(frame.pipeline)
         if head is None:
-            return
-        if frame.pipeline.startswith(DRAFT_PREFIX):
-            if peer == self._network.peer_id:
-                head.take_draft(frame)
             return
         stages = [stage.node for stage in head.pipeline.stages]
         if peer in (stages[-1:] if isinstance(frame, Sampled) else stages):

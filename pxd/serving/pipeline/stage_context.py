@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.executors.fallbacks import Fallbacks
 from pxd.executors.kv_offload_files import delete_model
 from pxd.executors.protocol import (
@@ -63,10 +63,6 @@ class Assignment(msgspec.Struct, frozen=True):
     @property
     def is_first(self) -> bool:
         return self.leads and self.stage.start == 0
-
-    @property
-    def is_draft(self) -> bool:
-        return self.pipeline.id.startswith(DRAFT_PREFIX)
 
     @property
     def index(self) -> int:

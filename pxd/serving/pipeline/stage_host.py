@@ -1,12 +1,12 @@
 """Starts and stops the stages of this node as plans change, and routes steps to them."""
 
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Hashable, Mapping
 
 import msgspec
 import trio
 
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.cluster.plans import Plan, spare_stages
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
@@ -48,9 +48,6 @@ class StageHost(StageContext):
         settings: Settings,
     ) -> None:
         super().__init__(network, cluster, models, tokenizers, open_executor, settings)
-        self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
-        """The draft models that this node runs beside its stages of a plan, where memory is
-        left."""
         daily = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD << 30)
         self.offload_budget = TokenBucket(daily / (24 * 3600), daily)
         """The bytes that the pipelines which begin here may write on each of their stages."""
@@ -72,7 +69,7 @@ class StageHost(StageContext):
         self._plan_changed.set()
 
     def reconcile_again(self) -> None:
-        """Apply the same plan again, because the draft models or this node's drain have changed."""
+        """Apply the same plan again, because this node's drain has changed."""
         self._plan_changed.set()
 
     def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
@@ -109,12 +106,11 @@ class StageHost(StageContext):
             stage.supervisor.poll()
         now = trio.current_time()
         faults = self.cluster.faults.recent(now)
-        # A draft model is slow whenever the stages beside it have much to do. A group does not tell
-        # which of its ranks or links is slow.
+        # A group does not tell which of its ranks or links is slow.
         slowness: dict[Hashable, float] = {
             each.assignment.loaded: each.reporter.report.slow
             for each in self._stages.values()
-            if not (each.assignment.is_draft or each.assignment.shard)
+            if not each.assignment.shard
         }
         slow = self._slowdown.update(slowness, now)
         self.cluster.update(quarantined=self.backoff.quarantined(now), faults=faults, slow=slow)
@@ -179,14 +175,10 @@ class StageHost(StageContext):
             for number, rank in enumerate(stage.ranks)
             if rank.node == self.network.peer_id
         ]
-        assignments += [
-            Assignment(model, line, line.stages[0]) for model, line in self.drafts(plan)
-        ]
         return {(each.pipeline.id, each.stage.device): each for each in assignments}
 
     async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
         wanted = self._assignments(plan)
-        # A pipeline keeps the id of its draft's stage when another model becomes its draft.
         spare = [
             self._stages.pop(key)
             for key, stage in [*self._stages.items()]
@@ -196,10 +188,8 @@ class StageHost(StageContext):
         for key, assignment in wanted.items():
             if key in self._stages:
                 continue
-            # A draft model has a smaller KV cache.
-            alike = (each for each in spare if each.assignment.is_draft == assignment.is_draft)
             reusable = next(
-                (each for each in alike if each.assignment.loaded == assignment.loaded), None
+                (each for each in spare if each.assignment.loaded == assignment.loaded), None
             )
             if reusable is None:
                 missing[key] = assignment

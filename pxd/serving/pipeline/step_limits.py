@@ -6,8 +6,6 @@ from collections import Counter
 from pxd.cluster.pipeline_status import PipelineStatus
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler_config import StepLimits, Stores
-from pxd.engine.speculation import links_dominate
-from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS
 
@@ -43,7 +41,6 @@ class ActiveTenants:
 def step_limits(
     timings: PipelineTimings,
     state: PipelineStatus,
-    draft_runner: DraftRunner,
     *,
     stages: int,
     speculate: str,
@@ -53,12 +50,9 @@ def step_limits(
     stores: Stores,
 ) -> StepLimits:
     """`speculate` is the value of that option. `shared` says that several tenants are active, and
-    `alone` that one request runs. `prefill_work` is the scheduler's."""
+    `alone` that at most one request runs. `prefill_work` is the scheduler's."""
     # Beside others, a request's draft tokens would take their time, and nothing would count that.
     speculates = state.capabilities.can_rollback and speculate != "off" and alone
-    looks_up = speculates and (
-        speculate == "on" or links_dominate(state.decode_s, timings.token.value)
-    )
     # Shared, prompts get as much time as a decode, so that they at most halve the others' speed.
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
@@ -71,8 +65,7 @@ def step_limits(
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
         spare_steps=int(stages > 1 and prefill_work > 0),
         shared=shared,
-        max_lookup_tokens=MAX_DRAFT_TOKENS if looks_up else 0,
-        draft_model=draft_runner.current() if speculates else None,
+        max_draft_tokens=MAX_DRAFT_TOKENS if speculates else 0,
         speculation=timings.speculation,
         stores=stores,
     )

@@ -392,7 +392,7 @@ class Supervisor:
             host_layers=stage.host_layers,
             working_bytes=working_bytes,
             memory_limit=memory_limit,
-            offload_bytes=0 if self.assignment.is_draft else settings.kv_offload_bytes,
+            offload_bytes=settings.kv_offload_bytes,
             offload_directory=str(settings.files.kv_offload),
             offload_owner=(model.name, stage.device),
             shard=self.assignment.shard,

@@ -141,6 +141,7 @@ class HeadMetrics(msgspec.Struct, frozen=True):
     ttft_s: float = 0.0
     ttft_tokens: int = 0
     tokens_per_s: float = 0.0
+    tokens_per_step: float = 0.0
 
 
 class PipelineTimings:
@@ -182,7 +183,7 @@ class PipelineTimings:
 
     def sent(self, step: int, rows: Sequence[Row], now: float, *, scores: bool = False) -> None:
         """With `scores`, some samples are for tokens of a prompt."""
-        if rows and not scores and all(row.num_samples for row in rows):
+        if rows and not scores and all(row.num_samples == row.count for row in rows):
             self._decoding[step] = sum(row.position for row in rows) // len(rows)
         self._lone_draft_tokens = 0 if scores else _lone_draft_tokens(rows)
         alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens)
@@ -219,8 +220,11 @@ class PipelineTimings:
         if step == self._lone_step:
             for result in results:
                 tokens = len(result.tokens) + (result.finish == "stop")
+                mtp = (
+                    (len(result.drafts.tokens), result.drafts.seconds) if result.drafts else (0, 0)
+                )
                 self.speculation.step_done(
-                    result.request, self._lone_draft_tokens, tokens, now - sent
+                    result.request, self._lone_draft_tokens, tokens, now - sent, mtp
                 )
             if not self._lone_draft_tokens:
                 self.token.add(now - sent)
@@ -263,4 +267,5 @@ class PipelineTimings:
             ttft_s=prefill.seconds * prefill.tokens,
             ttft_tokens=prefill.tokens,
             tokens_per_s=tokens / seconds if seconds else 0.0,
+            tokens_per_step=self.speculation.tokens_per_step,
         )

@@ -13,7 +13,6 @@ from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status, stage_report
 from pxd.cluster.plans import (
-    DRAFT_PREFIX,
     GroupingPlan,
     ModelPlan,
     PipelinePlan,
@@ -52,6 +51,7 @@ from pxd.views.status_types import (
     PipelineStageView,
     RankView,
     SpareView,
+    SpeculationView,
     SpeedMetrics,
 )
 from pxd.wire import COLLECTIVE_NAMES, ModelOptions
@@ -254,7 +254,7 @@ def model_views(
                 group_prompt_slowdown=grouping.prompt_slowdown or None,
                 why_no_group=explain_no_group(grouping.why_no_group, names),
                 group_pending=bool(grouping.why_no_group and grouping.why_no_group.is_pending),
-                draft=_draft(model, members),
+                speculation=_speculation(model, members),
                 lacks=[
                     *unsupported(model.support, members),
                     *_why_not_seeing(model, members),
@@ -356,9 +356,15 @@ def _failed_backends(model: ModelPlan) -> list[str]:
     ]
 
 
-def _draft(model: ModelPlan, members: Members) -> str:
-    reports = [head_report(line, members, DRAFT_PREFIX) for line in model.pipelines]
-    return next((each.model for each in reports if each and each.state == "ready"), "")
+def _speculation(model: ModelPlan, members: Members) -> SpeculationView | None:
+    for pipeline in model.pipelines:
+        head, has_mtp = (
+            head_report(pipeline, members),
+            pipeline_status(pipeline, members).capabilities.has_mtp,
+        )
+        if head is not None and (has_mtp or head.tokens_per_step > 1):
+            return SpeculationView(tokens_per_step=round(head.tokens_per_step, 2), mtp=has_mtp)
+    return None
 
 
 def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:

@@ -14,6 +14,7 @@ from pxd.executors.protocol import LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
+from tests.executors.scheduled import Guesser, ScheduledPipeline
 from tests.tiny_models import make_tiny_model
 
 LAYERS = 6
@@ -146,15 +147,6 @@ def test_too_many_samples_are_refused(kind: str, model: Path) -> None:
     assert f"{count * num_samples} samples" in reason
 
 
-def test_penalties_rule_out_draft_tokens(kind: str, model: Path) -> None:
-    engine, _ = loaded(kind, model)
-    sampling = SamplingParams(presence_penalty=1.0)
-    new_request = NewRequest(1, sampling, history=history_of(sampling, [1, 2], 1))
-    assert "penalties" in refused(engine, [Row(1, 0, 2, 2)], [new_request])
-    run(engine, [Row(1, 0, 2, 1)], [new_request])
-    assert "penalties" in refused(engine, [Row(1, 2, 2, 2)])
-
-
 def test_positions_rolled_back_do_not_count_as_capacity(kind: str, model: Path) -> None:
     engine = new_engine(kind)
     per_token = sum(Backend(kind).describe(model).kv_bytes_per_token)
@@ -187,11 +179,23 @@ def test_windows_roll_back_or_say_that_they_cannot(kind: str, tmp_path: Path) ->
         run(engine, [Row(1, 0, 2, 1)], [NewRequest(1, GREEDY)])
 
 
-def test_a_draft_request_rolls_back_any_position(kind: str, model: Path) -> None:
+def test_penalties_need_the_draft_tokens(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
-    run(engine, [Row(1, 0, 4, 1)], [NewRequest(1, GREEDY, drafts=True)])
-    second = run(engine, [Row(1, 4, 1, 1)])
-    run(engine, [Row(1, 5, 1, 1)])
-    run(engine, [Row(1, 2, 2, 1)])
-    assert run(engine, [Row(1, 4, 1, 1)]) == second
-    assert "begins at 6" in refused(engine, [Row(1, 6, 1, 1)])
+    sampling = SamplingParams(presence_penalty=1.0)
+    new_request = NewRequest(1, sampling, history=history_of(sampling, [1, 2], 1))
+    assert "token ids" in refused(engine, [Row(1, 0, 2, 2)], [new_request])
+
+
+@pytest.mark.parametrize("temperature", [0.0, 0.9])
+def test_only_accepted_tokens_count_for_penalties(
+    kind: str, model: Path, temperature: float
+) -> None:
+    if kind in ("toy", "sglang"):
+        pytest.skip("the sampler is the same for all")
+    pipeline = ScheduledPipeline.load(model, (0, 3, LAYERS), [kind])
+    sampling = SamplingParams(temperature=temperature, seed=3, frequency_penalty=2, top_k=4)
+    pipeline.start()
+    [plain] = pipeline.run([PROMPT], 50, sampling=sampling)
+    pipeline.start(lambda: Guesser([*PROMPT, *plain.tokens]))
+    assert pipeline.run([PROMPT], 50, drafts=5, sampling=sampling)[0].tokens == plain.tokens
+    assert sum(bool(step.rows) for step in pipeline.steps) < 25

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from pxd import identity
-from pxd.cluster.model_choice import OFF, ChoiceError, draft, latest_choice, stop, use
+from pxd.cluster.model_choice import ChoiceError, latest_choice, stop, use
 from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
@@ -81,20 +81,9 @@ def test_there_is_an_end_to_how_many_are_chosen() -> None:
     assert again == record
 
 
-def test_a_model_keeps_its_draft_until_it_ends() -> None:
-    choice = draft(use(NOTHING, "a", "large"), "a", "large", "small", "org/small")
-    assert (choice.draft_of("large"), choice.draft_of("demo")) == ("small", OFF)
-    assert choice.source_of("small") == "org/small"
-    assert draft(choice, "b", "large", "small") == choice
-    later = use(choice, "a", "other")
-    assert later.draft_of("large") == "small"
-    assert stop(later, "a", "large").drafts == ()
-    assert draft(later, "a", "large", OFF).drafts == ()
-
-
 def test_what_is_remembered() -> None:
-    choice = ModelChoice(4, "a", ("one", "two"), ("zero",), (), (("one", "two"),))
-    state = identity.NodeState(models=to_state(choice), drafts=choice.drafts)
+    choice = ModelChoice(4, "a", ("one", "two"), ("zero",), (("one", "org/one"),))
+    state = identity.NodeState(models=to_state(choice), sources=choice.sources)
     raw = msgspec.json.encode(state)
     assert from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
     assert from_state(identity.NodeState()) is None
@@ -128,10 +117,6 @@ class Models:
 
     async def config(self, name: str) -> SimpleNamespace:
         return SimpleNamespace(left_out=())
-
-    async def shares_vocabulary(self, name: str, draft: str) -> bool:
-        await trio.lowlevel.checkpoint()
-        return draft != "foreign"
 
 
 FILE = "/data/manifests/registry.ollama.ai/library/tiny/8b"
@@ -297,18 +282,6 @@ async def test_code_is_trusted_by_its_source() -> None:
     await node.served_models.use("acme/real")
     await node.served_models.use("tiny:8b", trust_code=False)
     assert node.saved.state.trusted == ("acme/real",)
-
-
-async def test_only_a_model_with_the_same_vocabulary_becomes_a_draft() -> None:
-    node = Node()
-    for bad in ("foreign", "real", "nonsense"):
-        with pytest.raises(ChoiceError, match="real cannot be loaded"):
-            await node.served_models.use("real", drafter=bad)
-    assert node.chosen is None
-    assert (await node.served_models.use("real", drafter="small")).changed is True
-    assert node.chosen is not None
-    assert node.chosen.drafts == (("real", "small"),)
-    assert (await node.served_models.use("real")).changed is False
 
 
 async def test_a_full_disk_is_tried_again_in_a_while_and_not_with_every_change(

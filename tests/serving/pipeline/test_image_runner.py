@@ -29,7 +29,6 @@ from tests.serving.harness import (
     ServingNode,
     reference,
 )
-from tests.serving.pipeline.test_draft_runner import draft_of, serve
 from tests.serving.pipeline.test_kv_offload import OffloadExecutor, copy_all_the_time
 from tests.serving.test_serving import NAMES, ask, expected
 
@@ -80,14 +79,6 @@ async def test_images_are_encoded_once_and_share_no_prefix(clock: MockClock) -> 
             await cluster.until(lambda: not cluster.members["a"].record.stages[0].offloading)
         assert cluster.nodes["b"].executors[0].loaded, "the last prefix had been offloaded"
         nursery.cancel_scope.cancel()
-
-
-async def test_a_draft_model_gets_only_placeholders(clock: MockClock) -> None:
-    async with ServingCluster("a", "b").running() as cluster:
-        await serve(cluster, "ab", right=1.0, delay=0.05)
-        head = cluster.nodes["a"]
-        assert await show(head, "see", BLUE, "?") == wanted("see", BLUE, "?", stages=2)
-        assert any(draft_of(head).caches.values())
 
 
 async def test_a_slow_encoder_stalls_nobody_and_is_no_slow_node(clock: MockClock) -> None:

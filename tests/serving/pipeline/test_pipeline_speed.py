@@ -8,6 +8,7 @@ from pxd.serving.pipeline.pipeline_speed import BLOCK_STEPS, PipelineSpeed
 from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
 from tests.serving.pipeline.test_measuring import reported
+from tests.serving.pipeline.test_speculation import let
 from tests.serving.test_serving import ask
 
 
@@ -34,6 +35,7 @@ async def test_each_figure_waits_for_its_kind_of_load_and_then_holds(clock: Mock
 
     async with ServingCluster("a", "b").running() as cluster:
         cluster.nodes["a"].executor_type = cluster.nodes["b"].executor_type = sharing(trio.Lock())
+        let(cluster.nodes["a"], "off")
         await cluster.ready(cluster.publish("a", "b"))
         alone = await seconds(1, 2, 40) / 40
         report = await reported(cluster, "a")

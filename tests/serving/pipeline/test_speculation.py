@@ -58,14 +58,8 @@ def _is_step(frame: object, to: str) -> bool:
 
 async def test_slow_links_are_passed_less_often(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
-        passes = await passes_of_an_answer(cluster, "ab", speculate="auto", delay=0.05)
+        passes = await passes_of_an_answer(cluster, "ab", speculate="on", delay=0.05)
     assert passes < LENGTH / 4
-
-
-async def test_over_fast_links_nothing_is_proposed(clock: MockClock) -> None:
-    async with ServingCluster("a", "b").running() as cluster:
-        passes = await passes_of_an_answer(cluster, "ab", speculate="auto", delay=0.0001)
-    assert passes >= LENGTH
 
 
 async def test_with_speculation_off_nothing_is_proposed(clock: MockClock) -> None:

@@ -110,12 +110,12 @@ def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
 
 
 def test_ingresses_that_know_nothing_choose_the_same() -> None:
-    draft_tokens = Counter()
+    chosen = Counter()
     for number in range(60):
         names = prefix([number] * 9, 9)
         assert choose(Router(), pool(), prefix=names) == choose(Router(), pool(), prefix=names)
-        draft_tokens[choose(Router(), pool(), prefix=names)] += 1
-    assert set(draft_tokens) == set(NAMES)
+        chosen[choose(Router(), pool(), prefix=names)] += 1
+    assert set(chosen) == set(NAMES)
 
 
 def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
