@@ -18,6 +18,7 @@ from pxd.cli import (
     drain,
     events,
     forget,
+    help,
     installation,
     invite,
     join,
@@ -69,6 +70,7 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
         ("update", installation.update, "Update pxd.", installation.UPDATE_HELP),
         ("uninstall", installation.uninstall, "Uninstall pxd.", installation.UNINSTALL_HELP),
         ("version", version, "Show the version.", ""),
+        ("help", help.show_help, "Read the guides.", help.HELP),
     ],
     "Cluster": [
         ("invite", invite.invite, "Show a code for another machine to join with.", invite.HELP),

@@ -21,6 +21,7 @@ from pygments.formatters import HtmlFormatter
 from pygments.lexers import get_lexer_by_name
 from pygments.util import ClassNotFound
 
+from pxd.docs import anchor_of
 from pxd.page.markdown_process import Rendered
 
 log = logging.getLogger("pxd.page")
@@ -59,6 +60,12 @@ def render(text: str, *, colours: bool = True) -> Rendered:
         for part in (tokens[:last], tokens[last:])
     )
     return Rendered(done, rest, len(text[:begin].encode("utf-16-le")) // 2)
+
+
+def render_guide(text: str) -> str:
+    """Render one of pxd's own guides: headings get ids, and links may lead to other guides."""
+    markdown = MarkdownIt("commonmark", {"html": False}, renderer_cls=_GuideRenderer)
+    return str(markdown.enable("table").render(text, {"colours": True}))
 
 
 def _begins_block(token: Token) -> bool:
@@ -130,6 +137,17 @@ class _Renderer(RendererHTML):
 
     def td_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         return self._aligned("td", tokens[index].attrs.items())
+
+
+class _GuideRenderer(_Renderer):
+    def heading_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        return f'<{tokens[index].tag} id="{anchor_of(tokens[index + 1].content)}">'
+
+    def link_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        target = str(tokens[index].attrs["href"])
+        if _WEB.match(target):
+            return super().link_open(tokens, index)
+        return f'<a href="{html.escape(target.replace(".md", ""))}">'
 
 
 _ELSEWHERE = 'target="_blank" rel="noopener noreferrer"'

@@ -4,6 +4,7 @@ import html
 import logging
 import threading
 import time
+from typing import Literal
 
 import msgspec
 
@@ -15,6 +16,8 @@ log = logging.getLogger("pxd.page")
 
 FRAMES = Limits(header=4 << 20, body=0)
 IDLE_S = 30.0
+
+Style = Literal["colours", "no colours", "guide"]
 
 
 class Rendered(msgspec.Struct, frozen=True):
@@ -39,17 +42,22 @@ class MarkdownRenderer:
     def render(self, text: str) -> Rendered:
         """See `pxd.page.markdown.render`. A text that exceeds the limits is rendered without
         colours, or else shown as it is. Blocks."""
-        for colours in (True, False):
+        styles: tuple[Style, ...] = ("colours", "no colours")
+        for style in styles:
             try:
-                return self._ask(text, colours=colours)
+                return self._ask(text, style)
             except (EOFError, OSError) as error:
                 log.debug("a text was not rendered: %s", type(error).__name__)
         return Rendered("", f'<p class="plain">{html.escape(text)}</p>', 0)
 
-    def _ask(self, text: str, *, colours: bool) -> Rendered:
+    def render_guide(self, text: str) -> str:
+        """See `pxd.page.markdown.render_guide`. Blocks; raises `EOFError` and `OSError`."""
+        return self._ask(text, "guide").done
+
+    def _ask(self, text: str, style: Style) -> Rendered:
         worker = self._worker()
         try:
-            worker.send((text, colours))
+            worker.send((text, style))
             rendered, _ = worker.receive()
         except BaseException:
             worker.close()

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import msgspec
 
-from pxd.page.markdown import render
-from pxd.page.markdown_process import FRAMES
+from pxd.page.markdown import render, render_guide
+from pxd.page.markdown_process import FRAMES, Rendered, Style
 from pxd.process.fork_server import kill_after, serve_forks
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import WireError
@@ -28,13 +28,16 @@ def main(descriptor: int) -> None:
         os.nice(NICE)
         if sys.platform == "linux":
             resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
-        frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, bool]), FRAMES)
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, Style]), FRAMES)
         # References to a long link can multiply a text's size.
         with suppress(MemoryError, WireError):
             while True:
-                (text, colours), _ = frames.receive()
+                (text, style), _ = frames.receive()
                 kill_after(RENDER_S + len(text) / CHARACTERS_PER_S)
-                frames.send(render(text, colours=colours))
+                if style == "guide":
+                    frames.send(Rendered(render_guide(text), "", len(text)))
+                else:
+                    frames.send(render(text, colours=style == "colours"))
 
     serve_forks(socket.socket(fileno=descriptor), work)
 

@@ -32,6 +32,7 @@ from pxd.chat.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.page.agents import AgentsQuery, agent_cards
 from pxd.page.dashboard import build_dashboard
+from pxd.page.guides import Guides
 from pxd.page.markdown_process import MarkdownRenderer
 from pxd.views.agents import loaded_for_agents
 from pxd.views.formats import clean, clean_output, format_code, gib, rate
@@ -121,7 +122,11 @@ class Page:
             return await (self.page if _is_browser(request) else others)(request)
 
         files = [file for file in STATIC.iterdir() if file.suffix in _TYPES]
+        guides = Guides(
+            self._templates.get_template("guide.html"), self._renderer.render_guide, HEADERS
+        )
         return [
+            *guides.routes(),
             _RootRoute(root, self._templates.get_template("sign_in.html").render()),
             RuledRoute("/page/whole", self.page, READ),
             RuledRoute("/page/cluster", self.cluster, READ),

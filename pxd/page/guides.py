@@ -1,0 +1,61 @@
+"""Serves the guides of `pxd/docs` at `/docs`.
+
+They need no API key: they say nothing about the cluster, and a browser cannot send a key when it
+follows a link. Each is rendered once, in the Markdown worker, so the daemon imports no renderer.
+"""
+
+from collections.abc import Callable, Mapping
+
+import trio
+from jinja2 import Template
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from pxd import docs
+from pxd.api.rules import PUBLIC, RuledRoute
+
+MAX_QUERY = 200
+
+
+class Guides:
+    def __init__(
+        self, template: Template, render: Callable[[str], str], headers: Mapping[str, str]
+    ) -> None:
+        """`render` turns a guide into HTML, and may block."""
+        self._template, self._render = template, render
+        # The search form works without scripts.
+        policy = headers["content-security-policy"]
+        policy = policy.replace("form-action 'none'", "form-action 'self'")
+        self._headers = {**headers, "content-security-policy": policy}
+        self._rendered: dict[str, str] = {}
+        self._render_lock = trio.Lock()
+
+    def routes(self) -> list[RuledRoute]:
+        return [RuledRoute(path, self.show, PUBLIC) for path in ("/docs", "/docs/{topic}")]
+
+    async def show(self, request: Request) -> Response:
+        topic = request.path_params.get("topic", "")
+        if topic and topic not in docs.titles():
+            return self._respond(404, query=topic[:MAX_QUERY])
+        # URLs are relative, so the index needs a trailing slash, and a guide must not have one.
+        if request.scope["raw_path"].endswith(b"/") == bool(topic):
+            path = f"../{topic}" if topic else "docs/"
+            query = f"?{request.url.query}" if request.url.query else ""
+            return RedirectResponse(path + query, 302, self._headers)
+        if query := request.query_params.get("q", "").strip():
+            return self._respond(200, query=query[:MAX_QUERY])
+        async with self._render_lock:
+            if topic not in self._rendered:
+                text = docs.read(topic or docs.INDEX)
+                self._rendered[topic] = await trio.to_thread.run_sync(self._render, text)
+        return self._respond(200, topic=topic)
+
+    def _respond(self, status: int, *, topic: str = "", query: str = "") -> Response:
+        shown = self._template.render(
+            titles=docs.titles(),
+            topic=topic,
+            content=self._rendered.get(topic, ""),
+            query=query,
+            results=docs.search(query) if query else [],
+        )
+        return Response(shown, status, self._headers, "text/html")
