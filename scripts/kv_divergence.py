@@ -14,7 +14,7 @@ from pxd.executors.runner import ForwardBatch
 from pxd.wire import KvBits, ModelVariant, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
 CHUNK = 256
-TEXT = Path(__file__).resolve().parents[1] / "pxd/serving/README.md"
+TEXT = Path(__file__).resolve().parents[1] / "pxd/docs/api.md"
 
 
 def logprobs(kind: str, model: Path, bits: KvBits, tokens: np.ndarray) -> Iterator[np.ndarray]:

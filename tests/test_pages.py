@@ -5,17 +5,25 @@ from pathlib import Path
 
 import pytest
 
+from pxd import docs
+
 ROOT = Path(__file__).parent.parent
-ROOMS = (".github", "pxd", "scripts", "systemd", "tests")
+ROOMS = (".github", "pxd", "scripts", "tests")
 PAGES = [ROOT / "README.md", *(page for room in ROOMS for page in (ROOT / room).rglob("*.md"))]
-LINK = re.compile(r"\]\(([^)#:]+)(?:#[^)]*)?\)")
-# pxd/NAME is what opencode calls a model.
-NAMED = re.compile(r"(?<![\w/.~-])(?!pxd/NAME)((?:pxd|scripts|systemd|tests|\.ci)/[\w./-]*\w)")
+LINK = re.compile(r"\]\(([^)#:]*)(?:#([^)]*))?\)")
+NAMED = re.compile(r"(?<![\w/.~-])((?:pxd|scripts|tests|\.ci)/[\w./-]*\w)")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_what_a_page_points_to_exists(page: Path) -> None:
     text = page.read_text()
-    lost = [link for link in LINK.findall(text) if not (page.parent / link).exists()]
-    lost += [name for name in NAMED.findall(text) if not (ROOT / name).exists()]
-    assert lost == []
+    assert [name for name in NAMED.findall(text) if not (ROOT / name).exists()] == []
+    for path, anchor in LINK.findall(text):
+        target = page.parent / (path or page.name)
+        assert target.exists(), path
+        if anchor:
+            sections = docs.sections_of("", target.read_text())
+            assert anchor in {each.anchor for each in sections}, f"{path}#{anchor}"
+        if page.parent == ROOT / "pxd/docs":
+            assert target.stem in docs.titles(), "only the guides ship with pxd"
+            assert target.parent == page.parent

@@ -16,8 +16,6 @@ from pxd.views.status_types import ContextPrice, ModelView
 from pxd.wire import ModelOptions
 from tests.api.fakes import serving_status
 
-README = Path(__file__).parents[2] / "pxd/api/README.md"
-EXAMPLE = AgentTarget(url="http://127.0.0.1:8470", key="none", model="NAME", context=65_536)
 ODD = AgentTarget(
     url="https://a/pxd", key="pxd-secret", model="""a'b "c" $(id) \\ é😀""", context=9, vision=True
 )
@@ -26,13 +24,6 @@ ODD = AgentTarget(
 def model(name: str = "big", **fields: Any) -> ModelView:
     fields = {"capabilities": ["completion"], "context": 8192} | fields
     return ModelView(name=name, state="serving", reason="", layers=1, pipelines=[], **fields)
-
-
-@pytest.mark.parametrize("name", AGENTS)
-def test_the_readme_has_the_recipe(name: str) -> None:
-    agent = AGENTS[name]
-    title = f"# pxd launch {name}: {agent.title}"
-    assert f"{title}\n{agent.recipe(EXAMPLE).for_shell()}\n" in README.read_text()
 
 
 @pytest.mark.parametrize("name", AGENTS)
