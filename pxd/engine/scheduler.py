@@ -16,7 +16,7 @@ from collections.abc import Sequence as Items
 import msgspec
 
 from pxd.engine import fair_share, preemption
-from pxd.engine.batch import PlannedStep, work_at, work_of
+from pxd.engine.batch import PlannedStep, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.engine.chunked_prefill import aligned, prefill_chunks
 from pxd.engine.deadlines import Deadlines
@@ -92,14 +92,14 @@ class Scheduler:
         return self._waiting.numbers
 
     @property
-    def prefill_work(self) -> float:
-        """The work of the running prompts, or else of the next one, from their cached prefixes on;
-        0 if any of them has left prefill. See `batch.work_of`."""
+    def prefill_progress(self) -> tuple[int, int]:
+        """The tokens of the running prompts, or else of the next one, from their cached prefixes
+        on, and the furthest position in them; zeros if any of them has left prefill."""
         running = [*self._running.values()] or [*filter(None, [self._waiting.first()])]
-        if not all(sequence.prefill_left > 0 for sequence in running):
-            return 0.0
-        spans = ((each.num_cached, each.num_sent + each.prefill_left) for each in running)
-        return sum((end - start) * work_at((start + end) // 2) for start, end in spans)
+        if not (running and all(sequence.prefill_left > 0 for sequence in running)):
+            return 0, 0
+        tokens = sum(each.num_sent + each.prefill_left - each.num_cached for each in running)
+        return tokens, max(each.num_sent for each in running)
 
     @property
     def next_deadline(self) -> float:

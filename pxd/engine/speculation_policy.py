@@ -110,7 +110,7 @@ class SpeculationPolicy:
             return UNMEASURED_COST * count
         size = min(sizes, key=lambda size: abs(math.log(size / count)))
         ratio = count / size
-        return median_low(self._verify[size]) * min(ratio, ratio**0.75)
+        return median_low(self._verify[size]) * min(ratio, math.pow(ratio, 0.75))
 
     def step_done(
         self,

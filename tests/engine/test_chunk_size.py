@@ -1,8 +1,16 @@
 """A prompt that runs alone, in virtual time, on stages whose steps take a + b * tokens."""
 
+from collections import deque
+
 import pytest
 
 from pxd.engine.chunk_size import MAX_STEP_S, ChunkSizer
+from pxd.engine.scheduler import Scheduler
+from pxd.serving.pipeline.step_limits import step_limits
+from pxd.serving.pipeline.timings import PipelineTimings
+from pxd.wire import SampledToken
+from tests.engine.configs import scheduler_config
+from tests.engine.pipeline import request
 
 MAX_CHUNK = 2048
 MACHINES = {
@@ -15,42 +23,85 @@ MACHINES = {
 """Seconds for a step of the whole model, and for each of its tokens."""
 
 
-def run(machine: str, stages: int, prompt: int, chunk: int | ChunkSizer) -> tuple[float, float]:
-    """The prompt's time and that of its longest step."""
-    (a, b), sizer = MACHINES[machine], chunk if isinstance(chunk, ChunkSizer) else None
-    free, in_flight, now, left, longest = [0.0] * stages, [], 0.0, prompt, 0.0
-    while left or in_flight:
-        if left and len(in_flight) < stages + (stages > 1):
-            count = min(left, int(min(max(sizer.best(prompt), 64), MAX_CHUNK)) if sizer else chunk)
-            left, done, longest = left - count, now, max(longest, a + b * count)
-            for stage in range(stages):
-                free[stage] = done = max(done, free[stage]) + (a + b * count) / stages
-            in_flight.append((count, done))
-        else:
-            count, done = in_flight.pop(0)
-            if sizer:
-                sizer.add(count, done - now, was_idle=not now)
-            now = done
-    return now, longest
+class Simulation:
+    """A head's scheduler, timings and limits, in a session that has just begun."""
+
+    def __init__(self, machine: str, stages: int) -> None:
+        self.a, self.b = MACHINES[machine]
+        config = scheduler_config(
+            kv_tokens=1 << 15, prefix_cache=False, stages=stages, max_in_flight=stages
+        )
+        self.scheduler, self.timings = Scheduler(config), PipelineTimings(stages)
+        self.free_at, self.in_flight = [0.0] * stages, deque()
+        self.now = self.longest = 0.0
+
+    def until_token_of(self, number: int, *, shared: bool = False) -> list[int]:
+        """Returns the requests that got tokens meanwhile, once for each."""
+        served: list[int] = []
+        while number not in served:
+            while step := self.scheduler.schedule(
+                step_limits(
+                    self.timings, self.scheduler, speculate="off", shared=shared, stores="all"
+                )
+            ):
+                self.timings.sent(step.number, step.rows, self.now)
+                seconds, done = bool(step.rows) * self.a + self.b * len(step.tokens), self.now
+                self.longest = max(self.longest, seconds)
+                for stage, free_at in enumerate(self.free_at):
+                    self.free_at[stage] = done = max(done, free_at) + seconds / len(self.free_at)
+                self.in_flight.append((step, done))
+            step, self.now = self.in_flight.popleft()
+            rows = (row for row in step.rows if row.num_samples)
+            sampled = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
+            results = self.scheduler.step_done(step.number, sampled)
+            self.timings.returned(step.number, results, self.now, running=self.scheduler.running)
+            served += (result.request for result in results)
+        return served
+
+    def prompt_s(self, tokens: int) -> float:
+        self.scheduler.add(request(0, range(tokens), 1))
+        self.until_token_of(0)
+        return self.now
+
+
+def with_fixed_chunks(machine: str, stages: int, prompt: int, chunk: int) -> float:
+    """The time to the first token: the prompt but its last token, and then that."""
+    (a, b), free_at = MACHINES[machine], [0.0] * stages
+    for count in (*(min(chunk, prompt - 1 - at) for at in range(0, prompt - 1, chunk)), 1):
+        done = 0.0
+        for stage in range(stages):
+            free_at[stage] = done = max(done, free_at[stage]) + (a + b * count) / stages
+    return done
 
 
 @pytest.mark.parametrize("stages", [1, 2, 3])
 @pytest.mark.parametrize("machine", MACHINES)
 def test_it_is_nearly_as_fast_as_with_the_best_fixed_chunk(machine: str, stages: int) -> None:
-    sizer = ChunkSizer(stages)
-    (first, longest), (second, _) = (run(machine, stages, 30_000, sizer) for _ in range(2))
-    best = min(run(machine, stages, 30_000, chunk)[0] for chunk in range(64, MAX_CHUNK + 1, 64))
-    assert first <= 1.25 * best  # It begins with one block, as it knows nothing yet.
-    assert second <= 1.1 * best
-    assert longest <= MAX_STEP_S
+    run, chunks = Simulation(machine, stages), range(64, MAX_CHUNK + 1, 64)
+    best = min(with_fixed_chunks(machine, stages, 30_000, chunk) for chunk in chunks)
+    assert run.prompt_s(30_000) <= 1.1 * best
+    assert run.longest <= MAX_STEP_S
+
+
+@pytest.mark.parametrize("stages", [1, 3])
+@pytest.mark.parametrize("machine", MACHINES)
+def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) -> None:
+    run = Simulation(machine, stages)
+    run.scheduler.add(request(1, range(9), 10_000, source="second"))
+    for _ in range(30):
+        run.until_token_of(1)
+    began = run.now
+    run.scheduler.add(request(0, range(4000), 1, source="first"))
+    tokens = run.until_token_of(0, shared=True).count(1)
+    assert tokens * (run.a + run.b) >= 0.5 * (run.now - began)
 
 
 def test_a_short_prompt_keeps_both_stages_busy() -> None:
-    assert run("cpu", 2, 2000, ChunkSizer(2))[0] < 0.65 * run("cpu", 1, 2000, MAX_CHUNK)[0]
+    assert Simulation("cpu", 2).prompt_s(2000) < 0.6 * Simulation("cpu", 1).prompt_s(2000)
 
 
 def test_one_noisy_step_does_not_keep_chunks_small() -> None:
     sizer = ChunkSizer(1)
     for work, seconds in ((128, 2.0), (64, 0.9)):
-        sizer.add(work, seconds, was_idle=True)
+        sizer.add(work, work, seconds, was_idle=True)
     assert sizer.best(7000, decode_s=0.1) > 300

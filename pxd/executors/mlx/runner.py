@@ -25,6 +25,7 @@ from pxd.wire import DType
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
 """Caches grow this often, and MLX would keep their old arrays."""
+MAX_BORROWED = 2 << 30
 
 
 class MlxRunner:
@@ -142,8 +143,15 @@ class MlxRunner:
             values, {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()}
         )
 
+    def _pairs_now(self) -> int:
+        """Attention over a long context may also take half of the KV budget that is unused."""
+        spec = self.kv_cache.spec
+        unused = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
+        borrowed = min(unused * spec.sizes.block_bytes // 2, MAX_BORROWED) if spec.sizes else 0
+        return self._max_pairs + self._max_pairs * borrowed // max(self._scratch_bytes, 1)
+
     def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
-        passes = split_batch(batch, self._max_pairs, batch_decodes=self.batch_decodes)
+        passes = split_batch(batch, self._pairs_now(), batch_decodes=self.batch_decodes)
         if len(passes[-1]) > 1:
             passes[-1:] = self._grouped(passes[-1])
         return passes

@@ -238,8 +238,8 @@ class Head:
 
     def _schedule(self) -> tuple[Step, Buffer] | None:
         """The next step in the form that stages receive; None if there is none."""
-        scheduler, state, now = self._scheduler, self._state, trio.current_time()
-        if scheduler is None or state is None:
+        scheduler, now = self._scheduler, trio.current_time()
+        if scheduler is None:
             return None
         if self._restores_until is None:
             self._restores_until = now + RESTORE_S
@@ -247,12 +247,9 @@ class Head:
             return None
         limits = step_limits(
             self._timings,
-            state,
-            stages=len(self.pipeline.stages),
+            scheduler,
             speculate=self._stages.settings.speculate,
             shared=self._tenants.count(now) > 1,
-            prefill_work=scheduler.prefill_work,
-            alone=scheduler.running <= 1,
             stores=self._pacer.stores(scheduler),
         )
         step = scheduler.schedule(limits)

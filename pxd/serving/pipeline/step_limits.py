@@ -3,8 +3,9 @@ speculate."""
 
 from collections import Counter
 
-from pxd.cluster.pipeline_status import PipelineStatus
+from pxd.engine.batch import work_at
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.scheduler import Scheduler
 from pxd.engine.scheduler_config import StepLimits, Stores
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS
@@ -40,30 +41,29 @@ class ActiveTenants:
 
 def step_limits(
     timings: PipelineTimings,
-    state: PipelineStatus,
+    scheduler: Scheduler,
     *,
-    stages: int,
     speculate: str,
     shared: bool,
-    prefill_work: float,
-    alone: bool,
     stores: Stores,
 ) -> StepLimits:
-    """`speculate` is the value of that option. `shared` says that several tenants are active, and
-    `alone` that at most one request runs. `prefill_work` is the scheduler's."""
+    """`speculate` is the value of that option. `shared` says that several tenants are active."""
+    config, (total, position) = scheduler.config, scheduler.prefill_progress
+    stages, alone = config.stages, scheduler.running <= 1
     # Beside others, a request's draft tokens would take their time, and nothing would count that.
-    speculates = state.capabilities.can_rollback and speculate != "off" and alone
+    speculates = config.capabilities.can_rollback and speculate != "off" and alone
     # Shared, prompts get as much time as a decode, so that they at most halve the others' speed.
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
-    if prefill_work and not shared:
-        work = max(work, timings.chunk_sizer.best(prefill_work, timings.token.value))
-        if prefill_work <= 1.5 * work:
-            work = 2 * prefill_work  # The short rest would cost a whole step.
+    if total and not shared:
+        tokens = timings.chunk_sizer.best(total, position, timings.token.value)
+        work = max(work, tokens * work_at(position))
+        if total * work_at(position) <= 1.5 * work:
+            work *= 2  # The short rest would cost a whole step.
     return StepLimits(
         work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
-        spare_steps=int(stages > 1 and prefill_work > 0),
+        spare_steps=int(stages > 1 and total > 0),
         shared=shared,
         max_draft_tokens=MAX_DRAFT_TOKENS if speculates else 0,
         speculation=timings.speculation,

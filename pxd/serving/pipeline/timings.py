@@ -151,8 +151,8 @@ class PipelineTimings:
     """
 
     def __init__(self, stages: int = 1) -> None:
-        # By step: when it was sent, its work, and whether it has much of a prompt.
-        self._sent: dict[int, tuple[float, int, bool]] = {}
+        # By step: when it was sent, its work, and its tokens if it has much of a prompt.
+        self._sent: dict[int, tuple[float, int, int]] = {}
         self._returned_at = -math.inf
         self._watchdog = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step: int | None = None
@@ -189,7 +189,7 @@ class PipelineTimings:
         alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens)
         self._lone_step = step if alone else None
         prompts = any(row.count >= PREFILL_POSITIONS for row in rows)
-        self._sent[step] = now, round(work_of(rows)), prompts
+        self._sent[step] = now, round(work_of(rows)), prompts * sum(row.count for row in rows)
 
     def failed(self, step: int) -> None:
         self._sent.pop(step, None)
@@ -211,7 +211,7 @@ class PipelineTimings:
         if decoding and decoding == self._running:
             self._speed.decoded(running, tokens, now - self._returned_at, context)
         self._running = decoding
-        sent, work, prompts = self._sent.pop(step)
+        sent, work, prompt_tokens = self._sent.pop(step)
         seconds, was_idle = now - max(sent, self._returned_at), sent >= self._returned_at
         self._returned_at = now
         self._watchdog.record(work, seconds)
@@ -228,9 +228,9 @@ class PipelineTimings:
                 )
             if not self._lone_draft_tokens:
                 self.token.add(now - sent)
-        if prompts:
+        if prompt_tokens:
             self._prefill_s.add(seconds / work)
-            self.chunk_sizer.add(work, seconds, was_idle=was_idle)
+            self.chunk_sizer.add(prompt_tokens, work, seconds, was_idle=was_idle)
         if self._lone_prompt is not None:
             request, prompt, submitted = self._lone_prompt
             for result in (each for each in results if each.request == request):
