@@ -35,8 +35,14 @@ _OPTION_HINTS = {
     "run --dimensions": "set `dimensions` in a request to /v1/embeddings",
     "run --experimental": "`pxd launch` starts a coding agent",
     "run --model": "the model is the first argument: `pxd run MODEL`",
-    "run --context": "use `pxd set MODEL --context TOKENS`",
-    "pin --context": "use `pxd set MODEL --context TOKENS`",
+    **{
+        f"{command} {flag}": f"it is a setting of the model: `pxd set MODEL {flag}`"
+        for command in ("run", "pull", "pin", "start", "launch")
+        for flag in ("--context", "--kv-bits", "--prefer", "--vision", "--no-vision")
+    },
+    **dict.fromkeys(
+        ("pin --quantize", "pin --adapter"), "use it with `pxd pull`, then pin the copy"
+    ),
     **dict.fromkeys(("show --modelfile", "show --parameters"), _SETTINGS),
     **dict.fromkeys(("show --verbose", "show -v"), "`pxd show MODEL --json` prints everything"),
     **dict.fromkeys(("show --license", "show --template"), _MODEL_CARD),

@@ -103,8 +103,8 @@ def called(asked: str, models: Mapping[str, str]) -> str | None:
     """Find the one model that `asked` means, among names with their sources.
 
     The case does not matter, nor does Ollama's `:latest`. The owner may be given or left out, but
-    another owner's model is another model. A model that needs more than its last part to be told
-    apart is never found by that part alone: it may have meant another model before.
+    another owner's model is another model. A directory that needs more than its last part to be
+    told apart is never found by that part alone: it may have meant another model before.
     """
     wanted = without_affixes(asked.rstrip("/"))
     if wanted in models:
@@ -112,6 +112,9 @@ def called(asked: str, models: Mapping[str, str]) -> str | None:
     found = [name for name, source in models.items() if is_same_source(source, wanted)]
     found = found or [name for name in models if name.lower() == wanted.lower()]
     owner, _, last = wanted.lower().rpartition("/")
+    if not owner and not found and len(may_mean(wanted, models)) < 2:
+        from_hub = (name for name, source in models.items() if _owner(source))
+        found = [name for name in from_hub if name_for(models[name]).lower() == last]
     if owner and "/" not in owner and not found:
         alike = may_mean(wanted, models)
         found = [name for name in alike if name.lower() == last and not _owner(models[name])]

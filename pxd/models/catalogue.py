@@ -217,5 +217,5 @@ def unknown_model_advice(asked: str, names: Collection[str]) -> str:
     if absent := [name for name in near if not asked_for(name, here)]:
         found.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
     words = re.findall(r"[a-z]+|\d[\d.]*b?", without_affixes(asked).rpartition("/")[2].lower())
-    found.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` asks the hub")
+    found.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
     return "; ".join(found)

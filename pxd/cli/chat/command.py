@@ -81,7 +81,7 @@ def run(
     node: Node = None,
     data_dir: DataDir = None,
 ) -> None:
-    if name and " " in name and not os.path.exists(os.path.expanduser(name)):
+    if name and " " in name and not (name.startswith((".", "~", "/")) or os.path.exists(name)):
         name, prompt = None, [name, *(prompt or ())]
     options: dict[str, object] = {
         "max_tokens": max_tokens,

@@ -60,7 +60,7 @@ def search(
 
 def _facts(model: FoundModel) -> Text:
     if model.runs == "no":
-        return Text(f"not supported: {clean(model.reason)}", RED)
+        return Text(f"  not supported: {clean(model.reason)}", RED)
     parts = [(gib(model.size) if model.size else "size unknown", GREY)]
     if model.missing:
         parts.append((f"needs {gib(model.missing)} more memory", AMBER))

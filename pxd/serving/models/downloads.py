@@ -94,7 +94,7 @@ class Downloads:
             if bits is not None:
                 check_wanted(self._cluster, asked, bits)
             source = await self._models.located(asked, hub_only=hub_only, notes=notes)
-            async with named(self._cluster, source, wanted) as name:
+            async with named(self._cluster, source, wanted, typed=asked) as name:
                 recipe = QuantRecipe(name, bits) if bits is not None else None
                 revision = await self._models.choose(name, update=recipe is None)
                 await self._specs.check(name, revision)

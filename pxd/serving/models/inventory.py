@@ -128,6 +128,8 @@ class Inventory:
             return
         # A download has no name here if it broke off, or if another node chose it long ago.
         for source in sources:
+            if any(is_same_source(each, source) for each in cluster.local_sources.values()):
+                continue
             known = known_sources(cluster)
             parts = {name: split_adapter(each)[1] or each for name, each in known.items()}
             names = (name for name, each in parts.items() if is_same_source(each, source))

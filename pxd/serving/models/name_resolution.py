@@ -17,7 +17,9 @@ from pxd.cluster.model_names import (
     others,
     split_adapter,
     with_adapter,
+    without_affixes,
 )
+from pxd.models.catalogue import entry_called
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.gguf.linked_directory import temporary_directory
@@ -76,13 +78,16 @@ def remember_source(cluster: Cluster, name: str, asked: str) -> None:
 
 
 @asynccontextmanager
-async def named(cluster: Cluster, asked: str, wanted: str = "") -> AsyncIterator[str]:
+async def named(
+    cluster: Cluster, asked: str, wanted: str = "", *, typed: str = ""
+) -> AsyncIterator[str]:
     """Provide the name of `asked`, and remember what it stands for unless the block fails. Two
     directories with the same files are the same model. A new model with an adapter is called as
-    `wanted`, if that is given. Raises `ModelError`."""
+    `wanted`, if that is given. Any other new model is called as the user has `typed` it, unless
+    that is a path. Raises `ModelError`."""
     model, adapter = split_adapter(asked)
     if not adapter:
-        async with _named(cluster, asked, "") as name:
+        async with _named(cluster, asked, _first_name(cluster, asked, typed)) as name:
             yield name
         return
     async with (
@@ -90,6 +95,26 @@ async def named(cluster: Cluster, asked: str, wanted: str = "") -> AsyncIterator
         _named(cluster, with_adapter(model, adapter), wanted) as name,
     ):
         yield name
+
+
+def _first_name(cluster: Cluster, source: str, typed: str) -> str:
+    """The name for a `source` that nobody has pulled or pinned yet; empty for the usual one."""
+    name, known = without_affixes(typed), known_sources(cluster)
+    name = entry.name if (entry := entry_called(name)) else name
+    if (
+        not name
+        or os.path.isabs(name)
+        or "/" not in source
+        or name.lower() in map(str.lower, known)
+    ):
+        return ""
+    if (present := known_name(cluster, source)) in known:
+        in_use = (*cluster.state.added, *cluster.choice.names, *dict(cluster.choice.sources))
+        if present in in_use or cluster.model_settings.revision_of(present).files_digest:
+            return ""
+        # The inventory has named a download that was still running.
+        cluster.local_sources.pop(present, None)
+    return name
 
 
 @asynccontextmanager

@@ -94,7 +94,8 @@ class QuantRecipe(NamedTuple):
 
     @property
     def name(self) -> str:
-        return f"{self.source}-{self.bits}bit"
+        # With the owner, it would pass for a model on the hub.
+        return f"{self.source.rpartition('/')[2]}-{self.bits}bit"
 
 
 class Quantizer:

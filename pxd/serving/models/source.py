@@ -182,10 +182,11 @@ class ModelSource:
                 raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
             return with_adapter(model, adapter)
         known = called(asked, known_sources(self._cluster))
-        if os.path.isabs(asked) or (known and not may_be_gguf(asked)):
+        may_be_file = may_be_gguf(asked) or entry_called(asked) is not None
+        if os.path.isabs(asked) or (known and not may_be_file):
             return asked
         # Users delete GGUF files, and may want the model again.
-        if known and may_be_gguf(asked) and await self._has_files(known):
+        if known and await self._has_files(known):
             return known  # Its source stays the path of its file.
         if found := await in_thread(partial(find_local, asked, hub_only=hub_only)):
             has_other = entry_called(asked) is not None

@@ -9,10 +9,9 @@ import msgspec
 import trio
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.model_names import others
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, checked_values
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalogue import asked_for, catalogue
+from pxd.models.catalogue import asked_for, catalogue, unknown_model_advice
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
@@ -75,7 +74,7 @@ class SettingsManager:
             try:
                 await self._model_manager.check_options(name, options)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-                raise ChoiceError("bad_model", f"{name} cannot be loaded so: {error}") from error
+                raise ChoiceError("bad_model", f"cannot change {name}: {error}") from error
         moved = {
             alias: old for alias in aliases if (old := self.resolve(alias)) not in (alias, name)
         }
@@ -106,9 +105,8 @@ class SettingsManager:
         gone = {name: name for name in (*table.models, *table.targets.values())}
         name = asked_for(self.resolve(asked), gone | known)
         if name is None:
-            raise ChoiceError(
-                "unknown_model", f"there is no model {asked!r}; {others(asked, known)}"
-            )
+            advice = unknown_model_advice(asked, known)
+            raise ChoiceError("unknown_model", f"there is no model {asked!r}; {advice}")
         return name
 
     def _own_alias(self, name: str, asked: str) -> str:

@@ -19,7 +19,7 @@ from pxd.cluster.model_choice import (
 from pxd.cluster.model_names import may_be_gguf, name_for, split_adapter
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalogue import asked_for
+from pxd.models.catalogue import asked_for, entry_called
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
@@ -69,7 +69,7 @@ class ServedModels:
             name = known_name(self._cluster, asked)
             # Of all other models, the revision has to be settled first.
             is_plain = "/" not in asked and not _is_copied(asked)
-            if name is not None and is_plain and not may_be_gguf(asked):
+            if name is not None and is_plain and not may_be_gguf(asked) and not entry_called(asked):
                 self._cluster.update(choice=self._with_asked(name, asked))
                 self._forget_asked()
                 return
@@ -133,7 +133,7 @@ class ServedModels:
                 source = await manager.models.located(asked, hub_only=hub_only, notes=notes)
                 if trust_code is not None:
                     await self._trust(source, trust=trust_code)
-                async with named(cluster, source) as name:
+                async with named(cluster, source, typed=asked) as name:
                     await manager.choose(name, cluster.options_of(name))
                     left_out = (await manager.models.config(name)).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
@@ -227,7 +227,7 @@ class ServedModels:
                 before = self._cluster.choice
                 try:
                     source = await self._model_manager.models.located(asked)
-                    async with named(self._cluster, source) as name:
+                    async with named(self._cluster, source, typed=asked) as name:
                         await self._prepare(name, source)
                         self._cluster.update(choice=self._with_asked(name, source))
                     break

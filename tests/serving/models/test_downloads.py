@@ -121,11 +121,11 @@ async def test_a_model_is_fetched_and_remembered(
     node = Node(tmp_path, "acme/before")
     await nursery.start(node.added.run)
     view = await node.added.add("acme/other")
-    assert (view.name, view.state) == ("other", "fetching")
-    assert node.saved == (("before", "other"), {})
+    assert (view.name, view.state) == ("acme/other", "fetching")
+    assert node.saved == (("acme/other", "before"), {})
     await trio.sleep(2)
-    assert node.states() == {"before": "here", "other": "here"}
-    assert sorted(node.models.fetched) == ["before", "other"]
+    assert node.states() == {"before": "here", "acme/other": "here"}
+    assert sorted(node.models.fetched) == ["acme/other", "before"]
 
 
 async def test_what_was_here_is_looked_for_again_when_it_is_added_again(
@@ -150,7 +150,7 @@ async def test_what_cannot_be_had_is_tried_again(
     clock: MockClock, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     node = Node(tmp_path)
-    node.models.refuses = {"other": "no space left"}
+    node.models.refuses = {"acme/other": "no space left"}
     await nursery.start(node.added.run)
     assert await code(node.added.add("nonsense")) == "bad_model"
     await node.added.add("acme/other")
@@ -159,7 +159,7 @@ async def test_what_cannot_be_had_is_tried_again(
     assert (view.state, view.reason) == ("failed", "no space left")
     node.models.refuses = {}
     await trio.sleep(RETRY_S + 2)
-    assert node.states() == {"other": "here"}
+    assert node.states() == {"acme/other": "here"}
 
 
 async def test_removing(clock: MockClock, tmp_path: Path, nursery: trio.Nursery) -> None:
@@ -373,6 +373,6 @@ async def test_pulling_again_updates_once_the_new_revision_is_here(
     for latest, notes in ((old, 0), (old, 0), (new, 1)):
         node.models.latest = latest
         assert len((await node.added.add("acme/tiny")).notes) == notes
-        assert node.view.model_settings.revision_of("tiny") == old
-        await node.added.completed("tiny")
-    assert node.view.model_settings.revision_of("tiny") == new
+        assert node.view.model_settings.revision_of("acme/tiny") == old
+        await node.added.completed("acme/tiny")
+    assert node.view.model_settings.revision_of("acme/tiny") == new

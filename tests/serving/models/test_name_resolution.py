@@ -7,7 +7,7 @@ import pytest
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import use
-from pxd.cluster.model_names import with_adapter
+from pxd.cluster.model_names import name_for, with_adapter
 from pxd.cluster.records import HeldModel
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
@@ -61,6 +61,18 @@ async def test_other_files_and_other_owners_get_other_names(
     ben.update(choice=None)
     with pytest.raises(ModelError, match="it may be ben/tiny or acme/tiny"):
         await name_of(ben, "tiny")
+
+
+@pytest.mark.parametrize("typed", ["qwen3:8b", "unsloth/Qwen3-8B-GGUF:Q4_K_M"])
+async def test_a_model_is_called_as_it_was_first_pulled(anna: Cluster, typed: str) -> None:
+    file = "/hub/models--unsloth--Qwen3-8B-GGUF/snapshots/abc/Qwen3-8B-Q4_K_M.gguf"
+    anna.local_sources[name_for(file)] = file  # as the inventory names a running download
+    async with named(anna, file, typed=typed) as name:
+        assert (name, anna.local_sources) == (typed, {typed: file})
+    anna.update(choice=use(anna.choice, "anna", typed, file))
+    async with named(anna, file, typed="unsloth/Qwen3-8B-GGUF") as name:
+        assert name == typed
+    assert await name_of(anna, name_for(file)) == typed
 
 
 async def test_a_hub_model_that_another_node_has_keeps_its_name(
