@@ -343,7 +343,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = False
     log_level: Annotated[LogLevel, Option("debug, info, warning or error.", "LEVEL")] = "info"
-    log_format: Annotated[Literal["text", "json"], Option("Log format.")] = "text"
     log_requests: Annotated[
         bool,
         Option("Log each request's model, token counts and speed, but never its content."),

@@ -4,7 +4,6 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
     DataDir,
@@ -12,11 +11,9 @@ from pxd.cli.options import (
     Node,
     UsageError,
     duration_option,
-    fail,
     say,
     with_examples,
 )
-from pxd.settings import DataFiles, data_dir_option
 from pxd.views.formats import clean, plural, seconds
 from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 
@@ -50,20 +47,7 @@ cluster_key = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
 
 def ticket(node: Node = None, data_dir: DataDir = None) -> None:
-    try:
-        print(Client(node, data_dir).control("ticket", dict[str, str])["ticket"])
-    except NotRunning as error:
-        if not DataFiles(error.data_dir).cluster_key.exists():
-            raise
-        fail(
-            "the node must be running to print a ticket; start it with `pxd "
-            f"start{data_dir_option(error.data_dir)}`"
-        )
-
-
-@cluster_key.callback()
-def _key() -> None:
-    """Keeps `rotate` a subcommand: Typer would merge a group's only command into the group."""
+    print(Client(node, data_dir).control("ticket", dict[str, str])["ticket"])
 
 
 @cluster_key.command("rotate", help=ROTATE_HELP, short_help="Replace the cluster key.")

@@ -375,7 +375,7 @@ def _run(settings: Settings) -> None:
     os.environ.pop(_JOIN, None)
     keep_caches_below(settings.data_dir)
     open_files.raise_limit()
-    log_output.set_up(settings.log_format, settings.log_level)
+    log_output.set_up(settings.log_level)
     try:
         import trio
 

@@ -1,10 +1,9 @@
-"""Sets up the daemon's log, on stderr and in its data directory, as text or as JSON.
+"""Sets up the daemon's log, on stderr and in its data directory.
 
-Callers log a node by its peer id. The formatters write the name that `pxd status` shows for it.
+Callers log a node by its peer id. The formatter writes the name that `pxd status` shows for it.
 """
 
 import contextlib
-import json
 import logging
 import os
 import re
@@ -12,9 +11,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Literal
 
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.process.log_file import MAX_BYTES, LogFileHandler
@@ -76,25 +73,6 @@ class TextFormatter(logging.Formatter):
         return "\n  ".join(_one_line(_for_people(line)) for line in lines)
 
 
-class JsonFormatter(logging.Formatter):
-    """Formats one JSON object per line. `time` is UTC in ISO 8601. `peers` are the full ids of the
-    nodes that the message names."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        time, message = datetime.fromtimestamp(record.created, UTC), record.getMessage()
-        content: dict[str, object] = {
-            "time": time.isoformat(timespec="milliseconds"),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": _for_people(message),
-        }
-        if peers := _PEER_ID.findall(message):
-            content["peers"] = list(dict.fromkeys(peers))
-        if record.exc_info:
-            content["exception"] = _for_people(self.formatException(record.exc_info))
-        return json.dumps(content, ensure_ascii=False)
-
-
 class LogRateLimiter(logging.Filter):
     """Lets each call site log `BURST` lines at once and one per second on average, so that
     peers cannot fill the disk."""
@@ -122,15 +100,14 @@ class LogRateLimiter(logging.Filter):
 class _Outputs(logging.Handler):
     """Writes to stderr and, once there is one, to the log file."""
 
-    def __init__(self, kind: Literal["text", "json"]) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.addFilter(LogRateLimiter())
-        self.setFormatter(JsonFormatter() if kind == "json" else TextFormatter())
+        self.setFormatter(TextFormatter())
         self.file: logging.Handler | None = None
         self.stderr_is_file = False
         self._stderr = logging.StreamHandler(sys.stderr)
-        watched = kind == "text" and sys.stderr.isatty()
-        self._stderr.setFormatter(TextFormatter(watched=True) if watched else self.formatter)
+        self._stderr.setFormatter(TextFormatter(watched=sys.stderr.isatty()))
         self._in_launchd = os.environ.get("XPC_SERVICE_NAME") == LAUNCHD_LABEL
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -146,11 +123,11 @@ class _Outputs(logging.Handler):
         self._stderr.handle(record)
 
 
-def set_up(kind: Literal["text", "json"], level: LogLevel = "info") -> None:
+def set_up(level: LogLevel = "info") -> None:
     """Log to stderr: pxd from `level` on. Libraries log no less than warnings, as their debug
     output has keys and the bodies of requests."""
     number = logging.getLevelNamesMapping()[level.upper()]
-    logging.basicConfig(handlers=[_Outputs(kind)], level=max(number, logging.WARNING), force=True)
+    logging.basicConfig(handlers=[_Outputs()], level=max(number, logging.WARNING), force=True)
     logging.getLogger("pxd").setLevel(number)
     logging.getLogger(REQUESTS).setLevel(logging.INFO)
     # zeroconf logs a stack for every packet sent to an interface that went away.

@@ -286,7 +286,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     terminal.type("/model other\r")
     terminal.expect("there is demo")
     terminal.expect("> ")
-    terminal.type("/etc/hosts?\r")
+    terminal.type('"""/etc/hosts?\rNo."""\r')
     terminal.expect("tokens")
     terminal.expect("> ")
     terminal.type(f"/save {tmp_path}/said.md\r")
@@ -295,7 +295,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     terminal.type("/bye\r")
     assert terminal.process.wait(DEADLINE_S) == 0
     asked = [message.content for message in server.daemon.ingress.calls[-1][1]]
-    assert asked == ["Be kind.", "one\ntwo", "one\ntwo", "/etc/hosts?"]
+    assert asked == ["Be kind.", "one\ntwo", "one\ntwo", "/etc/hosts?\nNo."]
     assert "## user\n\none\ntwo\n" in (tmp_path / "said.md").read_text()
     history = default_instance / "chat_history"
     assert "+one\n+two\n" in history.read_text()

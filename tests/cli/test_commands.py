@@ -142,13 +142,8 @@ def test_a_daemon_file_of_somebody_else(
     assert "Permission denied; run this as the user who started the node" in result.stderr
 
 
-def test_ticket_without_a_daemon(default_instance: Path) -> None:
+def test_ticket_without_a_daemon() -> None:
     assert "start one with" in pxd("ticket").stderr
-    (default_instance / "cluster.key").write_bytes(bytes(32))
-    result = pxd("ticket")
-    assert result.exit_code == 1
-    assert "must be running" in result.stderr
-    assert f"pxd start --data-dir {default_instance}" in result.stderr
 
 
 @pytest.mark.parametrize("by_url", [False, True])

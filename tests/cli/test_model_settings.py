@@ -24,10 +24,9 @@ def shown(name: str) -> dict[str, list[str]]:
     return {row[0]: row[1:] for row in rows}
 
 
-def test_values_are_shown_with_their_origins_until_they_are_unset(tmp_path: Path) -> None:
+def test_values_are_shown_with_their_origins_until_they_are_unset() -> None:
     prompt = "Be \x1b[31mbrief.\n\n" + "é" * 60_000
-    (tmp_path / "prompt").write_text(prompt + "\n")
-    options = ("--system-file", str(tmp_path / "prompt"), "--top-k", "0", "--stop", "\n\n")
+    options = ("--system", prompt, "--top-k", "0", "--stop", "\n\n")
     assert pxd("set", "DEMO", *options, "--alias", "gpt-4o").exit_code == 0
     assert pxd("set", "gpt-4o", "--context", "1k", "--no-wait").exit_code == 0
     rows = shown("gpt-4o")

@@ -1,6 +1,5 @@
 """`pxd start`: its options, its welcome, its log and its exit codes. The daemon is a stand-in."""
 
-import json
 import logging
 import os
 import subprocess
@@ -63,7 +62,7 @@ def test_every_option_becomes_a_setting(
         *("--max-layers", "4", "--kv-offload", "20", "--priority", "-5", "--no-mdns", "--relay"),
         *("--leave-timeout", "5"),
         *("--speculate", "off", "--executor", "sglang", "--tp", "2"),
-        *("--log-format", "json", "--log-requests"),
+        "--log-requests",
         *("--open", "--known-hosts", "pxd", "--cors", "*", "--fetch-images"),
         *("--tls-cert", "cert.pem", "--tls-key", "key.pem"),
     )
@@ -85,7 +84,6 @@ def test_every_option_becomes_a_setting(
         priority=-5,
         mdns=False,
         relay=True,
-        log_format="json",
         log_requests=True,
         open=True,
         known_hosts="pxd",
@@ -281,28 +279,12 @@ def test_a_log_line_as_text() -> None:
 @given(st.text())
 def test_a_message_is_one_line_whatever_it_quotes(text: str) -> None:
     assert len(log_output.TextFormatter().format(record("%s", text)).splitlines()) == 1
-    content = json.loads(log_output.JsonFormatter().format(record("%s", text)))
-    assert content["message"] == text
-
-
-def test_a_log_line_as_json() -> None:
-    try:
-        raise ZeroDivisionError("boom")
-    except ZeroDivisionError:
-        entry = record("failed")
-        entry.exc_info = sys.exc_info()
-    line = log_output.JsonFormatter().format(entry)
-    assert "\n" not in line
-    content = json.loads(line)
-    assert (content["level"], content["logger"]) == ("warning", "pxd.p2p")
-    assert content["time"].endswith("+00:00")
-    assert "boom" in content["exception"]
 
 
 def test_what_is_logged() -> None:
     script = (
         "import logging, warnings; from pxd.process import log_output\n"
-        "log_output.set_up('json', 'debug')\n"
+        "log_output.set_up('debug')\n"
         "logging.getLogger('pxd.node').debug('up'); logging.getLogger('libp2p').info('chatter')\n"
         "logging.getLogger('libp2p').warning('trouble'); warnings.warn('old')\n"
     )
@@ -310,5 +292,8 @@ def test_what_is_logged() -> None:
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=300
     )
     assert result.stdout == ""
-    lines = [json.loads(line) for line in result.stderr.splitlines()]
-    assert [line["logger"] for line in lines] == ["pxd.node", "libp2p", "py.warnings"]
+    assert [line.split()[3].rstrip(":") for line in result.stderr.splitlines()] == [
+        "pxd.node",
+        "libp2p",
+        "py.warnings",
+    ]

@@ -2,7 +2,6 @@
 
 import inspect
 import sys
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -31,7 +30,7 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cli.output import screen_width, show
-from pxd.cluster.model_settings import FIELDS, MAX_SYSTEM_PROMPT, checked_values
+from pxd.cluster.model_settings import FIELDS, checked_values
 from pxd.views.formats import clean, clean_output
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
 from pxd.views.operation_types import SettingsChange, SettingsView
@@ -44,6 +43,7 @@ SET_HELP = with_examples(
     "a request can override them in turn. Changing --context, --kv-bits, --vision or --prefer "
     "reloads the model if it is loaded.",
     ('pxd set qwen3:8b --system "Be brief." --temperature 0.2', ""),
+    ('pxd set qwen3:8b --system "$(cat prompt.txt)"', ""),
     ("pxd set qwen3:8b --context 64k", "set the context length"),
     ("pxd set qwen3:8b --alias gpt-4o", "for clients with a fixed model name"),
     ("pxd set qwen3:8b --alias default", "make it the default model"),
@@ -66,10 +66,6 @@ def set_settings(
     system: Annotated[
         str | None,
         typer.Option(metavar="TEXT", help="System prompt for requests that have none."),
-    ] = None,
-    system_file: Annotated[
-        str | None,
-        typer.Option(metavar="FILE", help="Read the system prompt from a file, or - for stdin."),
     ] = None,
     stop: Annotated[
         list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence. Repeatable.")
@@ -95,10 +91,8 @@ def set_settings(
     as_json: Json = False,
     **derived: Any,
 ) -> None:
-    if system is not None and system_file is not None:
-        raise UsageError("use --system or --system-file, not both")
     given = derived | {
-        "system": system if system_file is None else _read_prompt(system_file),
+        "system": system,
         "stop": stop or None,
         "truncate": "on" if truncate else None,
         "vision": None if vision is None else "on" if vision else "off",
@@ -145,7 +139,7 @@ def _signature() -> inspect.Signature:
             option = typer.Option(*flags, metavar="VALUE" if is_choice else "N", help=help)
             hint = Annotated[kind | None, option]  # type: ignore[valid-type]
             derived.append(written[1].replace(name=name, annotation=hint))
-    return inspect.Signature([*written[:4], *derived, *written[4:]])
+    return inspect.Signature([*written[:3], *derived, *written[3:]])
 
 
 # Typer reads the options from the signature.
@@ -203,20 +197,6 @@ def _changed(done: SettingsChange, *, has_new_alias: bool) -> str:
     if has_new_alias:
         lines.append(f"{_aliases(done.aliases, 'Its aliases: ')}.")
     return "\n".join(lines)
-
-
-def _read_prompt(file: str) -> str:
-    """The text without the line break at the file's end. Raises `UsageError`."""
-    try:
-        with sys.stdin.buffer if file == "-" else Path(file).expanduser().open("rb") as source:
-            data = source.read(4 * MAX_SYSTEM_PROMPT + 16)
-        if len(data) > 4 * MAX_SYSTEM_PROMPT:
-            raise UsageError(f"--system-file: the limit is {MAX_SYSTEM_PROMPT:,} characters")
-        return data.decode("utf-8-sig").removesuffix("\n").removesuffix("\r")
-    except OSError as error:
-        raise UsageError(f"--system-file: cannot read {file}: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise UsageError(f"--system-file: {file} is not UTF-8 text") from error
 
 
 def _word(field: str) -> str:
