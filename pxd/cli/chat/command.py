@@ -82,7 +82,8 @@ def run(
     data_dir: DataDir = None,
 ) -> None:
     if name and " " in name and not (name.startswith((".", "~", "/")) or os.path.exists(name)):
-        name, prompt = None, [name, *(prompt or ())]
+        prompt = [name, *(prompt or ())]
+        name = None
     options: dict[str, object] = {
         "max_tokens": max_tokens,
         "temperature": temperature,
