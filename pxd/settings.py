@@ -302,7 +302,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ] = "auto"
     disable: Annotated[
         str,
-        Option(f"Do without these fast paths, comma-separated: {', '.join(FAST_PATHS)}.", "PATHS"),
+        Option(f"Turn off these fast paths, comma-separated: {', '.join(FAST_PATHS)}.", "PATHS"),
     ] = ""
     devices: Annotated[
         str,
@@ -412,7 +412,7 @@ def parse_fast_paths(value: str) -> list[str]:
     """The names in `--disable`. Raises ValueError with a helpful message."""
     names = [name.strip() for name in value.split(",") if name.strip()]
     if unknown := [name for name in names if name not in FAST_PATHS]:
-        raise ValueError(f"{unknown[0]!r} is no fast path; there are {', '.join(FAST_PATHS)}")
+        raise ValueError(f"unknown fast path {unknown[0]!r}; choose from {', '.join(FAST_PATHS)}")
     return names
 
 
@@ -427,9 +427,11 @@ def parse_devices(value: str) -> tuple[tuple[int, ...], int] | None:
     gpus = []
     for name in (name for name in names if name != "cpu"):
         if not (found := re.fullmatch(r"(?:cuda|rocm|vulkan):([0-9]{1,3})", name)):
-            raise ValueError(f"{name!r} is no device; write auto, or a list like cuda:0,cuda:1,cpu")
+            raise ValueError(
+                f"{name!r} is not a device; use auto or a list such as cuda:0,cuda:1,cpu"
+            )
         if int(found[1]) in gpus:
-            raise ValueError(f"{name} is named twice")
+            raise ValueError(f"{name} is listed twice")
         gpus.append(int(found[1]))
     return tuple(gpus), names.count("cpu")
 

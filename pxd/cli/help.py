@@ -29,7 +29,7 @@ def show_help(
     context: typer.Context,
     topic: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[TOPIC]", help="A guide, a command, or text to search for."),
+        typer.Argument(metavar="TOPIC", help="A guide, a command, or text to search for."),
     ] = None,
 ) -> None:
     root = context.find_root()
