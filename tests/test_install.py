@@ -67,7 +67,7 @@ echo ${PXD_TORCH:-} "$@" ${PXD_RESOLVE:-} >>"$HOME/setups"
 [ -z "${PXD_RESOLVE:-}" ] || exit 0
 mkdir -p "$PXD_VENV/bin"
 [ "$*" != sglang ] || [ ! -e "$HOME/no-network" ] || exit 1
-printf '#!/bin/sh\\n[ "$1" != status ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
+printf '#!/bin/sh\\n[ "$1" != ticket ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
 cp "$HOME/bin/fake-uv" "$PXD_VENV/bin/uv"
 chmod +x "$PXD_VENV"/bin/*
 """

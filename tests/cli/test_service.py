@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli import service, start
+from pxd.cli import restart, service, start
 from pxd.cluster.records import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer
@@ -29,6 +29,9 @@ class FakeManager:
         self.starts()
         self.command, self.ticket = command, ticket
         return "It runs only while you are logged in."
+
+    def restart(self) -> None:
+        self.starts()
 
     def uninstall(self) -> None:
         self.definition.unlink()
@@ -80,6 +83,16 @@ def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(
     assert server.daemon.served_models.choice.names == ("demo",)
     assert "demo is loaded" in result.stdout
     assert manager.command[1:] == ["start", f"--data-dir={default_instance}"]
+
+
+def test_restart_starts_a_service_that_is_stopped(
+    manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restart, "service_manager", lambda: manager)
+    assert "no node is running" in pxd("restart").stderr
+    manager.definition.touch()
+    manager.starts = lambda: write_daemon_file(default_instance, "http://127.0.0.1:1")
+    assert pxd("restart").stdout == "Started the service.\n"
 
 
 def test_a_service_starts_the_single_file_and_not_what_it_unpacked(
