@@ -48,6 +48,7 @@ FastPathName = Literal[
     "flash-attention",
     "fused-layers",
     "mlx-speculation",
+    "mtp",
     "op-offload",
 ]
 FAST_PATHS: tuple[FastPathName, ...] = get_args(FastPathName)

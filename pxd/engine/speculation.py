@@ -67,8 +67,8 @@ class Speculator:
     def plan_mtp(self, step: PlannedStep, sequence: Sequence, limits: StepLimits) -> None:
         """Have the MTP head see a step whose only row is the sequence's, and draft if that pays."""
         [row], policy = step.rows, limits.speculation
-        # The head has room for the end of a long prompt, and for as much output.
-        is_far_back = len(sequence.tokens) - sequence.num_sent > MTP_CONTEXT // 2
+        # The head has room for the end of a long prompt, and for the output.
+        is_far_back = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
         if is_far_back or not isinstance(sequence.request.task, Generate):
             return
         count = min(MAX_MTP_TOKENS, limits.max_draft_tokens) if row.num_samples else 0

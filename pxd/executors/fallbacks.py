@@ -68,9 +68,11 @@ class _History:
 class Fallbacks:
     """Remembers the failures of each model until its weights or options change, or `reset`."""
 
-    def __init__(self, disabled: Iterable[str] = ()) -> None:
+    def __init__(self, disabled: Iterable[str] = (), *, speculates: bool = True) -> None:
         """The `disabled` fast paths are always left out."""
         self._disabled = {name: FastPath(name, "--disable names it") for name in disabled}
+        if not speculates:
+            self._disabled["mtp"] = FastPath("mtp", "--speculate is off")
         self._histories: dict[str, _History] = {}
         self._planned: set[str] = set()
 

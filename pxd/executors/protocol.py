@@ -150,6 +150,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     refusals: Refusals = ()  # of the node's other executors
     sharding: Sharding = NO_SHARDING
     shardings: Shardings = ()  # of all the node's executors that run the model
+    mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
 
 

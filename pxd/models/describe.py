@@ -169,6 +169,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         first, last = start == 0, end == self.layers
         wanted = set(self.vision_tensors if vision and first else ())
         from_gguf = self.format == "gguf"
+        has_mtp = f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards  # It embeds tokens.
         for tensor, file in self.shards.items():
             number = layer_number(tensor, self.layer_prefix)
             if file == MMPROJ:
@@ -177,7 +178,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
                 # Layers after the last one are for drafting. Only llama.cpp loads them.
                 needed = start <= number < end or (from_gguf and last and number >= end)
             elif EMBEDDING.search(tensor):
-                needed = first or (last and self.may_tie)
+                needed = first or (last and (self.may_tie or has_mtp))
             elif LM_HEAD.search(tensor):
                 needed = last
             else:

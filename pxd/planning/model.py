@@ -209,6 +209,8 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     encoder: EncoderTask = ""
     vision: VisionCost | None = None
     """None if no vision encoder is loaded."""
+    mtp_bytes: Size = 0
+    """What an MTP head takes on the last stage. A plain step does not read it."""
 
     def sharding_on(self, executor: str) -> Sharding:
         """How a kind of executor divides it."""
@@ -245,8 +247,8 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     def ends_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
         """Bytes beside the layers on a node that has these ends of the model."""
         if embedding and lm_head and self.tied:
-            return max(self.embedding_bytes, self.lm_head_bytes)
-        return embedding * self.embedding_bytes + lm_head * self.lm_head_bytes
+            return max(self.embedding_bytes, self.lm_head_bytes) + self.mtp_bytes
+        return embedding * self.embedding_bytes + lm_head * (self.lm_head_bytes + self.mtp_bytes)
 
 
 class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):

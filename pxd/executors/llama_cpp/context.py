@@ -34,6 +34,7 @@ class ContextOptions(NamedTuple):
     pooling: int = llama.LLAMA_POOLING_TYPE_NONE  # an encoder's
     flash_attention: bool = True  # where the device has it
     op_offload: bool = True  # whether a GPU computes long batches with the host's weights
+    is_mtp: bool = False  # it runs the MTP head instead of the layers
 
 
 class ContextSize(NamedTuple):
@@ -55,6 +56,7 @@ class Batch(NamedTuple):
     outputs: NDArray[np.bool_]  # (tokens,): whose logits are wanted
     rope: Integers | None = None  # (3, tokens): time, row and column; see `stage_header`'s `grids`
     causal: bool = True
+    for_mtp: bool = False  # `LlamaContext.mtp_hidden` is wanted
 
 
 class NoContext(MemoryError):
@@ -78,6 +80,8 @@ class LlamaContext:
         params.op_offload = options.op_offload
         if not options.flash_attention:
             params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
+        if options.is_mtp:
+            params.ctx_type = llama.LLAMA_CONTEXT_TYPE_MTP
         if options.kv_bits == 8:
             params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
         if options.yarn is not None:
@@ -131,6 +135,10 @@ class LlamaContext:
             llama.llama_set_embeddings(self.pointer, False)
         return logits[batch.outputs], normed
 
+    def mtp_hidden(self, tokens: int) -> Floats:
+        """What an MTP head takes, ``(tokens, hidden)``, after a batch `for_mtp`."""
+        return self._copied(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size)
+
     def pool(self, batch: Batch, width: int) -> list[Floats]:
         """An encoder's result ``(width,)`` for each sequence. They are numbered from 0."""
         llama.llama_memory_clear(self.memory, False)
@@ -161,6 +169,8 @@ class LlamaContext:
             positions = np.concatenate([positions, rows, columns, time])
         if not self._options.pooling:
             llama.llama_set_causal_attn(self.pointer, batch.causal)
+        if batch.for_mtp or batch.outputs.any():  # A change reallocates, so a replay makes none.
+            llama.llama_set_embeddings_nextn(self.pointer, batch.for_mtp, False)
         inputs = np.ascontiguousarray(inputs)
         one_each = np.ones(count, np.int32)
         pointers = batch.sequences.ctypes.data + 4 * np.arange(count, dtype=np.uintp)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
+from pxd.executors.llama_cpp.mtp_head import mtp_bytes
 from pxd.executors.llama_cpp.sizes import CPU_BATCH, measure_layers
 from pxd.executors.llama_cpp.split import EMBEDDING, LM_HEAD, find_splits, stage_header
 from pxd.executors.llama_cpp.vision import why_no_images
@@ -53,6 +54,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         description,
         layer_bytes=layer_bytes,
         lm_head_bytes=lm_head_bytes,
+        mtp_bytes=mtp_bytes(header, sizes),
         why_no_images=why_no_images(path)[:MAX_REASON] if vision_to_run(path, variant) else "",
         sharding=Sharding(
             refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as its "

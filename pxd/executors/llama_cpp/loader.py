@@ -3,9 +3,11 @@
 import os
 from pathlib import Path
 
+import numpy as np
+
 from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.fast_paths import is_allowed, record_fast_path, use_fast_path
+from pxd.executors.fast_paths import is_allowed, record_fast_path, try_fast_path, use_fast_path
 from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
@@ -16,9 +18,16 @@ from pxd.executors.llama_cpp.model import (
     weight_bytes,
     with_long_rope,
 )
+from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead, mtp_bytes
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.sizes import measure_layers, with_largest_batch
-from pxd.executors.llama_cpp.split import find_splits, output_name, stage_header
+from pxd.executors.llama_cpp.split import (
+    EMBEDDING,
+    count_layers,
+    find_splits,
+    output_name,
+    stage_header,
+)
 from pxd.executors.llama_cpp.vision import VisionEncoder
 from pxd.executors.model_files import (
     as_executor_error,
@@ -32,6 +41,7 @@ from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits
 from pxd.executors.unusable_gpu import refuse_cpu
 from pxd.models.gguf.directory import WEIGHTS, read_model
 from pxd.models.gguf.projector import Projector
+from pxd.weights.gguf import GgufHeader
 
 UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "minimax-m3", "moshi", "qwen4exp")
 """The architectures whose sequences llama.cpp can only copy whole."""
@@ -80,12 +90,26 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     sizes = CacheSizes(sum(measured.token), 2 * sum(measured.state), simulated.hidden_size)
     on_device = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
     check_fits(on_device, free_memory(), ADVICE)
+    has_mtp = False
+    if last and (head_bytes := mtp_bytes(header, measured)):
+        with_head = stage
+        if not is_whole:
+            with_head = stage_header(header, spec.start, spec.end, grids=grids, mtp=True)
+
+        def check_head() -> None:
+            check_fits(on_device + head_bytes + spec.working_bytes, free_memory(), ADVICE)
+            LlamaMtpHead(simulate(with_head, mtp=True), options)
+
+        if has_mtp := try_fast_path("mtp", check_head):
+            stage = with_head
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
-    model = LlamaModel(source, host_layers=spec.host_layers, progress=progress)
+    model = LlamaModel(source, host_layers=spec.host_layers, progress=progress, mtp=has_mtp)
+    mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
     free = free_memory() - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, files.context)
     # The rest of the working memory is for frames and sampling.
     budget = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
+    budget -= mtp_head.compute_bytes if mtp_head else 0
     image = projector.max_tokens if projector and projector.bidirectional else 0
 
     def with_batch(size: ContextSize, spare: int = 0) -> ContextSize:
@@ -102,5 +126,30 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     cache = LlamaKVCache(context, sizes, (num_blocks, max_requests), with_batch, layout)
     embedding = Embedding(header) if spec.start == 0 and not is_whole else None
     return LlamaRunner(
-        cache, layers, last=last, embedding=embedding, projector=projector, encode_image=encoder
+        cache,
+        layers,
+        last=last,
+        embedding=embedding,
+        projector=projector,
+        encode_image=encoder,
+        mtp_head=mtp_head,
     )
+
+
+def _open_mtp_head(
+    model: LlamaModel, options: ContextOptions, header: GgufHeader, stage: GgufHeader
+) -> LlamaMtpHead | None:
+    """None if it fails its first pass. `header` is that of the whole file."""
+    head = None
+    has_embeddings = (
+        stage.tensors[EMBEDDING].path is not None
+        or f"blk.{count_layers(stage)}.nextn.embed_tokens.weight" in stage.tensors
+    )
+
+    def run() -> None:
+        nonlocal head
+        head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
+        if not np.isfinite(head([0], np.zeros((1, model.hidden_size), np.float32), 0)[0]).all():
+            raise ArithmeticError("its logits are not finite")
+
+    return head if try_fast_path("mtp", run) else None

@@ -29,11 +29,13 @@ class LlamaModel:
         host_layers: int = 0,
         progress: Progress = lambda _: None,
         simulate: bool = False,
+        mtp: bool = False,
     ) -> None:
         """`source` is the header of a stage, or the parts of a whole file. The first `host_layers`
-        keep their routed experts on the host. Raises `ExecutorError`, and `OSError`."""
+        keep their routed experts on the host. `mtp` loads the MTP head, too. Raises
+        `ExecutorError`, and `OSError`."""
         params = llama.llama_model_default_params()
-        params.no_alloc = simulate
+        params.no_alloc, params.load_mtp = simulate, mtp
         # A CPU repacks weights, which a mapped file would then hold a second time.
         if isinstance(source, GgufHeader) or not find_gpus():
             params.load_mode = llama.LLAMA_LOAD_MODE_NONE
@@ -96,10 +98,10 @@ def weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
     return sum(t.nbytes for name, t in tensors if layers.match(name) and not on_host.search(name))
 
 
-def simulate(header: GgufHeader, host_layers: int = 0) -> LlamaModel:
+def simulate(header: GgufHeader, host_layers: int = 0, *, mtp: bool = False) -> LlamaModel:
     """Check a header, and load neither its weights nor its tokenizer. Contexts of the result
     allocate nothing, and can say what they would take. Raises `ModelRefused`."""
-    return LlamaModel(without_tokenizer(header), host_layers=host_layers, simulate=True)
+    return LlamaModel(without_tokenizer(header), host_layers=host_layers, simulate=True, mtp=mtp)
 
 
 def without_tokenizer(header: GgufHeader) -> GgufHeader:

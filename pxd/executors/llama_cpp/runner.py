@@ -14,6 +14,7 @@ from pxd.executors.llama_cpp.context import Batch, Floats
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
 from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
+from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
 from pxd.executors.llama_cpp.sizes import max_batch
 from pxd.executors.model_files import check_skip
 from pxd.executors.numpy_ops import NumpyOps
@@ -39,11 +40,12 @@ class LlamaRunner:
         embedding: Embedding | None,
         projector: Projector | None,
         encode_image: EncodeImage | None,
+        mtp_head: LlamaMtpHead | None,
     ) -> None:
         """A first stage from `stage_header` needs the `embedding`. With a `projector`, it takes
         images."""
         self.kv_cache, self.ops = kv_cache, NumpyOps()
-        self._layers, self._embedding = layers, embedding
+        self._layers, self._embedding, self._mtp_head = layers, embedding, mtp_head
         self._context, model = kv_cache.context, kv_cache.context.model
         self._threads = ThreadCount(count_cores()).half()
         self._has_grids, first = projector is not None and projector.mrope, layers.start == 0
@@ -55,6 +57,7 @@ class LlamaRunner:
             takes_images=projector is not None,
             encode_image=encode_image,
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
+            mtp_head=mtp_head,
             keep_draft_states=self._keep_draft_states,
         )
 
@@ -72,10 +75,12 @@ class LlamaRunner:
         outputs[batch.logits_indices] = True
         results: list[Floats] = []
         normed: dict[int, list[Floats]] = {}
-        with adapted(self._threads, context.set_threads):
+        hidden: list[Floats] = []
+        with adapted(self._threads, self._set_threads):
             for part, pooled_row in self._calls(batch):
                 given = inputs[part] if self._embedding is None else self._embedding(inputs[part])
                 call = Batch(given, positions[part], sequences[part], outputs[part])
+                call = call._replace(for_mtp=batch.for_mtp)
                 if self._has_grids:
                     call = call._replace(rope=np.tile(call.positions, (3, 1)))
                 if batch.images is not None:
@@ -86,8 +91,15 @@ class LlamaRunner:
                     logits, states = context.decode_normed(call)
                     results.append(logits)
                     normed.setdefault(pooled_row, []).append(states)
+                if batch.for_mtp:
+                    hidden.append(context.mtp_hidden(len(call.inputs)))
         values = results[0] if len(results) == 1 else np.concatenate(results)
-        return ForwardOutput(values, {row: np.concatenate(parts) for row, parts in normed.items()})
+        pooled = {row: np.concatenate(parts) for row, parts in normed.items()}
+        return ForwardOutput(values, pooled, np.concatenate(hidden) if hidden else None)
+
+    def _set_threads(self, count: int) -> None:
+        for context in filter(None, (self._context, self._mtp_head)):
+            context.set_threads(count)
 
     def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
         self.kv_cache.make_room()  # which may change the size of a call

@@ -92,22 +92,25 @@ def output_name(stage: GgufHeader) -> bytes:
     return f"{name}-{count_layers(stage) - 1}".encode()
 
 
-def stage_header(header: GgufHeader, start: int, end: int, *, grids: bool = False) -> GgufHeader:
+def stage_header(
+    header: GgufHeader, start: int, end: int, *, grids: bool = False, mtp: bool = False
+) -> GgufHeader:
     """The file of layers [start, end), which takes embeddings, also if it is the first stage.
 
     Only the last stage has the vocabulary: llama.cpp would keep logits for every row of the others.
+    With `mtp`, it also has the file's MTP head, which is the block after the last layer.
 
     llama.cpp addresses KV by the first of a token's four M-RoPE positions, the time, which all
     tokens of an image share. With `grids`, it rotates by the fourth instead, so that the first can
     be the token's index.
     """
-    last = end == count_layers(header)
+    last, blocks = end == count_layers(header), range(start, end + mtp)
     width, vocab_size = _embedding_shape(header)
 
     def rename(name: str) -> str:
         if not (layer := _LAYER.fullmatch(name)):
             return name
-        return f"blk.{int(layer[1]) - start}.{layer[2]}" if start <= int(layer[1]) < end else ""
+        return f"blk.{int(layer[1]) - start}.{layer[2]}" if int(layer[1]) in blocks else ""
 
     encoded = {
         key: value
@@ -118,7 +121,7 @@ def stage_header(header: GgufHeader, start: int, end: int, *, grids: bool = Fals
     if header.metadata.array_length(_TENSOR_NAMES):
         names = [rename(str(name)) for name in header.metadata[_TENSOR_NAMES]]
         encoded[_TENSOR_NAMES] = encode_value(STRING, names)
-    settings = _stage_settings(header, start, end)
+    settings = _stage_settings(header, start, end, mtp=mtp)
     settings["vocab_size"] = UINT32, vocab_size if last else 1
     settings["rope.section_order"] = (
         STRING,
@@ -216,19 +219,22 @@ def _patterns(header: GgufHeader) -> dict[str, list[bool]]:
     }
 
 
-def _stage_settings(header: GgufHeader, start: int, end: int) -> dict[str, tuple[int, Any]]:
+def _stage_settings(
+    header: GgufHeader, start: int, end: int, *, mtp: bool
+) -> dict[str, tuple[int, Any]]:
     """The settings in which a stage differs from the whole file, with their types."""
     arch = header.architecture
     settings: dict[str, tuple[int, Any]] = {
-        "block_count": (UINT32, end - start),
-        "nextn_predict_layers": (UINT32, 0),
+        "block_count": (UINT32, end - start + mtp),
+        "nextn_predict_layers": (UINT32, int(mtp)),
         _DENSE: (UINT32, max(0, min(_number(header, _DENSE), end) - start)),
     }
     for name in _SIZES:
         if isinstance(header.setting(name), list):
-            settings[name] = UINT32, _per_layer(header, name)[start:end]
+            values = _per_layer(header, name)[start:end]
+            settings[name] = UINT32, values + values[-1:] * mtp
     for name, pattern in _patterns(header).items():
-        settings[name] = BOOL, pattern[start:end]
+        settings[name] = BOOL, pattern[start:end] + [False] * (mtp and name == _RECURRENT)
     if start:
         settings["n_deepstack_layers"] = UINT32, 0
     if arch in _DEEPSEEK and not _compresses_queries(header):

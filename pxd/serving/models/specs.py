@@ -146,6 +146,7 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
         "layer_bytes": description.layer_bytes,
         "embedding_bytes": description.embedding_bytes,
         "lm_head_bytes": description.lm_head_bytes,
+        "mtp_bytes": description.mtp_bytes,
         "tied": description.tied,
         "kv_bytes_per_token": description.kv_bytes_per_token,
         "state_bytes": description.state_bytes,

@@ -103,7 +103,9 @@ class StageContext(ABC):
         self.requires_self_test = False
         """Whether new pipelines that begin here take no requests until they pass a self-test."""
         self.backoff = CrashLoopBackoff()
-        self.fallbacks = Fallbacks(parse_fast_paths(settings.disable))
+        self.fallbacks = Fallbacks(
+            parse_fast_paths(settings.disable), speculates=settings.speculate != "off"
+        )
         self.baselines: dict[tuple[LoadedKey, tuple[str, ...]], ProbeResult | None] = {}
         """The baselines of stages that have failed a health check, by `Selection.code`. A new
         process on a device that is still faulty would agree with itself."""

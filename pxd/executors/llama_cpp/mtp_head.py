@@ -1,0 +1,87 @@
+"""Runs a file's MTP head in a context of its own, as llama.cpp's `common/speculative.cpp` does."""
+
+import ctypes
+from collections.abc import Sequence
+
+import numpy as np
+
+from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, Floats, LlamaContext
+from pxd.executors.llama_cpp.library import llama, logged
+from pxd.executors.llama_cpp.model import Embedding, LlamaModel
+from pxd.executors.llama_cpp.sizes import LayerSizes
+from pxd.executors.llama_cpp.split import count_layers
+from pxd.executors.mtp import MAX_PASS
+from pxd.weights.gguf import GgufHeader
+from pxd.wire import MTP_CONTEXT
+
+ARCHITECTURES = (
+    "qwen35",
+    "qwen35moe",
+    "qwen3next",
+    "glm4moe",
+    "glm-dsa",
+    "deepseek2",
+    "deepseek32",
+)
+"""Those whose head is tested. Of the others, some chain several heads or cannot roll back."""
+
+
+def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
+    """The memory for the weights and KV of a file's head; 0 if it has none that pxd can run."""
+    block = f"blk.{count_layers(header)}."
+    if (
+        header.architecture not in ARCHITECTURES
+        or header.setting("nextn_predict_layers") != 1
+        or f"{block}nextn.eh_proj.weight" not in header.tensors
+    ):
+        return 0
+    weights = sum(each.nbytes for name, each in header.tensors.items() if name.startswith(block))
+    return weights + MTP_CONTEXT * max(sizes.token)
+
+
+class LlamaMtpHead(LlamaContext):
+    """Implements `pxd.executors.runner.MtpHead`."""
+
+    def __init__(
+        self, model: LlamaModel, options: ContextOptions, embedding: Embedding | None = None
+    ) -> None:
+        """`embedding` is needed if the model was loaded without its own. Raises `NoContext`."""
+        size = ContextSize(MTP_CONTEXT, 1, batch=MAX_PASS, outputs=1)
+        super().__init__(model, size, options._replace(is_mtp=True))
+        # The other graphs have a hidden state for every token. Masked, they would return the first.
+        self._is_masked = model.architecture == "qwen3next"
+        llama.llama_set_embeddings_nextn(self.pointer, True, self._is_masked)
+        self._embedding = embedding
+
+    def __call__(
+        self, tokens: Sequence[int], hidden: Floats, position: int
+    ) -> tuple[Floats, Floats]:
+        self.remove(0, position)
+        hidden = np.ascontiguousarray(hidden, np.float32)
+        embedded = None if self._embedding is None else self._embedding(np.array(tokens, np.int32))
+        # `llama_decode` cannot take a hidden state beside an embedding.
+        batch = llama.llama_batch_ext_init(self.pointer)
+        try:
+            for index, token in enumerate(tokens):
+                if embedded is None:
+                    llama.llama_batch_ext_add_token(batch, 0, token)
+                else:
+                    llama.llama_batch_ext_add_embd(batch, 0, _c_row(embedded[index]))
+                axes = (ctypes.c_int32 * 4)(*[position + index] * 4)
+                llama.llama_batch_ext_set_pos(batch, index, axes)
+                llama.llama_batch_ext_set_embd_state(batch, index, _c_row(hidden[index]))
+            llama.llama_batch_ext_set_output_logits(batch, len(tokens) - 1, True)
+            with logged() as messages:
+                status = llama.llama_process(self.pointer, llama.LLAMA_PROCESS_TYPE_DECODE, batch)
+        finally:
+            llama.llama_batch_ext_free(batch)
+        if status:
+            raise RuntimeError(f"llama_process returned {status}: {messages.reason}")
+        logits = self._copied(llama.llama_get_logits, 1, self.model.vocab_size)
+        return logits, self.mtp_hidden(1 if self._is_masked else len(tokens))[-1:]
+
+
+def _c_row(values: Floats) -> ctypes.Structure:
+    pointer = values.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+    row: ctypes.Structure = llama.llama_embd(pointer, 1, len(values))
+    return row

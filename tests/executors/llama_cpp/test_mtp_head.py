@@ -1,0 +1,153 @@
+"""Drafts of a file's MTP head, against a plain loop on llama.cpp. The weights are random, so only
+the shared noise of seeded sampling gets draft tokens accepted."""
+
+import ctypes
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp")
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.llama_cpp.context import LlamaContext
+from pxd.executors.llama_cpp.describe import describe
+from pxd.executors.llama_cpp.library import llama
+from pxd.executors.mtp import MAX_PASS, MtpDrafter
+from pxd.models.describe import describe_files
+from pxd.serving.models.specs import merged_cost
+from pxd.weights.gguf import read_header
+from pxd.wire import MAX_MTP_TOKENS, Drafts, SamplingParams
+from tests.executors.llama_cpp.tiny import FAMILIES, MTP, VOCAB_SIZE, WIDTH, tiny_gguf
+from tests.executors.scheduled import GREEDY, ScheduledPipeline
+from tests.models.gguf_files import directory_of
+
+LAYERS, WHOLE, SPLIT = 12, (0, 12), (0, 4, 8, 12)
+PROMPT = np.random.default_rng(0).integers(0, 256, 2 * MAX_PASS - 20).tolist()
+SEEDED = SamplingParams(temperature=1.5, seed=7)
+OWN_ENDS = dict.fromkeys(("nextn.embed_tokens", "nextn.shared_head_head"), (WIDTH, VOCAB_SIZE))
+
+
+def with_head(root: Path, family: str, *, own_ends: bool = False) -> Path:
+    """Write a file whose head is like its fourth layer."""
+    layer: Any = FAMILIES[family].layer
+    block = layer(3) | OWN_ENDS if own_ends else layer(3)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(FAMILIES, family, FAMILIES[family]._replace(mtp=block))
+        # Among few keys, rounding would decide which ones an indexer takes.
+        return tiny_gguf(family, LAYERS, root, {"attention.indexer.top_k": 1024})
+
+
+def start(path: Path, bounds: Sequence[int]) -> ScheduledPipeline:
+    pipeline = ScheduledPipeline.load(path, bounds, ("llama.cpp",))
+    pipeline.start()
+    return pipeline
+
+
+def plain_drafts(file: Path, text: Sequence[int], lengths: Sequence[int]) -> list[tuple[int, ...]]:
+    """The greedy draft tokens after so many tokens of `text`."""
+    model_params, params = llama.llama_model_default_params(), llama.llama_context_default_params()
+    model_params.load_mtp, params.n_threads, params.n_threads_batch = True, 1, 1
+    model = llama.llama_model_load_from_file(bytes(file), model_params)
+    target = llama.llama_init_from_model(model, params)
+    params.ctx_type = llama.LLAMA_CONTEXT_TYPE_MTP
+    head = llama.llama_init_from_model(model, params)
+
+    def run(context: Any, tokens: Sequence[int], hidden: np.ndarray | None = None) -> np.ndarray:
+        llama.llama_set_embeddings_nextn(context, True, context == head)
+        ids = (ctypes.c_int32 * len(tokens))(*tokens)
+        batch = llama.llama_batch_get_one(ids, len(ids))
+        if hidden is not None:
+            batch.embd = hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+        assert llama.llama_decode(context, batch) == 0
+        states = llama.llama_get_embeddings_nextn(context)
+        return np.ctypeslib.as_array(states, (1 if context == head else len(ids), WIDTH)).copy()
+
+    before, results = np.vstack([np.zeros(WIDTH, np.float32), run(target, text)]), []
+    for length in lengths:
+        llama.llama_memory_clear(llama.llama_get_memory(head), False)
+        run(head, text[: length - 1], before)
+        token, hidden, tokens = text[length - 1], before[length - 1], []
+        for _ in range(MAX_MTP_TOKENS):
+            hidden = run(head, [token], hidden)
+            token = int(np.argmax(llama.llama_get_logits_ith(head, -1)[:VOCAB_SIZE]))
+            tokens.append(token)
+        results.append(tuple(tokens))
+    for context in (head, target):
+        llama.llama_free(context)
+    llama.llama_model_free(model)
+    return results
+
+
+@pytest.mark.extended("qwen35-split", "glm4moe-split")
+@pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
+@pytest.mark.parametrize(
+    "family", ["qwen35", "qwen35moe", "qwen3next", "glm4moe", "glm-5", "deepseek-v3", "deepseek32"]
+)
+def test_drafts_are_those_of_a_plain_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, bounds: Sequence[int]
+) -> None:
+    file = with_head(tmp_path, family, own_ends=family in ("glm4moe", "deepseek-v3"))
+    drafts, draft = {}, MtpDrafter.draft
+
+    def greedily(self: MtpDrafter, token: int, count: int, params: SamplingParams) -> Drafts:
+        drafts[self._end + 1] = draft(self, token, count, GREEDY).tokens
+        return draft(self, token, count, params)
+
+    monkeypatch.setattr(MtpDrafter, "draft", greedily)
+    pipeline = start(directory_of(file, tmp_path), bounds)
+    [output] = pipeline.run([PROMPT], 30, drafts=MAX_MTP_TOKENS, sampling=SEEDED)  # It grows.
+    assert {1, 2} <= {*np.diff([*drafts])}, "none accepted, and one"
+    lengths = [length for length in drafts if length <= len(PROMPT) + 30]
+    expected = plain_drafts(file, PROMPT + output.tokens, lengths)
+    # Rounding may decide a near tie, or which experts run.
+    assert sum(drafts[n] != each for n, each in zip(lengths, expected, strict=True)) <= 1
+
+
+@pytest.mark.extended("split")
+@pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
+def test_a_hybrid_gives_the_same_tokens_in_one_pass_for_each_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounds: Sequence[int]
+) -> None:
+    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), bounds)
+    passes, run = [], LlamaContext._run
+    monkeypatch.setattr(LlamaContext, "_run", lambda *given: passes.append(run(*given)))
+    for sampling in (GREEDY, SEEDED):
+        outputs = []
+        for drafts in (0, MAX_MTP_TOKENS):
+            pipeline.start()
+            passes.clear()
+            [first] = pipeline.run([PROMPT], 30, drafts=drafts, sampling=sampling)
+            turn = PROMPT + first.tokens + PROMPT[:20]
+            [second] = pipeline.run([turn], 30, drafts=drafts, sampling=sampling)
+            assert second.cached >= BLOCK_TOKENS
+            outputs.append((first.tokens, second.tokens))
+            steps = [step for step in pipeline.steps if step.rows]
+            assert len(passes) == len(steps) * len(pipeline.engines)
+            assert sum(step.rows[0].num_samples > 1 for step in steps) >= 5 * drafts
+        assert outputs[0] == outputs[1]
+    assert len(steps) < 50, "draft tokens are sampled with the request's noise"
+
+
+@pytest.mark.parametrize("fault", ["missing", "incomplete"])
+def test_a_model_answers_without_a_usable_head(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.delitem(MTP, "nextn.eh_proj" if fault == "missing" else "nextn.hnorm")
+    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), SPLIT)
+    reasons = [path.reason for path in pipeline.infos[-1].fast_paths if path.name == "mtp"]
+    assert ["hnorm" in reason for reason in reasons] == [True] * (fault == "incomplete")
+    assert not pipeline.infos[-1].capabilities.has_mtp
+    assert len(pipeline.run([PROMPT[:20]], 3, drafts=3)[0].tokens) == 3
+
+
+def test_the_last_stage_gets_the_embeddings_and_memory_for_the_head(tmp_path: Path) -> None:
+    file = with_head(tmp_path, "qwen35")
+    path, tensors = directory_of(file, tmp_path), read_header(file).tensors
+    head = {name for name in tensors if name.startswith(f"blk.{LAYERS}.")}
+    assert describe_files(path).tensors_for(8, LAYERS) >= {"token_embd.weight", *head}
+    cost = merged_cost(describe(path), None)
+    beside = cost.ends_bytes(embedding=False) - cost.lm_head_bytes
+    assert beside > sum(tensors[name].nbytes for name in head)
