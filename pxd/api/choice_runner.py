@@ -165,12 +165,18 @@ class ChoiceRunner:
         if self.formatter.echoes:
             choice.prompt = source.prompt
             self._caller.hold(len(choice.prompt))
+        if self.formatter.returns_ids:
+            choice.prompt_ids = source.prompt_ids
+            self._caller.hold(ELEMENT_BYTES * choice.prompt_tokens)
         if self._parsed.generation.score_prompt:
             self._hold_logprobs(choice.prompt_tokens)
 
     def _note_piece(self, choice: Choice, delta: Delta, source: RequestStream) -> None:
         self._caller.hold(ELEMENT_BYTES * (len(source.embedding) - len(choice.embedding)))
         choice.add(delta, source)
+        if self.formatter.returns_ids and not self._parsed.stream:
+            self._caller.hold(ELEMENT_BYTES * delta.tokens)
+            choice.token_ids += delta.token_ids
         if delta.logprobs and (self.formatter.keeps_logprobs or not self._parsed.stream):
             self._hold_logprobs(len(delta.logprobs))
             choice.logprobs += delta.logprobs

@@ -51,6 +51,9 @@ class Choice:
         self.id, self.model = secrets.token_hex(12), model
         self.prompt = ""
         """The prompt's text, if the response echoes it."""
+        self.prompt_ids: Sequence[int] = ()
+        self.token_ids: list[int] = []
+        """Both are empty unless the response returns them."""
         self.prompt_tokens = 0
         self.cached_tokens = 0
         """Prompt tokens that hit the prefix cache."""
@@ -104,6 +107,8 @@ class ResponseFormatter(ABC):
     media_type = "text/event-stream; charset=utf-8"
     echoes = False
     """Whether it needs the text of prompts."""
+    returns_ids = False
+    """Whether it needs the token ids of prompts and outputs."""
     keeps_logprobs = False
     """Whether a stream keeps log probabilities after it has sent them."""
 

@@ -35,6 +35,7 @@ class CompletionRequest(SamplingFields, kw_only=True):
     n: Annotated[int, Meta(ge=1, le=MAX_CHOICES)] | None = None
     logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     echo: bool | None = None
+    return_token_ids: bool | None = None
     stream: bool | None = None
     stream_options: StreamOptions | None = None
     user: Label | None = None
@@ -72,6 +73,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     formatter = CompletionFormatter(
         n=parsed.n, echo=echo, only_echo=limit == 0, include_usage=usage_wanted
     )
+    formatter.returns_ids = bool(request.return_token_ids)
     return parsed, formatter
 
 
@@ -107,7 +109,8 @@ class CompletionFormatter(ResponseFormatter):
         entries = []
         for index, choice in enumerate(choices):
             text, logprobs = self._shown(choice, choice.text, choice.logprobs, first=True)
-            entries.append(_choice_json(index, text, logprobs, choice.finish))
+            ids = self._ids(choice, choice.token_ids, first=True)
+            entries.append(_choice_json(index, text, logprobs, choice.finish) | ids)
         return {
             **self._head_of(choices),
             "choices": entries,
@@ -124,6 +127,12 @@ class CompletionFormatter(ResponseFormatter):
             text, logprobs = choice.prompt + text, [*choice.prompt_logprobs, *logprobs]
         return text, logprobs
 
+    def _ids(self, choice: Choice, tokens: Sequence[int], *, first: bool) -> dict[str, Any]:
+        if not self.returns_ids:
+            return {}
+        prompt = choice.prompt_ids if first else None
+        return {"prompt_token_ids": prompt, "token_ids": () if self._only_echo else tokens}
+
     def _usage(self, choices: Sequence[Choice]) -> dict[str, Any]:
         counts = usage(choices, self._n)
         if self._only_echo:
@@ -139,9 +148,10 @@ class CompletionFormatter(ResponseFormatter):
         text, logprobs = self._shown(choice, delta.text, delta.logprobs, first=first)
         begin = self._written.get(choice.index, 0)
         self._written[choice.index] = begin + len(text)
-        if not text and not logprobs and not choice.finish:
+        ids = self._ids(choice, delta.token_ids, first=first)
+        if not (text or logprobs or ids or choice.finish):
             return b""
-        entry = _choice_json(choice.index, text, logprobs, choice.finish or None, begin)
+        entry = _choice_json(choice.index, text, logprobs, choice.finish or None, begin) | ids
         return event({**self._head, "choices": [entry]})
 
     def keep_alive(self, choice: Choice) -> bytes:

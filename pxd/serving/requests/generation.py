@@ -213,3 +213,4 @@ class Delta(msgspec.Struct, frozen=True):
     calls: tuple[CallDelta, ...] = ()
     stopped_by: str = ""
     """The stop string that ended the output."""
+    token_ids: tuple[int, ...] = ()

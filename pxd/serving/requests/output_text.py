@@ -77,7 +77,8 @@ class OutputText:
         if self._one_call and calls:
             calls, ended = calls[:1], "stop"
         scored = self._ready(complete)
-        return Delta(content, len(tokens), ended, scored, reasoning, calls, self._stops.found)
+        stop = self._stops.found
+        return Delta(content, len(tokens), ended, scored, reasoning, calls, stop, tuple(tokens))
 
     def _pass_on(self, piece: str) -> tuple[str, bool]:
         self._decoded += len(piece)

@@ -194,7 +194,11 @@ class RequestStream:
         if self._prepared.text is not None:
             return self._prepared.text
         detokenizer = self._prepared.vocabulary.detokenizer()
-        return detokenizer.add(self._tokens[: self.prompt_tokens]) + detokenizer.finish()
+        return detokenizer.add(self.prompt_ids) + detokenizer.finish()
+
+    @property
+    def prompt_ids(self) -> Sequence[int]:
+        return self._prepared.tokens
 
     @property
     def _generated(self) -> int:

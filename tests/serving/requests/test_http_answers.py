@@ -260,9 +260,11 @@ async def test_a_text_is_continued_without_a_template() -> None:
     text, wanted = "The capital", " <think>is</think> Paris"
     for prompt in (text, encode(text)):
         async with serving(wanted) as client:
-            response = await client.complete(prompt=prompt, echo=True, max_tokens=50)
+            response = await client.complete(prompt=prompt, echo=True, return_token_ids=True)
             assert client.script.prompt == len(encode(text))
         body = response.json()
+        ids = [body["choices"][0][key] for key in ("prompt_token_ids", "token_ids")]
+        assert ids == [encode(text), encode(wanted)]
         assert body["choices"][0]["text"] == text + wanted
         assert body["usage"]["prompt_tokens"] == len(encode(text))
 
