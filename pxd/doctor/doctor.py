@@ -25,6 +25,7 @@ from pxd.doctor import (
     refused_peers,
     slow_links,
     versions_and_files,
+    wsl,
 )
 from pxd.doctor.announced_addresses import announced
 from pxd.doctor.executor_check import (
@@ -138,7 +139,7 @@ class Doctor:
             cluster = self._cluster
             facts = gather(self._network, cluster.members, self._status(), self._settings)
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
-            firewalls, asked, loops, offsets, machine, files, gpu, mac = await all_within(
+            firewalls, asked, loops, offsets, machine, files, gpu, mac, mode = await all_within(
                 DEADLINE_S,
                 partial(firewall.detect, _ports(*facts.ports)),
                 partial(reachability.ask, self._network, facts),
@@ -148,6 +149,7 @@ class Doctor:
                 _in_thread(versions_and_files.files, facts, sources),
                 _in_thread(hardware.gpu_maker),
                 rdma.detect,
+                wsl.networking_mode,
             )
         device = next(iter(facts.own.devices), None)
         # Other programs do not fill a graphics card's own memory.
@@ -160,6 +162,7 @@ class Doctor:
             *run_check(cluster_health.models, facts),
             *run_check(reachability.reach, facts, asked, firewalls),
             *run_check(announced, facts, asked),
+            *run_check(wsl.nat, mode, facts.ports),
             *run_check(firewall.firewall, firewalls, reachability.reached(asked), facts.ports[0]),
             *(_denial() or run_check(multicast.multicast, facts, loops, firewalls)),
             *run_check(refused_peers.refusals, facts),
@@ -199,7 +202,7 @@ async def examine_alone(
     means that one runs and holds its ports."""
     began = time.monotonic()
     port = parse_endpoint(DEFAULT_LISTEN)[1]
-    firewalls, loops, device, gguf, machine, taken, gpu, mac = await all_within(
+    firewalls, loops, device, gguf, machine, taken, gpu, mac, mode = await all_within(
         ALONE_DEADLINE_S,
         partial(firewall.detect, _ports(port, port + 1)),
         partial(multicast_probe.test_all, interfaces()),
@@ -209,10 +212,12 @@ async def examine_alone(
         partial(_taken, [port, port + 1]),
         _in_thread(hardware.gpu_maker),
         rdma.detect,
+        wsl.networking_mode,
     )
     found = [
         first,
         *([] if silent else _free_ports(port, taken)),
+        *run_check(wsl.nat, mode, (port, port + 1)),
         *run_check(firewall.firewall, firewalls, None, port),
         *(_denial() or run_check(multicast.loopback, loops, firewalls)),
         *_neighbours(loops or ()),

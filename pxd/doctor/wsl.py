@@ -1,0 +1,45 @@
+"""Recognises WSL 2's NAT, behind which no other machine finds or reaches a node."""
+
+import platform
+from contextlib import suppress
+
+import psutil
+import trio
+
+from pxd.doctor import findings
+from pxd.doctor.findings import Finding
+
+_WSL_VM = "{40E0AC32-46A5-438A-A0B2-2B479E8F2E90}"
+"""What Hyper-V's firewall calls WSL on every machine."""
+
+
+async def networking_mode() -> str:
+    """As `wslinfo` names it, such as nat or mirrored; empty outside of WSL 2."""
+    # WSL 1 writes Microsoft, and shares the network of Windows.
+    if "microsoft" not in platform.release():
+        return ""
+    with suppress(OSError):  # Old releases lack the program, and so do containers.
+        command = ["wslinfo", "--networking-mode"]
+        done = await trio.run_process(
+            command, capture_stdout=True, capture_stderr=True, check=False
+        )
+        if not done.returncode:
+            return done.stdout.decode(errors="replace").strip()
+    return "mirrored" if "loopback0" in psutil.net_if_addrs() else "nat"
+
+
+def nat(mode: str | None, ports: tuple[int, int]) -> list[Finding]:
+    if mode != "nat":
+        return []
+    rule = f"New-NetFirewallHyperVRule -VMCreatorId '{_WSL_VM}' -Direction Inbound"
+    remedy = (
+        "let WSL share the network of Windows 11: write the first two lines into "
+        "%UserProfile%\\.wslconfig, and run the others in PowerShell as an administrator:",
+        "[wsl2]",
+        "networkingMode=mirrored",
+        f"{rule} -Name pxd -DisplayName pxd -Protocol TCP -LocalPorts {ports[0]},{ports[1]}",
+        f"{rule} -Name pxd-mdns -DisplayName pxd-mdns -Protocol UDP -LocalPorts 5353",
+        "wsl --shutdown",
+    )
+    text = "WSL runs behind NAT, so other machines can neither find this one nor connect to it"
+    return [findings.warning("wsl", text, "\n".join(remedy))]
