@@ -1,18 +1,30 @@
 """`pxd doctor`: run diagnostics on this node and its network, and suggest fixes."""
 
 import logging
+import signal
 import sys
 from functools import partial
 from pathlib import Path
+from typing import Annotated
 
 import typer
 
 from pxd.cli import doctor_view, progress
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled
 from pxd.cli.http_client import Client, DaemonUnreachable
-from pxd.cli.options import DataDir, Json, Node, print_json, with_examples
+from pxd.cli.models.options import resolved_model
+from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, print_json, with_examples
 from pxd.doctor.findings import DoctorReport, Finding, problem
-from pxd.settings import Settings, data_dir_option, default_name, keep_caches_below
+from pxd.settings import (
+    DEMO_MODEL,
+    DataFiles,
+    ExecutorChoice,
+    Settings,
+    data_dir_option,
+    default_name,
+    expand_home,
+    keep_caches_below,
+)
 
 HELP = with_examples(
     "Run diagnostics on this machine and its connections, and suggest fixes: reachability, "
@@ -20,6 +32,8 @@ HELP = with_examples(
     "daemon, it checks only the machine. Exit code 0: no problem; 1: there is one.",
     ("pxd doctor", "this machine's node"),
     ("pxd doctor --data-dir DIR", "another node on this machine"),
+    ("pxd doctor --full > report.txt", "prove that this machine computes right; to share"),
+    ("pxd doctor --full qwen3:8b", "the same with a model that is on its disk"),
     ("pxd doctor --json", "machine-readable output"),
 )
 
@@ -55,11 +69,61 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
         return _without_daemon(directory, problem("daemon", text, remedy), silent=True)
 
 
-def doctor(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
+def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> DoctorReport:
+    from pxd.doctor.full.models import find_on_disk
+    from pxd.doctor.full.report import examine_fully
+    from pxd.identity import IdentityError
+    from pxd.models.errors import ModelError
+
+    directory, checked = expand_home(data_dir or data_dir_of_environment()), None
+    if model and model != DEMO_MODEL:
+        try:
+            checked = find_on_disk(resolved_model(model), DataFiles(directory))
+        except (ModelError, IdentityError) as error:
+            raise CommandError(str(error)) from error
+    # Its nodes must be stopped, and its report written, however it is ended.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    with progress.shown() as show:
+        return examine_fully(checked, executor, show)
+
+
+def doctor(
+    model: Annotated[
+        str | None,
+        typer.Argument(metavar="[MODEL]", help="With --full, check this instead of tiny models."),
+    ] = None,
+    full: Annotated[
+        bool,
+        typer.Option(
+            "--full",
+            help="Instead, serve tiny models on each executor, whole and in two stages, and "
+            "compare tokens and speed with the engine alone. Takes minutes, downloads nothing, and "
+            "leaves a running node as it is. The report has no names, addresses or paths.",
+        ),
+    ] = False,
+    executor: Annotated[
+        ExecutorChoice,
+        typer.Option(
+            help="With --full, check only this one. auto is all, and for MODEL a node's choice."
+        ),
+    ] = "auto",
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    if not full and (model or executor != "auto"):
+        raise UsageError("a model and --executor go with --full")
+    if full and node:
+        raise UsageError("--full checks this machine: leave out --node")
     try:
-        with progress.shown(quiet=not sys.stderr.isatty()) as show:
-            show("running diagnostics; this takes a few seconds")
-            report = _examine(node, data_dir)
+        if full:
+            report = _examine_fully(model, executor, data_dir)
+        else:
+            with progress.shown(quiet=not sys.stderr.isatty()) as show:
+                show("running diagnostics; this takes a few seconds")
+                report = _examine(node, data_dir)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
     if as_json:

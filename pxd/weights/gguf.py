@@ -159,6 +159,29 @@ def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
     return data, [len(data) + offset for offset in offsets]
 
 
+def encode_metadata(values: Mapping[str, Any]) -> Metadata:
+    """Encode flags, floats, texts and integers, and lists of them that are not empty."""
+
+    def encode(value: Any) -> bytes:
+        is_array = isinstance(value, list)
+        kinds = {bool: BOOL, float: FLOAT32, str: STRING, int: INT32 if is_array else UINT32}
+        return encode_value(kinds[type(value[0] if is_array else value)], value)
+
+    return Metadata({key: encode(value) for key, value in values.items()})
+
+
+def write_file(path: Path, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
+    """Write a whole file. `arrays` are NumPy's, in float32 or float16."""
+    tensors = {k: GgufTensor(v.shape[::-1], int(v.itemsize == 2)) for k, v in arrays.items()}
+    head, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
+    with path.open("wb") as file:
+        file.write(head)
+        for values, offset in zip(arrays.values(), offsets, strict=False):
+            file.seek(offset)
+            file.write(values.tobytes())
+        file.truncate(offsets[-1])
+
+
 def _text(text: str) -> bytes:
     data = text.encode()
     return _LENGTH.pack(len(data)) + data

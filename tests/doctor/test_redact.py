@@ -1,6 +1,6 @@
 import pytest
 
-from pxd.doctor.redact import model_name, redact
+from pxd.doctor.full.redact import model_name, redact
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,10 @@ from pxd.executors.llama_cpp import split
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.split import ARCHITECTURES, EMBEDDING, find_splits, stage_header
 from pxd.weights.errors import ModelError
-from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, read_header
+from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
-from tests.executors.llama_cpp.tiny import FAMILIES, WINDOW, encode_metadata, tiny_gguf
+from tests.executors.llama_cpp.tiny import FAMILIES, WINDOW, tiny_gguf
 
 TABLE = Path(split.__file__).with_name("ARCHITECTURES.md")
 CHUNKS = (0, WINDOW + 8, 2 * WINDOW + 9, 2 * WINDOW + 10, 2 * WINDOW + 11)

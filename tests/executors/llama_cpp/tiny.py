@@ -6,18 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from pxd.weights.gguf import (
-    BOOL,
-    FLOAT32,
-    INT32,
-    STRING,
-    UINT32,
-    GgufHeader,
-    GgufTensor,
-    Metadata,
-    encode_header,
-    encode_value,
-)
+from pxd.weights.gguf import write_file
 
 WIDTH, HEAD, FFN, EXPERTS, WINDOW = 64, 32, 32, 4, 24
 Shapes = dict[str, tuple[int, ...]]
@@ -324,22 +313,6 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
             values = values if "conv1d" in name or "position" in name else values.astype(np.float16)
         named = name.endswith(("bias", ".scale", "ssm_a", "ssm_d", ".weight.1", "img_break"))
         arrays[name if named else f"{name}.weight"] = values
-    tensors = {k: GgufTensor(v.shape[::-1], int(v.dtype == np.float16)) for k, v in arrays.items()}
-    head, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("wb") as file:
-        file.write(head)
-        for values, offset in zip(arrays.values(), offsets, strict=False):
-            file.seek(offset)
-            file.write(values.tobytes())
-        file.truncate(offsets[-1])
+    write_file(path, metadata, arrays)
     return path
-
-
-def encode_metadata(metadata: Mapping[str, Any]) -> Metadata:
-    def encode(value: Any) -> bytes:
-        is_array = isinstance(value, list)
-        kinds = {bool: BOOL, float: FLOAT32, str: STRING, int: INT32 if is_array else UINT32}
-        return encode_value(kinds[type(value[0] if is_array else value)], value)
-
-    return Metadata({key: encode(value) for key, value in metadata.items()})

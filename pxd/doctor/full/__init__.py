@@ -1,0 +1,1 @@
+"""`pxd doctor --full`: serves models on private nodes, and compares with the engine alone."""

@@ -1,0 +1,133 @@
+"""Runs nodes that have temporary directories and free loopback ports, and find nobody else."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import msgspec
+import psutil
+
+from pxd.process.child_process import worker_environment
+from pxd.settings import DataFiles
+from pxd.views.status_types import ClusterStatus, ModelView
+
+TIMEOUT_S = 1800.0
+"""For a load or a request. An executor may have kernels to compile."""
+BLOCKED_S, STOP_S, POLL_S = 10.0, 15.0, 0.1
+_PRIVATE = "--no-mdns --http 127.0.0.1:0 --listen 127.0.0.1:0 --kv-offload 0 --leave-timeout 0"
+
+
+class CheckFailed(Exception):
+    """Something did not run; the message says why."""
+
+
+class DoesNotFit(CheckFailed):
+    """No plan has room for the model."""
+
+
+def last_line(output: str) -> str:
+    return (output.strip().splitlines() or ["it printed nothing"])[-1]
+
+
+class PrivateNode:
+    """Its methods raise `CheckFailed` and `httpx.HTTPError`."""
+
+    def __init__(self, root: Path, options: Sequence[str], ticket: str, measured: Path) -> None:
+        """`measured` is where nodes with the same executor share the measurement of devices."""
+        self._files, self._measured = DataFiles(Path(tempfile.mkdtemp(dir=root))), measured
+        self._output = self._files.root / "output"
+        if measured.exists():
+            shutil.copyfile(measured, self._files.hardware)
+        variables = {k: v for k, v in worker_environment().items() if not k.startswith("PXD_")}
+        variables |= {"PXD_JOIN": ticket, "PXD_DATA_DIR": str(self._files.root)}
+        with self._output.open("wb") as output:
+            self._process = psutil.Popen(
+                [sys.executable, "-P", "-m", "pxd", "start", *_PRIVATE.split(), *options],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=variables,
+            )
+        self.http = httpx.Client(trust_env=False, timeout=TIMEOUT_S)
+
+    def connect(self) -> None:
+        self.wait_until(self._files.daemon.exists)
+        address = json.loads(self._files.daemon.read_text())
+        self.http.base_url, self.http.headers["X-Pxd-Control"] = address["http"], address["token"]
+        if self._files.hardware.exists():
+            shutil.copyfile(self._files.hardware, self._measured)
+
+    def wait_until(self, is_done: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + TIMEOUT_S
+        while self._process.poll() is None:
+            if is_done():
+                return
+            if time.monotonic() > deadline:
+                raise CheckFailed(f"it was not ready after {TIMEOUT_S / 60:.0f} minutes")
+            time.sleep(POLL_S)
+        raise CheckFailed(f"the node ended: {last_line(self._output.read_text(errors='replace'))}")
+
+    def call(self, path: str, body: object = None) -> Any:
+        response = self.http.request("GET" if body is None else "POST", path, json=body)
+        if response.is_error:
+            raise CheckFailed(response.json()["error"]["message"])
+        return response.json()
+
+    def status(self) -> ClusterStatus:
+        return msgspec.convert(self.call("/cluster/status"), ClusterStatus)
+
+    def executors(self) -> list[psutil.Process]:
+        executors = []
+        for child in self._process.children():
+            with suppress(psutil.NoSuchProcess):
+                executors += [child] if "pxd.executors.worker" in child.cmdline() else []
+        return executors
+
+    def stop(self) -> None:
+        self.http.close()
+        with suppress(psutil.NoSuchProcess):
+            family = [self._process, *self._process.children(recursive=True)]
+            self._process.terminate()
+            for process in psutil.wait_procs(family, STOP_S)[1]:
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+
+
+@contextmanager
+def private_cluster(
+    root: Path, model: Path, count: int, options: Sequence[str], show: Callable[[str], None]
+) -> Iterator[list[PrivateNode]]:
+    """Start `count` nodes, and wait until they serve the model. Raises as `PrivateNode` does."""
+    with ExitStack() as stack:
+        nodes: list[PrivateNode] = []
+        for number in range(1, count + 1):
+            ticket = nodes[0].call("/cluster/ticket")["ticket"] if nodes else ""
+            named = [*options, "--name", f"node{number}", "--model", os.fspath(model)]
+            nodes.append(PrivateNode(root, named, ticket, root / "hardware.json"))
+            stack.callback(nodes[-1].stop)
+            nodes[-1].connect()
+        unblocked_at = time.monotonic()
+
+        def serves() -> bool:
+            nonlocal unblocked_at
+            status = nodes[0].status()
+            view: ModelView | None = next(iter(status.models + status.pending), None)
+            if view is None or not view.is_blocked:
+                unblocked_at = time.monotonic()
+            elif time.monotonic() - unblocked_at > BLOCKED_S:
+                raise (CheckFailed if view.state == "failed" else DoesNotFit)(view.reason)
+            progress = next(iter(status.progress.values()), "")
+            show(f"loading {progress}".strip() if view and view.state == "loading" else "loading")
+            return view is not None and view.state == "serving"
+
+        nodes[0].wait_until(serves)
+        yield nodes

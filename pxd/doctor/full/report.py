@@ -1,0 +1,109 @@
+"""Runs all checks, and makes a report of them that has nothing private."""
+
+import contextlib
+import getpass
+import os
+import platform
+import re
+import socket
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+import pxd
+from pxd import hardware
+from pxd.cluster.executor_kinds import KINDS
+from pxd.doctor.findings import DoctorReport, Finding, note, problem
+from pxd.doctor.full import model_check
+from pxd.doctor.full.model_check import ModelCheck
+from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny
+from pxd.doctor.full.redact import model_name, redact
+from pxd.executors.environments import is_installed, releases
+from pxd.views.formats import GIB, device, gib, plural
+
+
+def examine_fully(
+    model: CheckedModel | None, executor: str, show: Callable[[str], None]
+) -> DoctorReport:
+    """Check `model`, or else the tiny ones. With the `executor` auto, that is on the executor that
+    a node would choose for it, and those are on all. Errors and Ctrl-C become findings."""
+    began, names = time.monotonic(), _private_names()
+    findings = _setup()
+    installed = [kind for kind in KINDS if is_installed(kind)]
+    kinds = installed if executor == "auto" and not model else [executor]
+    if model:
+        model = model._replace(name=model_name(model.name, names))
+    if not installed:
+        findings.append(problem("executor", "none is installed", "run `pxd update`"))
+    try:
+        for kind in kinds:
+            findings += _check_memory(kind) or _check(model, kind, findings, show)
+    except KeyboardInterrupt:
+        findings.append(problem("report", "it was interrupted, and is incomplete"))
+    return DoctorReport(
+        node="full check",
+        version=pxd.__version__,
+        daemon=True,
+        healthy=all(each.level != "problem" for each in findings),
+        seconds=round(time.monotonic() - began, 2),
+        findings=tuple(_redacted(each, names) for each in findings),
+    )
+
+
+def _check(
+    model: CheckedModel | None, kind: str, findings: list[Finding], show: Callable[[str], None]
+) -> list[Finding]:
+    try:
+        with tempfile.TemporaryDirectory(prefix="pxd-doctor-") as directory:
+            root = Path(directory)
+            tiny = (write_tiny(name, depths[-1], kind, root) for name, depths in DEPTHS.items())
+            for each in [model] if model else tiny:
+                ModelCheck(each, kind, root, findings, show).run()
+    except Exception as error:  # noqa: BLE001 - A report is needed most where nothing works.
+        return [problem(kind, f"the check could not go on: {error!r}")]
+    return []
+
+
+def _check_memory(kind: str) -> list[Finding]:
+    """A running node must not be pushed into swap. Loading checks the room for weights."""
+    needed, free = model_check.NODE_GIB * GIB, hardware.memory_available()
+    text = f"not checked: it needs {gib(needed)} of memory, and {gib(free)} are free"
+    remedy = "close other programs, or stop a running node with `pxd stop`"
+    return [problem(kind, text, remedy)] if free < needed else []
+
+
+def _setup() -> list[Finding]:
+    # A kernel's full release may name who built it.
+    release = re.split(r"[^\d.]", platform.mac_ver()[0] or platform.release())[0]
+    system = f"{platform.system().replace('Darwin', 'macOS')} {release} ({platform.machine()})"
+    cores, memory = plural(os.cpu_count() or 1, "core"), gib(hardware.memory_total())
+    versions = [f"Python {platform.python_version()}"]
+    if driver := hardware.nvidia_driver():
+        versions.append(f"NVIDIA driver {driver}")
+    # SGLang has an environment of its own.
+    versions += dict.fromkeys(map(releases, ("torch", "sglang")))
+    machine = f"{device(hardware.device_name())}, {cores}, {memory}, {system}"
+    terms = (
+        "error: the difference of log probabilities, at the median token",
+        f"gap: the most by which the engine prefers another token (limit {model_check.MAX_GAP:g})",
+    )
+    return [note("machine", machine, "", tuple(versions)), note("terms", "in nats", "", terms)]
+
+
+def _private_names() -> list[str]:
+    host = socket.gethostname()
+    names = [host, host.partition(".")[0], os.environ.get("SUDO_USER", "")]
+    with contextlib.suppress(KeyError, OSError):  # A container's user may have no name.
+        names.append(getpass.getuser())
+    return names
+
+
+def _redacted(finding: Finding, names: list[str]) -> Finding:
+    """Only what went wrong quotes other programs."""
+    if finding.level in ("ok", "note"):
+        return finding
+    details = tuple(redact(line, names) for line in finding.details)
+    return replace(finding, text=redact(finding.text, names), details=details)

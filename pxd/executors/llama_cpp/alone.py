@@ -1,0 +1,37 @@
+"""Runs a GGUF file as llama.cpp's own programs do, for `pxd doctor --full`."""
+
+import ctypes
+import os
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from pxd.executors.llama_cpp.library import count_cores, llama, logged
+
+
+def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
+    with logged() as messages:
+        model = llama.llama_model_load_from_file(bytes(path), llama.llama_model_default_params())
+    if not model:
+        raise RuntimeError(messages.reason)
+    return partial(_score, model)
+
+
+def _score(model: int, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator[np.ndarray]:
+    params = llama.llama_context_default_params()
+    params.n_ctx, params.swa_full = len(prompt) + len(tokens), False
+    threads = min(count_cores(), int(os.environ.get("OMP_NUM_THREADS") or count_cores()))
+    params.n_threads = params.n_threads_batch = threads
+    if not (context := llama.llama_init_from_model(model, params)):
+        raise MemoryError(f"there is no room for a context of {params.n_ctx} tokens")
+    vocab_size = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(model))
+    for new in (prompt, *([token] for token in tokens[:-1])):
+        for start in range(0, len(new), params.n_batch):
+            chunk = new[start : start + params.n_batch]
+            ids = (ctypes.c_int32 * len(chunk))(*chunk)
+            if status := llama.llama_decode(context, llama.llama_batch_get_one(ids, len(ids))):
+                raise RuntimeError(f"llama_decode returned {status}")
+        yield np.ctypeslib.as_array(llama.llama_get_logits_ith(context, -1), (vocab_size,)).copy()
+    llama.llama_free(context)

@@ -1,0 +1,31 @@
+"""Runs a model on mlx-lm with none of pxd's code, for `pxd doctor --full`."""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx_lm.generate import generate_step
+from mlx_lm.utils import load_config, load_model
+
+
+def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
+    # mlx-lm knows Qwen3.5's language model only by the name of the whole.
+    kind = re.sub(r"(qwen3_5.*)_text", r"\1", load_config(path)["model_type"])
+    return partial(_score, load_model(path, model_config={"model_type": kind})[0])
+
+
+def _score(model: Any, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator[np.ndarray]:
+    forced = iter(tokens)
+    for _, logprobs in generate_step(
+        mx.array(prompt),
+        model,
+        max_tokens=len(tokens),
+        sampler=lambda _: mx.array([next(forced, 0)]),
+        # In 16 bits, the subtraction that normalises them would round once more.
+        logits_processors=[lambda _, logits: logits.astype(mx.float32)],
+    ):
+        yield np.array(logprobs)

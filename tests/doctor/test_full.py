@@ -1,0 +1,82 @@
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from pxd.doctor.findings import Finding
+from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
+from pxd.doctor.full.model_check import GREEDY, ModelCheck
+from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny
+from pxd.doctor.full.report import examine_fully
+from pxd.engine.sampling import gumbel_noise
+from pxd.identity import NodeState, write_state
+from pxd.models.errors import ModelError
+from pxd.settings import DataFiles
+
+
+def test_a_token_is_judged_by_how_much_the_engine_prefers_another() -> None:
+    logits = np.concatenate([[0, -0.01], np.linspace(-2, -4, 98)]).astype(np.float32)
+    greedy = compare(Completion(tokens=[0, 1, 2]), [logits] * 3, [])
+    assert greedy.gaps == pytest.approx([0, 0.01, 2], abs=1e-5)
+    flat = np.linspace(0, -0.1, TOP_K, dtype=np.float32)
+    logits = np.concatenate([flat[:-1], [-9, -20]])
+    tokens = [int(np.argmax(logits + gumbel_noise(3, 1 + n, len(logits)))) for n in range(8)]
+    for seed, is_right in ((3, True), (4, False)):
+        sampled = compare(Completion(prompt=[0], tokens=tokens, seed=seed), [logits] * 8, [])
+        assert (max(sampled.gaps) < 1) == is_right
+
+
+def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:
+    files, path = DataFiles(tmp_path), write_tiny(HYBRID, 2, "llama.cpp", tmp_path).path
+    write_state(files.state, NodeState(local_sources={"Mine": str(path)}))
+    assert find_on_disk("mine", files).path == path
+    with pytest.raises(ModelError, match="pxd pull"):
+        find_on_disk("nobody/nothing", files)
+
+
+def test_there_is_a_report_without_paths_if_nothing_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (python := tmp_path / "python").write_text("#!/bin/sh\necho no driver in /home/jo/x.so\n")
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    report = examine_fully(None, "mlx", lambda _: None)
+    assert [(each.check, each.text) for each in report.findings if each.level == "problem"] == [
+        (f"MLX, {model}", "whole, loading: the node ended: no driver in PATH")
+        for model in ("demo", "hybrid")
+    ]
+
+
+@pytest.mark.slow
+def test_a_private_node_agrees_with_the_engine_alone(tmp_path: Path) -> None:
+    findings: list[Finding] = []
+    model = write_tiny(HYBRID, 2, "llama.cpp", tmp_path)
+    check = ModelCheck(model, "llama.cpp", tmp_path, findings, lambda _: None)
+    assert check.passes_whole(GREEDY), findings
+    assert "of 72 tokens as on llama.cpp alone" in findings[-1].text
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("is_wrong", [False, True], ids=["right", "wrong"])
+@pytest.mark.parametrize("kind", ["llama.cpp", "mlx", "torch"])
+def test_the_whole_command_finds_a_wrong_layer_and_nothing_else(kind: str, is_wrong: bool) -> None:
+    code = (
+        "from pxd.doctor.full import requests; requests.LONG_PROMPT = 700; "
+        "from pxd.cli.main import main; main()"
+    )
+    fault = {"PYTHONPATH": str(Path(__file__).with_name("wrong_layer"))} if is_wrong else {}
+    done = subprocess.run(
+        [sys.executable, "-c", code, "doctor", "--full", "--json", "--executor", kind],
+        env=os.environ | fault,
+        capture_output=True,
+        check=False,
+    )
+    texts = [each["text"] for each in json.loads(done.stdout)["findings"]]
+    assert done.returncode == is_wrong, texts
+    places = [text.split(" on:")[0].split("from ")[1] for text in texts if "the fault" in text]
+    assert places == ["layer 3", "layers 3–4"] * is_wrong

@@ -1,0 +1,44 @@
+"""With this directory in PYTHONPATH, executors run a model whose third layer differs from the
+file's: the weights of its first norm are a quarter larger."""
+
+import sys
+
+if "pxd.executors.worker" in sys.orig_argv:
+    import shutil
+    import tempfile
+    from pathlib import Path
+    from typing import Any
+
+    import msgspec
+    import numpy as np
+
+    from pxd.executors.backends import Backend
+    from pxd.process.scratch import own_directory
+    from pxd.weights import gguf, safetensors
+    from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
+
+    def spoil(file: Path) -> None:
+        if file.suffix == ".gguf":
+            if tensor := gguf.read_header(file).tensors.get("blk.2.attn_norm.weight"):
+                np.memmap(file, np.float32, "r+", tensor.offset, tensor.shape)[:] *= 1.25
+            return
+        header = safetensors.read_header(file)
+        if info := header.get("model.layers.2.input_layernorm.weight"):
+            start = safetensors.data_offset(header, file.stat().st_size) + info.data_offsets[0]
+            stored = np.memmap(file, NUMPY_DTYPES[info.dtype], "r+", start, info.shape)
+            values = to_float32(stored)
+            values += 0.25 * np.maximum(values, 1)  # The hybrid's norms add 1 to their weights.
+            stored[:] = values if info.dtype == "F32" else to_bfloat16(values)
+
+    def load(self: Backend, part: str, original: Any = Backend._load) -> Any:
+        function = original(self, part)
+
+        def load_runner(spec: Any, progress: Any) -> Any:
+            copy = Path(tempfile.mkdtemp(dir=own_directory()), "model")
+            shutil.copytree(spec.path, copy)
+            spoil(next(copy.glob("model*")))
+            return function(msgspec.structs.replace(spec, path=str(copy), fingerprint=""), progress)
+
+        return load_runner if part == "loader:load_runner" else function
+
+    Backend._load = load  # type: ignore[method-assign]
