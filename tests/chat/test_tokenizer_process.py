@@ -130,6 +130,7 @@ def tokenizers() -> list[psutil.Process]:
     return [child for child in children if "pxd.chat.chat_worker" in child.cmdline()]
 
 
+@pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has it from Python 3.13 on")
 async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:

@@ -1,6 +1,7 @@
 """One daemon with two devices answers as mlx-lm does, also if one of its executors is killed."""
 
 import json
+import sys
 from pathlib import Path
 
 import httpx
@@ -14,6 +15,7 @@ from .test_token_identity import MAX_TOKENS, QUESTIONS, reference
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="MLX computes on the one GPU there")
 def test_two_devices_of_one_node_give_the_tokens_of_one(tmp_path: Path) -> None:
     options = ("--model", "demo", "--devices", "cpu,cpu", "--max-layers", "4")
     with cluster(tmp_path, ["box"], *options, ready=serving_on(2)) as [box]:
