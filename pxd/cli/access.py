@@ -5,15 +5,7 @@ from typing import Annotated
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import (
-    DataDir,
-    Json,
-    Node,
-    UsageError,
-    duration_option,
-    say,
-    with_examples,
-)
+from pxd.cli.options import DataDir, Json, Node, UsageError, duration_option, say, with_examples
 from pxd.views.formats import clean, plural, seconds
 from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 

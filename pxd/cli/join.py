@@ -123,8 +123,6 @@ def _ticket(code: str, at: tuple[str, int] | None) -> str:
             ticket, false = trio.run(find_ticket, code, at)
         except NoTicket as error:
             fail(f"could not join: {error}")
-        except KeyboardInterrupt:
-            raise typer.Exit(130) from None
     for host in false:
         print(f"pxd: warning: {host} falsely claimed to have issued this code", file=sys.stderr)
     return ticket

@@ -26,13 +26,7 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles, NoHome
-from pxd.views.agents import (
-    AGENTS,
-    NO_KEY,
-    AgentTarget,
-    context_warning,
-    loaded_for_agents,
-)
+from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, context_warning, loaded_for_agents
 from pxd.views.formats import clean, clean_output, listed
 from pxd.views.operation_types import SharingStatus
 from pxd.views.status_types import ModelView

@@ -5,15 +5,7 @@ from typing import Annotated
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import (
-    CommandError,
-    DataDir,
-    Json,
-    Node,
-    UsageError,
-    say,
-    with_examples,
-)
+from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, say, with_examples
 from pxd.settings import data_dir_option
 from pxd.views.operation_types import SharingStatus
 from pxd.views.sharing import sharing_sentences

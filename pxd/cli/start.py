@@ -376,28 +376,24 @@ def _run(settings: Settings) -> None:
     keep_caches_below(settings.data_dir)
     open_files.raise_limit()
     log_output.set_up(settings.log_level)
+    import trio
+
+    from pxd import run_daemon
+    from pxd.identity import IdentityError
+
     try:
-        import trio
+        again = trio.run(partial(run_daemon.run, settings, started=partial(_started, settings)))
+        if again:
+            from pxd.p2p.address.address_book import has_met_others
 
-        from pxd import run_daemon
-        from pxd.identity import IdentityError
-
-        try:
-            again = trio.run(partial(run_daemon.run, settings, started=partial(_started, settings)))
-            if again:
-                from pxd.p2p.address.address_book import has_met_others
-
-                # Once it has joined, it remembers the cluster, which may have another key by now.
-                has_joined = has_met_others(settings.files.peers)
-                self_restart.replace_process(None if has_joined else settings.join)
-        except (IdentityError, StartupError) as error:
-            log_output.log_fatal(f"the node cannot start: {error}")
-            fail(str(error))
-        except Exception as error:  # noqa: BLE001 - it is printed, and the process ends
-            log_output.log_fatal(CRASHED, error)
-            traceback.print_exception(error)
-            # `pxd start --detach` shows the last line, and that of a group's trace is only dashes.
-            fail(f"{CRASHED}: {_first_cause(error)}")
-    except KeyboardInterrupt:
-        # Ctrl-C came before the daemon handled signals.
-        raise typer.Exit(130) from None
+            # Once it has joined, it remembers the cluster, which may have another key by now.
+            has_joined = has_met_others(settings.files.peers)
+            self_restart.replace_process(None if has_joined else settings.join)
+    except (IdentityError, StartupError) as error:
+        log_output.log_fatal(f"the node cannot start: {error}")
+        fail(str(error))
+    except Exception as error:  # noqa: BLE001 - it is printed, and the process ends
+        log_output.log_fatal(CRASHED, error)
+        traceback.print_exception(error)
+        # `pxd start --detach` shows the last line, and that of a group's trace is only dashes.
+        fail(f"{CRASHED}: {_first_cause(error)}")

@@ -40,7 +40,9 @@ def print_session(server: ChatServer, options: BenchOptions) -> int:
         limit = trio.run(server_context, warm, options.timeout)
         context = min(filter(None, (limit, options.context, MAX_SESSION_CONTEXT)))
         if context < MIN_SESSION_CONTEXT:
-            raise CommandError(f"the server's context of {context:,} is too small for a session")
+            raise CommandError(
+                f"the server's context ({context:,} tokens) is too small for --agent"
+            )
         try:
             trio.run(replay)
         except RequestFailed as error:

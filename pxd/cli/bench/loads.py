@@ -15,12 +15,7 @@ from pxd.bench.standard_loads import run_standard_loads
 from pxd.bench.timed_request import BenchRequest
 from pxd.bench.warm_up import WarmServer
 from pxd.cli import progress
-from pxd.cli.bench.options import (
-    DURATION_S,
-    OUTPUT_TOKENS,
-    PROMPT_TOKENS,
-    BenchOptions,
-)
+from pxd.cli.bench.options import DURATION_S, OUTPUT_TOKENS, PROMPT_TOKENS, BenchOptions
 
 INTERRUPTED = 130
 

@@ -15,10 +15,7 @@ from pxd.bench.timed_request import BenchRequest
 from pxd.cli import output, progress
 from pxd.cli.bench.agent import print_session
 from pxd.cli.bench.loads import INTERRUPTED, measure
-from pxd.cli.bench.options import (
-    CONVERSATION_OUTPUT_TOKENS,
-    BenchOptions,
-)
+from pxd.cli.bench.options import CONVERSATION_OUTPUT_TOKENS, BenchOptions
 from pxd.cli.bench.server import find_server, wait_until_warm
 from pxd.cli.options import UsageError, print_json
 from pxd.process import open_files

@@ -179,10 +179,7 @@ def _talk(
 
         ChatSession(conversation, data_dir, first).run()
         return
-    try:
-        _say(conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    _say(conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
     if conversation.is_verbose:
         _note(conversation.summary.in_full())
     elif sys.stdout.isatty():
