@@ -28,8 +28,8 @@ from pxd.settings import (
 
 HELP = with_examples(
     "Run diagnostics on this machine and its connections, and suggest fixes: reachability, "
-    "multicast, and mismatched keys, versions or model files. Takes up to ten seconds. Without a "
-    "daemon, it checks only the machine. Exit code 0: no problem; 1: there is one.",
+    "multicast, and mismatched keys, versions or model files. Takes up to ten seconds. If no "
+    "node is running, it checks only the machine. Exits with 1 if it finds a problem.",
     ("pxd doctor", "this machine's node"),
     ("pxd doctor --data-dir DIR", "another node on this machine"),
     ("pxd doctor --full > report.txt", "prove that this machine computes right; to share"),
@@ -60,11 +60,11 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
     try:
         return Client(node, data_dir).control("doctor", DoctorReport)
     except DaemonUnreachable:
-        text = f"the daemon (process {found.pid}) runs, but does not answer at {found.url}"
+        text = f"the node (process {found.pid}) is running but does not respond at {found.url}"
         directory = data_dir or data_dir_of_environment()
         remedy = (
-            "is it stopped or the machine overloaded? If this lasts, end the process and start "
-            f"it again:\nkill {found.pid}\npxd start{data_dir_option(directory)}"
+            "it may be suspended, or the machine overloaded. If this continues, kill it and "
+            f"start it again:\nkill {found.pid}\npxd start{data_dir_option(directory)}"
         )
         return _without_daemon(directory, problem("daemon", text, remedy), silent=True)
 

@@ -22,7 +22,7 @@ def show(report: DoctorReport) -> None:
 
 
 def _heading(report: DoctorReport) -> Text:
-    alone = "" if report.daemon else "  no daemon: only this machine was checked"
+    alone = "" if report.daemon else "  no node responded; checked only this machine"
     return Text.assemble(
         ("pxd doctor", f"bold {BLUE}"),
         (f"  {clean(report.node)}", "bold"),

@@ -108,7 +108,7 @@ def test_as_a_process_in_a_pipe(server: LiveServer) -> None:
 def test_no_daemon(alone: list[tuple[Path, Finding, bool]], default_instance: Path) -> None:
     result = pxd("doctor")
     assert result.exit_code == 1
-    assert "no daemon: only this machine was checked" in result.stdout
+    assert "checked only this machine" in result.stdout
     [(directory, first, silent)] = alone
     assert (directory, silent) == (default_instance, False)
     assert first.level == "problem"
@@ -134,7 +134,7 @@ def test_a_daemon_that_hangs(
         assert pxd("doctor").exit_code == 1
     [(_, first, silent)] = alone
     assert silent
-    assert f"process {os.getpid()}) runs, but does not answer" in first.text
+    assert f"process {os.getpid()}) is running but does not respond" in first.text
     assert f"kill {os.getpid()}" in first.remedy.splitlines()
 
 
