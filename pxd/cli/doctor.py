@@ -32,8 +32,8 @@ HELP = with_examples(
     "node is running, it checks only the machine. Exits with 1 if it finds a problem.",
     ("pxd doctor", "this machine's node"),
     ("pxd doctor --data-dir DIR", "another node on this machine"),
-    ("pxd doctor --full > report.txt", "prove that this machine computes right; to share"),
-    ("pxd doctor --full qwen3:8b", "the same with a model that is on its disk"),
+    ("pxd doctor --full > report.txt", "check output and speed, and write a shareable report"),
+    ("pxd doctor --full qwen3:8b", "the same, with a pulled model"),
     ("pxd doctor --json", "machine-readable output"),
 )
 
@@ -92,21 +92,23 @@ def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> D
 def doctor(
     model: Annotated[
         str | None,
-        typer.Argument(metavar="[MODEL]", help="With --full, check this instead of tiny models."),
+        typer.Argument(metavar="MODEL", help="With --full, test this model instead of tiny ones."),
     ] = None,
     full: Annotated[
         bool,
         typer.Option(
             "--full",
-            help="Instead, serve tiny models on each executor, whole and in two stages, and "
-            "compare tokens and speed with the engine alone. Takes minutes, downloads nothing, and "
-            "leaves a running node as it is. The report has no names, addresses or paths.",
+            help="Run tiny models on each backend, whole and split in two, and compare their "
+            "output and speed with the backend on its own. Takes a few minutes, downloads "
+            "nothing, and does not affect a running node. The report contains no names, "
+            "addresses or paths.",
         ),
     ] = False,
     executor: Annotated[
         ExecutorChoice,
         typer.Option(
-            help="With --full, check only this one. auto is all, and for MODEL a node's choice."
+            help="With --full, test only this backend. auto tests all of them, or the one a node "
+            "would use for MODEL."
         ),
     ] = "auto",
     node: Node = None,
@@ -114,9 +116,9 @@ def doctor(
     as_json: Json = False,
 ) -> None:
     if not full and (model or executor != "auto"):
-        raise UsageError("a model and --executor go with --full")
+        raise UsageError("MODEL and --executor need --full")
     if full and node:
-        raise UsageError("--full checks this machine: leave out --node")
+        raise UsageError("--full cannot be used with --node")
     try:
         if full:
             report = _examine_fully(model, executor, data_dir)
