@@ -30,6 +30,7 @@ def main(module: str) -> None:
         patches.postpone_vlm()
         for package in patches.VISION_PACKAGES:
             patches.import_vision_package(package)
+        patches.import_drafters()
     elif ".sglang." in module:
         import_module("pxd.executors.sglang.architectures").import_sglang()
     declared = [*map(Patch, getattr(patches, "PRIVATE_NAMES", ()))]

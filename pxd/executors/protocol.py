@@ -82,6 +82,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""  # which the directory's `ModelDescription` must have, unless empty
     variant: ModelVariant = DEFAULT_VARIANT
     kv_bytes: int = 0  # for the KV caches of all requests together
+    has_mtp_memory: bool = True  # the plan has counted the MTP head
     host_layers: int = 0  # how many of the first layers keep their routed experts on the host
     working_bytes: int = 0  # for one step, beside weights and KV; 0 sets no limit
     memory_limit: int = 0  # for the device's allocator, where it has one; 0 sets none

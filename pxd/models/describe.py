@@ -4,6 +4,7 @@ Also works with only config.json and the index; byte counts are then estimates.
 """
 
 import hashlib
+import logging
 import os
 import re
 from collections import defaultdict
@@ -17,7 +18,8 @@ import msgspec
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import MMPROJ, is_gguf, read_model, weight_files
+from pxd.models.families.table import family_of
+from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model, weight_files
 from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.rope_scaling import Yarn
 from pxd.models.stamps import cached_by_files
@@ -36,6 +38,8 @@ from pxd.planning.cost.tensors import (
 from pxd.planning.cost.vision import vision_weights
 from pxd.weights import gguf
 from pxd.weights.safetensors import TensorInfo, read_header
+
+log = logging.getLogger("pxd.models")
 
 INDEX_NAME = "model.safetensors.index.json"
 MAX_INDEX_BYTES = 256 << 20
@@ -133,6 +137,17 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
             return frozenset(tensor for tensor, file in self.shards.items() if file == MMPROJ)
         return frozenset(filter(VISION.search, self.shards))
 
+    @property
+    def mtp_tensors(self) -> frozenset[str]:
+        """Names of the tensors of an MTP head that MLX runs."""
+        if self.format == "gguf" or not family_of(self.architecture).has_mlx_drafter:
+            return frozenset()
+        return frozenset(
+            tensor
+            for tensor in self.shards
+            if "mtp." in tensor or layer_number(tensor, self.layer_prefix) == self.layers
+        )
+
     def has_data(self, tensors: frozenset[str]) -> bool:
         """Whether all of these tensors are here."""
         files = {self.shards[tensor] for tensor in tensors}
@@ -149,6 +164,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
             return tuple(sorted({self.shards[tensor] for tensor in tensors}))
         ends = start == 0 or end == self.layers
         wanted = {self.shards[each] for each in self.vision_tensors if vision and start == 0}
+        wanted |= {self.shards[each] for each in self.mtp_tensors if end == self.layers}
         for tensor, file in self.shards.items():
             layer = self.layer_of(tensor)
             if layer is None:
@@ -167,15 +183,17 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         """
         end = self.layers if end is None else end
         first, last = start == 0, end == self.layers
-        wanted = set(self.vision_tensors if vision and first else ())
+        mtp = self.mtp_tensors if last else ()
+        wanted = {*(self.vision_tensors if vision and first else ()), *mtp}
         from_gguf = self.format == "gguf"
-        has_mtp = f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards  # It embeds tokens.
+        # An MTP head embeds tokens.
+        has_mtp = bool(mtp) or f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
         for tensor, file in self.shards.items():
             number = layer_number(tensor, self.layer_prefix)
             if file == MMPROJ:
                 needed = False
             elif number is not None:
-                # Layers after the last one are for drafting. Only llama.cpp loads them.
+                # Layers after the last one are for drafting. MLX takes only `mtp`.
                 needed = start <= number < end or (from_gguf and last and number >= end)
             elif EMBEDDING.search(tensor):
                 needed = first or (last and (self.may_tie or has_mtp))
@@ -206,6 +224,9 @@ def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
     if missing and not to_plan and not _is_filled(directory):
         raise ModelError(f"{directory} lacks {_listed(missing)}: copy the rest of the model there")
     tensors = {tensor: headers[file][tensor] for tensor, file in shards.items() if file in headers}
+    layout = _layout(config, index, tensors)
+    if head := _read_mtp_head(directory):
+        headers[MTP_HEAD], shards = head, dict.fromkeys(head, MTP_HEAD) | shards
     prefix, layers = find_layers(shards, config.layers)
     if layers is None:
         raise ModelError("neither config.json nor the tensors' names show the number of layers")
@@ -234,13 +255,22 @@ def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
         eos=config.eos,
         dtype=config.dtype,
         upcast=config.upcast,
-        fingerprint=_layout(config, index, tensors) + _contents(directory, shards, headers),
+        fingerprint=layout + _contents(directory, shards, headers),
         layer_prefix=prefix,
         shards=shards,
         exact=not missing,
         missing=missing,
         absent=_absent(directory, headers),
     )
+
+
+def _read_mtp_head(directory: Path) -> dict[str, TensorInfo]:
+    try:
+        head = read_header(directory / MTP_HEAD) if (directory / MTP_HEAD).is_file() else {}
+    except ModelError as error:
+        log.warning("the MTP head is left out: %s", error)
+        return {}
+    return head if all(name.startswith("mtp.") for name in head) else {}
 
 
 def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:

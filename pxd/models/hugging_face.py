@@ -19,11 +19,12 @@ from pxd.models.containment import check_directory
 from pxd.models.describe import describe_files, indexed_files, missing_numbered
 from pxd.models.disk_space import IN_HUB_CACHE, reserve_disk
 from pxd.models.errors import ModelError, NoSuchModel
-from pxd.models.hub_cache import cache_root, repository_directory, with_receipts
+from pxd.models.hub_cache import cache_root, delete_downloads, repository_directory, with_receipts
 from pxd.models.hub_download import Progress, download, sizes_of
 from pxd.models.integrity import damaged_metadata, discard_blob, is_damaged_blob
 from pxd.models.local_models import DEFAULT_QUANTIZATION, choose_projectors, is_model, part_names
 from pxd.models.manifest import METADATA
+from pxd.models.mtp_repository import add_head, check_head, head_repositories
 from pxd.models.running_downloads import tracked
 from pxd.settings import GGUF
 
@@ -139,8 +140,30 @@ def fetch_layers(
     if wanted:
         with _hub_errors(name):
             _fetch_files(name, directory.name, wanted, progress)
+        if last == model_files.layers:
+            fetch_mtp_head(name, directory)
     progress(1.0)
     return directory
+
+
+def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: None) -> None:
+    """Add the MTP head to a snapshot, if the hub has it as a repository of its own. Models run
+    without one, so a failure is only logged."""
+    for repository in head_repositories(name, directory):
+        try:
+            try:
+                head = fetch_files(repository, ["config.json"])
+                check_head(head, directory)
+                with _hub_errors(repository):
+                    [file] = _fetch_files(repository, head.name, ["model.safetensors"], progress)
+                add_head(file, name, directory)
+            finally:
+                delete_downloads(repository)  # or it would be listed as a model
+        except NoSuchModel:
+            continue
+        except (ModelError, OSError) as error:
+            log.warning("%s stays without the MTP head in %s: %s", name, repository, error)
+        return
 
 
 def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:

@@ -28,7 +28,7 @@ from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_o
 from pxd.models.containment import is_linked
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ChecksumError, ModelError
-from pxd.models.gguf.directory import is_gguf, weight_files
+from pxd.models.gguf.directory import MTP_HEAD, is_gguf, weight_files
 from pxd.models.manifest import metadata_files
 from pxd.models.stamps import FileStamp, VerifiedMark, cached_by_files, file_stamp
 from pxd.settings import GGUF
@@ -75,7 +75,8 @@ def _begins_with(path: Path, size: int, digest: bytes) -> bool:
     try:
         with path.open("rb") as file:
             length = os.fstat(file.fileno()).st_size
-            fits = size <= length if path.suffix in (".safetensors", GGUF) else size == length
+            has_tensors = path.suffix in (".safetensors", GGUF) or path.name == MTP_HEAD
+            fits = size <= length if has_tensors else size == length
             return fits and digest_of(file.read(max(size, 0))) == digest
     except (OSError, ValueError):
         return False

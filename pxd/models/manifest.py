@@ -43,7 +43,7 @@ FileName = Annotated[str, msgspec.Meta(pattern=rf"\A{_NAME}\Z")]
 MetadataName = Annotated[
     str, msgspec.Meta(pattern=rf"\A({_NAME}\.(json|jinja|txt|model|tiktoken)|{_DENSE})\Z")
 ]
-WeightsName = Annotated[str, msgspec.Meta(pattern=rf"\A({_WEIGHTS}|mmproj\.gguf)\Z")]
+WeightsName = Annotated[str, msgspec.Meta(pattern=rf"\A({_WEIGHTS}|mmproj\.gguf|mtp\.head)\Z")]
 Fingerprint = Annotated[str, msgspec.Meta(max_length=128)]
 Run = tuple[Count, Annotated[int, msgspec.Meta(ge=1, lt=1 << 48)]]
 

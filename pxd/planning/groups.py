@@ -107,5 +107,6 @@ def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
         experts=(),
         lm_head_bytes=part(model.lm_head_bytes) if sharding.divides_lm_head else lm_head,
         tied=model.tied and not sharding.divides_lm_head,
+        mtp_bytes=0,
         vision=None if shard.rank else model.vision,
     )

@@ -246,6 +246,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
 
     def ends_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
         """Bytes beside the layers on a node that has these ends of the model."""
+        embedding |= lm_head and self.mtp_bytes > 0 and not self.gguf  # The head embeds tokens.
         if embedding and lm_head and self.tied:
             return max(self.embedding_bytes, self.lm_head_bytes) + self.mtp_bytes
         return embedding * self.embedding_bytes + lm_head * (self.lm_head_bytes + self.mtp_bytes)

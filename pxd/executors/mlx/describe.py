@@ -12,6 +12,7 @@ from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import example_caches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.loader import check_weights
+from pxd.executors.mlx.mtp_head import mtp_bytes
 from pxd.executors.mlx.quantized_kv import quantize_kv
 from pxd.executors.mlx.sharding import describe_sharding
 from pxd.executors.mlx.skeleton import make_skeleton
@@ -82,6 +83,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     return msgspec.structs.replace(
         description,
+        mtp_bytes=mtp_bytes(path, model_files, model, dtype) if model_files.mtp_tensors else 0,
         why_no_images=why_no_images[:MAX_REASON],
         sharding=describe_sharding(model, model_files, config),
     )

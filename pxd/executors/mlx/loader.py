@@ -22,13 +22,14 @@ from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.engine.capabilities import Capabilities
-from pxd.executors.fast_paths import record_fast_path
+from pxd.executors.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.measure import check_device, free_memory, wired_limit
+from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.executors.mlx.quantized_kv import quantize_kv
 from pxd.executors.mlx.repack import convert, format_of
 from pxd.executors.mlx.runner import MlxRunner
@@ -94,6 +95,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
         images, encoder = _load_vision(spec, model_files, stage, dtype)
     batch_decodes = supports_batches(stage, dtype)
     can_rollback = layout_of(stage, dtype) is not None and supports_speculation(stage, dtype)
+    has_mtp = can_rollback and stage.last and group is None and model_files.mtp_tensors
+    mtp_head = _load_mtp_head(spec, model_files, stage, dtype) if has_mtp else None
     mx.clear_cache()
     if spec.variant.kv_bits == 8:
         quantize_kv(stage, dtype)  # after validation, which would take its rounding for errors
@@ -109,7 +112,26 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
         batch_decodes=batch_decodes,
         images=images,
         encoder=encoder,
+        mtp_head=mtp_head,
     )
+
+
+def _load_mtp_head(
+    spec: LoadSpec, model_files: ModelFiles, stage: MlxStage, dtype: mx.Dtype
+) -> MlxMtpHead | None:
+    """None if it does not fit, or fails its first pass."""
+    head = None
+
+    def run() -> None:
+        nonlocal head
+        head = MlxMtpHead(Path(spec.path), model_files, stage.model, dtype)
+        if not spec.has_mtp_memory:
+            raise ExecutorError("the plan has set no memory aside for it")
+        embeddings = 0 if stage.first or model_files.tied else model_files.embedding_bytes
+        check_fits(head.nbytes() + embeddings + spec.working_bytes, free_memory(), _advice())
+        head.load()
+
+    return head if try_fast_path("mtp", run) else None
 
 
 def _load_vision(

@@ -17,6 +17,7 @@ CHECKED_ON = {"mlx": ("0.32.4",), "mlx-lm": ("0.32.2",), "mlx-vlm": ("0.8.6",)}
 PRIVATE_NAMES = (
     "mlx_lm.models.cache:RotatingKVCache._temporal_order",
     "mlx_lm.utils:_get_classes",
+    "mlx_vlm.speculative.drafters.mtp_base:AutoregressiveMTPDraftModel._forward_tokens",
 )
 
 _VLM = "mlx_vlm.models"
@@ -79,6 +80,16 @@ def postpone_vlm() -> None:
     """These would import code for audio, video and drafting, and packages that pxd leaves out."""
     postpone("mlx_vlm")
     postpone("mlx_vlm.speculative")
+
+
+def import_drafters() -> Any:
+    """Import mlx-vlm's `mtp_split`, without other drafters, and without Qwen's processors."""
+    postpone("mlx_vlm.speculative.drafters")
+    postpone(f"{_VLM}.qwen3_vl", processing_qwen3_vl=None)
+    postpone(f"{_VLM}.qwen3_5")
+    postpone(f"{_VLM}.qwen3_5_moe")
+    import_module("mlx_vlm._generation_stream")  # Drafters would get it by running the package.
+    return import_module("mlx_vlm.speculative.drafters.mtp_split")
 
 
 def import_vision_package(package: str) -> Any:

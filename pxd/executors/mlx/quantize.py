@@ -6,6 +6,7 @@ without pxd's checks.
 
 import gc
 import json
+import logging
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +28,7 @@ from mlx_lm.utils import (
 from pxd.chat.tokenizer_settings import safe_options
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
+from pxd.executors.mlx.mtp_head import load_drafter
 from pxd.executors.mlx.multimodal_models import Weights, mlx_lm_classes
 from pxd.executors.model_files import vision_to_run
 from pxd.executors.protocol import ExecutorError
@@ -39,6 +41,8 @@ from pxd.models.model_store import make_empty
 from pxd.models.template_files import JINJA, PROCESSOR_TEMPLATE, read_templates, write_templates
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, is_vision_tensor
 from pxd.wire import DEFAULT_VARIANT
+
+log = logging.getLogger("pxd.executors.mlx")
 
 SHARD_GIB = 1
 """The max size of a file of the copy, which is in memory until it is written."""
@@ -96,6 +100,7 @@ def _prepare(source: Path, target: Path, bits: int) -> tuple[list[Weights], int]
     model, config = quantize_model(model, config, None, bits)
     if not any(hasattr(module, "bits") for module in model.modules()):
         raise ModelError(f"no matrix of {source} can be quantised: MLX needs rows in groups of 64")
+    head = _mtp_weights(source, model_files, model, bits) if model_files.mtp_tensors else {}
     make_empty(target)
     has_vision = bool(vision) or "vision_tower" in getattr(model, "model", {})
     save_config(config, target / "config.json", keep_vision_config=has_vision)
@@ -107,7 +112,7 @@ def _prepare(source: Path, target: Path, bits: int) -> tuple[list[Weights], int]
     if read_templates(source, for_images=True) != templates:
         (target / JINJA).unlink(missing_ok=True)  # It would override the processor's.
     write_templates(target, templates)
-    return make_shards(_flat(model) | vision, SHARD_GIB), largest_parameter
+    return make_shards(_flat(model) | vision | head, SHARD_GIB), largest_parameter
 
 
 def _vision_weights(source: Path, model_files: ModelFiles) -> Weights:
@@ -119,6 +124,16 @@ def _vision_weights(source: Path, model_files: ModelFiles) -> Weights:
     }
     shards = sorted(model_files.shards.items())
     return {name: files[file][name] for name, file in shards if is_vision_tensor(name)}
+
+
+def _mtp_weights(source: Path, model_files: ModelFiles, model: nn.Module, bits: int) -> Weights:
+    try:
+        drafter = load_drafter(source, model_files, model, getattr(mx, model_files.dtype))
+    except ExecutorError as error:
+        log.warning("the copy has no MTP head: %s", error)
+        return {}
+    quantize_model(drafter, {}, None, bits)
+    return {f"mtp.{name}": weight for name, weight in _flat(drafter).items()}
 
 
 def _flat(model: nn.Module) -> Weights:

@@ -12,6 +12,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.measure import wired_limit
+from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.executors.mlx.ops import MlxOps
 from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
 from pxd.executors.mlx.request_caches import grow_by_blocks
@@ -41,9 +42,10 @@ class MlxRunner:
         batch_decodes: bool,
         images: ImageEffects | None = None,
         encoder: MlxVisionEncoder | None = None,
+        mtp_head: MlxMtpHead | None = None,
     ) -> None:
         """A stage that takes images has `images`, and if it is the first, an `encoder`."""
-        self._images, self._encoder = images, encoder
+        self._images, self._encoder, self._mtp_head = images, encoder, mtp_head
         self.stage, self.kv_cache, self.ops = stage, kv_cache, MlxOps()
         self.config = RunnerConfig(
             first=stage.first,
@@ -54,6 +56,7 @@ class MlxRunner:
             needs_heartbeat=wired_limit() > 0,
             takes_images=images is not None,
             encode_image=encoder.encode if encoder is not None else None,
+            mtp_head=mtp_head,
         )
         self.batch_decodes = batch_decodes
         self._weight_bytes = _weight_bytes(stage)
@@ -139,6 +142,8 @@ class MlxRunner:
         if self.stage.last and values is not None and len(values) > len(batch.logits_indices):
             # Samples began within an image, which ran as a whole.
             values = values[mx.array(np.searchsorted(sorted(token_indices), batch.logits_indices))]
+        if batch.for_mtp:
+            return ForwardOutput(values, mtp_hidden=mx.concatenate(normed[0]) if normed else None)
         return ForwardOutput(
             values, {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()}
         )
@@ -180,16 +185,19 @@ class MlxRunner:
     def _run_alone(
         self, inputs: mx.array, chunk: RowChunk, caches: Caches, batch: ForwardBatch
     ) -> tuple[mx.array, mx.array | None]:
-        """Return the output ``(tokens, width)``, and float32 hidden states for pooling, if needed.
+        """Return the output ``(tokens, width)``, and float32 hidden states for pooling or MTP.
 
         On a CPU, MLX 0.32.4 gave the same bits for draft tokens as for single steps, in bfloat16
         and float32. Other kernels may sum in another order, which can decide a near tie.
         """
         own = inputs[chunk.start : chunk.end][None]
         grow_by_blocks(caches, chunk.end - chunk.start)
-        if chunk.request not in batch.pooled:
+        if batch.for_mtp and self._mtp_head is not None:
+            output, normed = self._mtp_head.forward_stage(self.stage, own, caches)
+        elif chunk.request in batch.pooled:
+            output, normed = self.stage.forward_normed(own, caches)
+        else:
             return self.stage.forward(own, caches)[0], None
-        output, normed = self.stage.forward_normed(own, caches)
         return output[0], None if normed is None else normed[0].astype(mx.float32)
 
     def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:

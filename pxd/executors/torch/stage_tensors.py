@@ -20,6 +20,7 @@ from pxd.executors.torch.repack import (
 )
 from pxd.models.chunks import journal_path
 from pxd.models.describe import ModelFiles
+from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.vision import is_vision_tensor
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.safetensors import data_offset, read_header
@@ -62,7 +63,7 @@ class StageTensors:
         self._done, self._total = 0, sum(model_files.layer_bytes[start:end]) or 1
         stored: dict[str, LazyTensor] = {}
         kinds: Counter[str] = Counter()
-        for name in sorted({*model_files.shards.values()} - {*model_files.missing}):
+        for name in sorted({*model_files.shards.values()} - {*model_files.missing, MTP_HEAD}):
             file = _File(directory / name)
             for tensor in sorted(file.header):
                 if is_vision_tensor(tensor) and not vision:

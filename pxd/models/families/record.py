@@ -61,6 +61,8 @@ class Family(msgspec.Struct, frozen=True, kw_only=True):
     torch_runs: Literal["as listed", "language model", "whole"] = "as listed"
     """What PyTorch builds of a multimodal model: the class that transformers lists for text, the
     language model though it is not listed, or the whole model without its vision encoder."""
+    has_mlx_drafter: bool = False
+    """Whether MLX runs its MTP head, with mlx-vlm's code. Tests compare each with that."""
     indexes_tokens: bool = False
     """Whether its sparse attention chooses single positions, which PyTorch can run. Others choose
     blocks or pooled positions, which validation is too short to notice."""

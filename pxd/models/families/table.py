@@ -22,6 +22,7 @@ _QWEN3_5 = Family(
     vision=VisionTraits(mrope_section=(11, 11, 10), interleaves_mrope=True, on_sglang=True),
     yarn={262_144: _TO_1M},
     sglang=SglangModel("qwen3_5_text", "Qwen3_5ForCausalLM"),
+    has_mlx_drafter=True,
 )
 
 FAMILIES = {
@@ -47,7 +48,9 @@ FAMILIES = {
     "glm4_moe_lite": Family(sglang=SglangModel("glm4_moe_lite", "Glm4MoeLiteForCausalLM")),
     "glm5_next": Family(text_type="glm5_next_text", not_on_torch=f"GLM-5.3 {_ONLY_MLX}"),
     "glm_moe_dsa": Family(
-        not_on_sglang="pxd cannot store the keys of its indexer there", indexes_tokens=True
+        not_on_sglang="pxd cannot store the keys of its indexer there",
+        indexes_tokens=True,
+        has_mlx_drafter=True,
     ),
     "gpt_oss": Family(sglang=SglangModel("gpt_oss", "GptOssForCausalLM", has_windows=True)),
     "idefics3": Family(vision=VisionTraits(), torch_runs="language model"),
@@ -78,7 +81,11 @@ FAMILIES = {
     "qwen3_next": Family(yarn={262_144: _TO_1M}, not_on_sglang=_NO_STAGES),
     "qwen3_vl": _QWEN3_VL,
     "qwen3_vl_moe": _QWEN3_VL,
-    "qwen4_exp": Family(text_type="qwen4_exp_text", not_on_torch=f"Qwen3.8-Flash-Next {_ONLY_MLX}"),
+    "qwen4_exp": Family(
+        text_type="qwen4_exp_text",
+        not_on_torch=f"Qwen3.8-Flash-Next {_ONLY_MLX}",
+        has_mlx_drafter=True,
+    ),
     # Its own processor differs only for videos, and needs num2words for them.
     "smolvlm": Family(vision=VisionTraits(processor="idefics3"), torch_runs="language model"),
 }

@@ -11,6 +11,9 @@ from pxd.weights.gguf import GgufHeader, read_parts
 WEIGHTS = "model*.gguf"
 MMPROJ = "mmproj.gguf"
 """The vision encoder."""
+MTP_HEAD = "mtp.head"
+"""An MTP head from a repository of its own, in safetensors format. It changes no output, so a model
+has the same fingerprint without it. Other programs would take a *.safetensors file for weights."""
 
 
 def is_gguf(directory: Path) -> bool:
@@ -20,7 +23,7 @@ def is_gguf(directory: Path) -> bool:
 
 def weight_files(directory: Path) -> list[Path]:
     """The files with a model's tensors, in either format."""
-    patterns = (WEIGHTS, MMPROJ) if is_gguf(directory) else ("model*.safetensors",)
+    patterns = (WEIGHTS, MMPROJ) if is_gguf(directory) else ("model*.safetensors", MTP_HEAD)
     return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
 
 

@@ -122,6 +122,8 @@ class ModelSource:
             with self.working_on(name) as step:
                 wanted = wanted or await self._meant(name, update=update)
                 path = await self._metadata(name, step, wanted, asked=True)
+                source = await in_thread(self._library.source, name)
+                await in_thread(hugging_face.fetch_mtp_head, source, path, step.downloaded)
         return await in_thread(self._library.identify, name, path)
 
     async def _meant(self, name: str, *, update: bool) -> Revision:

@@ -389,6 +389,7 @@ class Supervisor:
             fingerprint=model.spec.fingerprint,
             variant=model.variant,
             kv_bytes=stage.kv_bytes,
+            has_mtp_memory=model.spec.cost.mtp_bytes > 0,
             host_layers=stage.host_layers,
             working_bytes=working_bytes,
             memory_limit=memory_limit,
