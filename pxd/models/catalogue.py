@@ -219,3 +219,16 @@ def unknown_model_advice(asked: str, names: Collection[str]) -> str:
     words = re.findall(r"[a-z]+|\d[\d.]*b?", without_affixes(asked).rpartition("/")[2].lower())
     found.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
     return "; ".join(found)
+
+
+def other_files(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
+    """Name the pull that gets a model in the other format, which another executor runs."""
+    for entry in catalogue():
+        sources = (entry.name, *(each.id for each in (*entry.gguf, *entry.repositories)))
+        if any(called(source, {model: model}) for source in sources):
+            for other in entry.repositories if is_gguf else entry.gguf:
+                if other.runs_on(node) or other.is_gguf:
+                    return f"`pxd pull {other.id}` gets it for another executor"
+    if is_gguf:
+        return "`pxd pull OWNER/REPO` with its safetensors gets it for another executor"
+    return "`pxd pull OWNER/REPO:Q4_K_M` with a GGUF of it gets it for another executor"

@@ -31,6 +31,7 @@ from pxd.executors.protocol import (
 from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
+from pxd.models.catalogue import other_files
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.integrity import WeightStamps
@@ -40,7 +41,6 @@ from pxd.serving.models.source import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
-from pxd.views.fallbacks import other_files
 from pxd.wire import (
     MAX_REASON,
     NackCode,

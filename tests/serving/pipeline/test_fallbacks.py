@@ -12,8 +12,9 @@ from pxd.cluster.records import Device, FastPath, NodeRecord
 from pxd.executors.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
 from pxd.executors.worker_messages import Suspects
+from pxd.models.catalogue import other_files
 from pxd.serving.requests.generation import GenerationFailed
-from pxd.views.fallbacks import left_out, other_files
+from pxd.views.fallbacks import left_out
 from pxd.wire import NackCode, Step
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.test_executor_trouble import Frail
