@@ -81,7 +81,8 @@ def main(kind: str, model: str, directory: str) -> None:
     )
     score: Score = import_module(f"pxd.executors.{ENGINES[kind][1]}.alone").load(Path(model))
     # A long prompt is read only once if both layouts have continued it alike.
-    alike, comparisons = defaultdict(list), {}
+    alike = defaultdict(list)
+    comparisons: dict[int, Comparison] = {}
     for index, each in enumerate(completions):
         alike[tuple(each.prompt), tuple(each.tokens)].append(index)
     for (prompt, tokens), indices in alike.items():

@@ -73,7 +73,7 @@ class ModelCheck:
     ) -> None:
         """`kind` is as for `pxd start --executor`. `root` is a directory for this kind alone."""
         self._model, self._kind, self._root, self._findings = model, kind, root, findings
-        self._show = lambda doing: show(f"{self._place}: {doing}")
+        self._on_progress = show
         self._options = ["--executor", kind]
         if model.depth:
             self._options += ["--memory", str(TINY_NODE_GIB.get(kind, NODE_GIB))]
@@ -89,6 +89,9 @@ class ModelCheck:
     def _place(self) -> str:
         title = KINDS[self._kind].title if self._kind in KINDS else "pxd"
         return f"{title}, {self._model.name}"
+
+    def _show(self, doing: str) -> None:
+        self._on_progress(f"{self._place}: {doing}")
 
     def _add(self, level: Callable[..., Finding], text: str, *details: str) -> None:
         self._findings.append(level(self._place, text, details=details))

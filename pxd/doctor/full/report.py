@@ -40,7 +40,8 @@ def examine_fully(
         findings.append(problem("executor", "none is installed", "run `pxd update`"))
     try:
         for kind in kinds:
-            findings += _check_memory(kind) or _check(model, kind, findings, show)
+            if _has_memory(kind, findings):
+                _check(model, kind, findings, show)
     except KeyboardInterrupt:
         findings.append(problem("report", "it was interrupted, and is incomplete"))
     return DoctorReport(
@@ -55,7 +56,7 @@ def examine_fully(
 
 def _check(
     model: CheckedModel | None, kind: str, findings: list[Finding], show: Callable[[str], None]
-) -> list[Finding]:
+) -> None:
     try:
         with tempfile.TemporaryDirectory(prefix="pxd-doctor-") as directory:
             root = Path(directory)
@@ -63,16 +64,17 @@ def _check(
             for each in [model] if model else tiny:
                 ModelCheck(each, kind, root, findings, show).run()
     except Exception as error:  # noqa: BLE001 - A report is needed most where nothing works.
-        return [problem(kind, f"the check could not go on: {error!r}")]
-    return []
+        findings.append(problem(kind, f"the check could not go on: {error!r}"))
 
 
-def _check_memory(kind: str) -> list[Finding]:
+def _has_memory(kind: str, findings: list[Finding]) -> bool:
     """A running node must not be pushed into swap. Loading checks the room for weights."""
     needed, free = model_check.NODE_GIB * GIB, hardware.memory_available()
     text = f"not checked: it needs {gib(needed)} of memory, and {gib(free)} are free"
     remedy = "close other programs, or stop a running node with `pxd stop`"
-    return [problem(kind, text, remedy)] if free < needed else []
+    if free < needed:
+        findings.append(problem(kind, text, remedy))
+    return free >= needed
 
 
 def _setup() -> list[Finding]:

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from pxd.bench.prompts import prompt_text, random_words
+from pxd.bench.timed_request import user_message
 from pxd.doctor.full.engine_alone import TOP_K, Completion
 from pxd.doctor.full.models import KNOWN_PROMPT
 from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode
@@ -17,7 +18,7 @@ TOKENS, TOP_LOGPROBS = 24, 8
 LONG_PROMPT, CPU_PROMPT_S = 30_000, 60.0
 BATCH_PROMPTS = (5, 40, 100, 300)
 MAX_TOKENS_TO_KILL = 1500
-_PLAIN = {
+_PLAIN: dict[str, Any] = {
     "temperature": 0, "top_k": 0, "top_p": 1, "min_p": 0, "repetition_penalty": 1,
     "presence_penalty": 0, "frequency_penalty": 0, "ignore_eos": True, "timeout": TIMEOUT_S,
 }  # fmt: skip
@@ -73,8 +74,8 @@ class Requests:
         return list(choice["logprobs"]["token_logprobs"][1:])
 
     def chat(self, question: str) -> str:
-        body = {"messages": [{"role": "user", "content": question}], "reasoning_effort": "none"}
-        body |= _PLAIN | {"max_tokens": 200, "ignore_eos": False, "stop": ["."]}
+        body = _PLAIN | {"messages": user_message(question), "reasoning_effort": "none"}
+        body |= {"max_tokens": 200, "ignore_eos": False}
         [choice] = self._node.call("/v1/chat/completions", body)["choices"]
         return str(choice["message"]["content"] or "")
 

@@ -21,7 +21,7 @@ def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.nda
 def _score(model: Any, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator[np.ndarray]:
     forced = iter(tokens)
     for _, logprobs in generate_step(
-        mx.array(prompt),
+        mx.array(list(prompt)),
         model,
         max_tokens=len(tokens),
         sampler=lambda _: mx.array([next(forced, 0)]),
