@@ -188,8 +188,8 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> int:
     ticket = nodes[0].pxd("ticket").stdout.strip()
     urls += [start(name, ticket) for name in NAMES[1:]]
     console.print(
-        "[bold]==>[/bold] splitting the bundled model over all three (it would fit on any one; "
-        f"--max-layers {MAX_LAYERS} makes it need them all)"
+        "[bold]==>[/bold] splitting the built-in model across all three "
+        f"(at most {MAX_LAYERS} layers each)"
     )
     # A picture shows no spinner.
     recorded, console.record = console.record, False
@@ -198,8 +198,7 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> int:
     head = statuses[0]["models"][0]["pipelines"][0][0]["node"]
     asked = next(index for index, status in enumerate(statuses) if status["self"] != head)
     console.print(
-        f"[bold]==>[/bold] asking [{BLUE}]{nodes[asked].name}[/], which does not hold the head: "
-        f"[bold]{QUESTION}[/bold]\n"
+        f"[bold]==>[/bold] asking [{BLUE}]{nodes[asked].name}[/]: [bold]{QUESTION}[/bold]\n"
     )
     answer = ask(urls[asked], QUESTION)
     console.print(f"\n[bold]==>[/bold] and something longer: [bold]{LONG_QUESTION}[/bold]\n")
