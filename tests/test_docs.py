@@ -1,0 +1,148 @@
+"""The guides are current: their commands work, and their generated parts match the code."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from pxd import docs
+from pxd.api.app import create_app
+from pxd.cli.config import checked_option
+from pxd.cli.guide_view import rendered
+from pxd.cli.main import app
+from pxd.cli.start import config_option
+from pxd.models.catalogue import catalogue
+from scripts import docs as generator
+from tests.api.fakes import FakeDaemon
+from tests.e2e.daemons import cluster
+from tests.test_pages import PAGES, ROOT
+
+OUTDATED = "run scripts/docs"
+FENCED = re.compile(r"^```(?:sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+COMMAND = re.compile(r"^(?:\$ |sudo |\w+=\S+ )*pxd (.*)", re.MULTILINE)
+SHORT_NAME = re.compile(r"(?<![\w/])[a-z][\w.-]*:\d+[bm]\b")
+
+
+def split(line: str) -> list[str]:
+    return shlex.split(re.split(r" [<>|] ", line)[0], comments=True)
+
+
+def examples(text: str) -> Iterator[list[str]]:
+    """The arguments of the commands in code blocks, which people copy."""
+    for block in FENCED.findall(text):
+        yield from map(split, COMMAND.findall(block))
+
+
+def mentions(text: str) -> Iterator[list[str]]:
+    """The same for commands within sentences, which may lack arguments."""
+    text = re.sub(r"^Usage: .*", "", FENCED.sub("", text), flags=re.MULTILINE)
+    return map(split, re.findall(r"`(?:sudo )?pxd ([^`]+)`", text))
+
+
+ROOT_COMMAND = typer.main.get_command(app)
+
+
+def parse(arguments: list[str], data_dir: Path, *, complete: bool) -> None:
+    command, rest = ROOT_COMMAND, list(arguments)
+    while rest and hasattr(command, "commands") and not rest[0].startswith("-"):
+        command = command.commands[rest.pop(0)]
+    assert not command.hidden
+    if not complete:
+        flags = {flag for each in command.params for flag in (*each.opts, *each.secondary_opts)}
+        assert {each for each in rest if re.match(r"--?[a-z]", each)} <= {*flags, "--help"}
+        if command.name == "config" and rest:
+            config_option(rest[0])
+        return
+    if {"--help", "--help-all"}.isdisjoint(rest):
+        values = command.make_context("pxd", rest).params
+        if command.name == "config" and values["name"]:
+            checked_option(data_dir, values["name"], values["value"])
+
+
+def test_every_command_in_a_page_exists(tmp_path: Path) -> None:
+    wrong = []
+    for page in PAGES:
+        for find in (examples, mentions):
+            for arguments in find(page.read_text()):
+                try:
+                    parse(arguments, tmp_path, complete=find is examples)
+                except Exception as error:  # noqa: BLE001  (all are reported together)
+                    wrong.append(
+                        f"{page.relative_to(ROOT)}: {shlex.join(arguments)}: {error!r:.60}"
+                    )
+    assert not wrong, "\n".join(wrong)
+
+
+def test_the_guides_name_models_and_routes_that_exist() -> None:
+    text = "\n".join([(ROOT / "README.md").read_text(), *map(docs.read, docs.titles())])
+    from_ollama = {"llama3.2:3b"}
+    assert set(SHORT_NAME.findall(text)) - from_ollama <= {each.name for each in catalogue()}
+    [routes] = (each for each in docs.read("api").split("\n## ") if each.startswith("Routes"))
+    served = {each.path.replace("{id:path}", "NAME") for each in create_app(FakeDaemon()).routes}
+    listed = set(re.findall(r"`(?:[A-Z]+ )?(/[\w/]*\w)`", routes))
+    assert {path for path in served if re.match("/(v[12]|api)/", path)} <= listed <= served
+
+
+RUNNABLE = {"list", "ps", "show", "set", "pin", "unpin", "status", "events", "key", "plan", "run"}
+NEEDS_MORE = {"64k", "--cluster", "--local", "Qwen/Qwen3-8B", "all-minilm"}
+"""A larger model, other files or a download."""
+
+
+@pytest.mark.slow
+@pytest.mark.clusters
+def test_the_commands_run(tmp_path: Path) -> None:
+    """In the guides' order, with the built-in model in place of the others."""
+    text = "\n".join(docs.read(topic) for topic in docs.titles() if topic != "commands")
+    with cluster(tmp_path, ["anna"]) as [node]:
+        for arguments in examples(SHORT_NAME.sub("demo", text)):
+            chats = arguments == ["run"] or "png" in arguments[-1]
+            if arguments[0] in RUNNABLE and NEEDS_MORE.isdisjoint(arguments) and not chats:
+                result = CliRunner().invoke(
+                    app, arguments, env={"PXD_DATA_DIR": str(node.data_dir)}
+                )
+                assert result.exit_code == 0, f"pxd {shlex.join(arguments)}\n{result.output}"
+
+
+def test_the_command_reference_is_current() -> None:
+    assert (docs.DIRECTORY / "commands.md").read_text() == generator.rewritten("commands"), OUTDATED
+
+
+@pytest.mark.extended("M4 Pro, 24 GB", "RTX 4090, 24 GB")
+@pytest.mark.parametrize("setup", generator.SETUPS, ids=lambda setup: setup.title)
+def test_the_table_of_models_is_current(setup: generator.Setup) -> None:
+    assert generator.hardware_row(setup) in docs.read("hardware").splitlines(), OUTDATED
+
+
+def test_every_guide_is_listed_and_has_a_name_of_its_own() -> None:
+    assert {file.stem for file in docs.DIRECTORY.glob("*.md")} == {docs.INDEX, *docs.titles()}
+    assert docs.titles().keys().isdisjoint(ROOT_COMMAND.commands)
+    readme = (ROOT / "README.md").read_text()
+    assert all(f"pxd/docs/{topic}.md" in readme for topic in docs.titles())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "expected"),
+    [
+        ("", 0, "Coming from Ollama"),
+        ("faq", 0, "## Where are my files?"),
+        ("key create", 0, "Usage: pxd key create"),
+        ("how do I use gated models?", 0, "Download a gated or private model  (pxd help models)"),
+        ("xyzzy", 2, "nothing in the guides"),
+    ],
+)
+def test_help(arguments: str, code: int, expected: str) -> None:
+    result = CliRunner().invoke(app, ["help", *arguments.split()])
+    assert result.exit_code == code
+    assert expected in result.output
+
+
+def test_a_narrow_terminal_loses_no_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "60")
+    text = docs.read("api")
+    shown = rendered(text)
+    assert "…" not in shown
+    assert all(line in shown for block in FENCED.findall(text) for line in block.splitlines())
