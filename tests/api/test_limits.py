@@ -29,6 +29,7 @@ UNNOTICED = {
     # They divide work among steps and frames.
     *(
         "MAX_DRAFT_TOKENS",
+        "MAX_MTP_TOKENS",
         "MAX_SCORED",
         "MAX_VECTORS",
         "MAX_SAMPLES",
