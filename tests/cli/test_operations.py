@@ -213,6 +213,21 @@ def test_pull_waits_until_it_is_here(server: LiveServer) -> None:
     assert "in the background" in pxd("pull", "--no-wait", "acme/other").stdout
 
 
+@pytest.mark.parametrize(
+    ("capability", "advice"),
+    [("completion", "pxd run"), ("embedding", "/v1/embeddings"), ("rerank", "/v1/rerank")],
+)
+def test_pull_suggests_what_the_model_can_do(
+    server: LiveServer, capability: str, advice: str
+) -> None:
+    added(server, state="here")
+    stored = [StoredModel(name="acme/other", capabilities=[capability])]
+    server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
+    output = pxd("pull", "acme/other").stdout
+    assert advice in output
+    assert ("Chat" in output) == (capability == "completion")
+
+
 def test_pull_says_why_it_does_not_come(server: LiveServer) -> None:
     added(server, state="failed", reason="no space left for acme/other")
     done = pxd("pull", "acme/other")

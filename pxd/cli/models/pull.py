@@ -68,13 +68,26 @@ def pull(
         supported = ", ".join(map(str, BITS))
         raise UsageError(f"--quantize: MLX supports {supported} bits, not {quantize}")
     body = {"model": resolved_model(name, adapter), "name": called, "quantize": quantize}
-    result = fetch(start_if_needed(node, data_dir), body, wait=not no_wait, quiet=as_json)
+    client = start_if_needed(node, data_dir)
+    result = fetch(client, body, wait=not no_wait, quiet=as_json)
     model = clean(result.name)
     if result.state == "here":
-        text = f"Pulled {model}. Chat with it: `pxd run {shlex.quote(model)}`"
+        text = f"Pulled {model}.{_next_step(client.status(), result.name)}"
     else:
         text = f"Pulling {model} in the background. `pxd list` shows the progress."
     say(result, text, as_json=as_json)
+
+
+def _next_step(status: ClusterStatus, name: str) -> str:
+    """How to use a model, or nothing if its capabilities are not known yet."""
+    capabilities = next((each.capabilities for each in status.stored if each.name == name), [])
+    if "completion" in capabilities:
+        return f" Chat with it: `pxd run {shlex.quote(clean(name))}`"
+    if "rerank" in capabilities:
+        return " Use it with /v1/rerank; see `pxd help apps`."
+    if "embedding" in capabilities:
+        return " Use it with /v1/embeddings; see `pxd help apps`."
+    return ""
 
 
 def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
