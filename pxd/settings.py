@@ -295,10 +295,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     executor: Annotated[
         ExecutorChoice,
         Option(
-            "Backend for safetensors models. auto picks mlx on a Mac, sglang on NVIDIA GPUs if "
+            "Engine for safetensors models. auto picks mlx on a Mac, sglang on NVIDIA GPUs if "
             "it supports the model, and otherwise the faster of mlx and torch. GGUF always runs "
             "on llama.cpp; choosing llama.cpp limits the node to GGUF.",
-            "BACKEND",
+            "ENGINE",
         ),
     ] = "auto"
     disable: Annotated[

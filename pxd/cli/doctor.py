@@ -98,8 +98,8 @@ def doctor(
         bool,
         typer.Option(
             "--full",
-            help="Run tiny models on each backend, whole and split in two, and compare their "
-            "output and speed with the backend on its own. Takes a few minutes, downloads "
+            help="Run tiny models on each engine, whole and split in two, and compare their "
+            "output and speed with the engine on its own. Takes a few minutes, downloads "
             "nothing, and does not affect a running node. The report contains no names, "
             "addresses or paths.",
         ),
@@ -107,7 +107,7 @@ def doctor(
     executor: Annotated[
         ExecutorChoice,
         typer.Option(
-            help="With --full, test only this backend. auto tests all of them, or the one a node "
+            help="With --full, test only this engine. auto tests all of them, or the one a node "
             "would use for MODEL."
         ),
     ] = "auto",

@@ -14,7 +14,7 @@ from pxd.units import layer_range
 from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
 
-ENDPOINT = findings.ok("executor", "none is needed: with `--memory 0` this is a mere endpoint")
+ENDPOINT = findings.ok("executor", "none is needed: with `--memory 0` this node runs no models")
 
 
 def _why_not(kind: str) -> str:
