@@ -2,9 +2,9 @@
 
 import colorsys
 import inspect
-import os
 import shlex
 import tempfile
+import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -26,7 +26,7 @@ TEXTS = {
 }
 """From hard to easy to predict. Their answers are longer than 200 tokens."""
 WARM_UP, WARM_UP_TOKENS = "Describe how bread is made, step by step.", 24
-EDITED = (colorsys.rgb_to_hsv, shlex.quote, os.path.commonprefix)
+EDITED = (colorsys.rgb_to_hsv, shlex.quote, textwrap.indent)
 """Functions that the model is asked to write out with one change."""
 
 
