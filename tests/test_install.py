@@ -31,10 +31,10 @@ def write_commands(directory: Path, commands: dict[str, str]) -> None:
             "macOS 14 or later, and this is 13.7.1",
         ),
         ({"uname": "case $1 in -s) echo Linux ;; *) echo armv7l ;; esac"}, "this is armv7l"),
-        ({**LINUX, "getconf": "echo 32"}, "this one has 32 bits"),
+        ({**LINUX, "getconf": "echo 32"}, "this one is 32-bit"),
         (
             {**LINUX, "getconf": "case $1 in LONG_BIT) echo 64 ;; *) exit 1 ;; esac"},
-            "another C library",
+            "a different C library",
         ),
         (
             {**LINUX, "getconf": "case $1 in LONG_BIT) echo 64 ;; *) echo glibc 2.31 ;; esac"},
@@ -120,7 +120,7 @@ class Linux:
         (("580.95.05", "7.5"), ["cu130 torch"], ""),
         (("580.95.05", "6.1"), ["cu126 torch"], ""),
         (("580.95.05", "8.6", "7.0"), ["cu126 torch", "sglang"], ""),
-        (("580.95.05", "12.0", "6.1"), ["cu130 torch", "sglang"], "before Turing are not used"),
+        (("580.95.05", "12.0", "6.1"), ["cu130 torch", "sglang"], "older than Turing are not used"),
         (("570.133.07", "12.0"), ["cu130 torch"], "580 or later, not 570. Models run on the CPU"),
         (("550.54", "8.6"), ["cu126 torch"], "SGLang, which is faster"),
         (("515.65", "8.6"), ["cu126 torch"], "525 or later, not 515"),
@@ -155,7 +155,7 @@ def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) ->
         assert not machine.sglang.exists()
 
 
-@pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free", "12 suit it"])
+@pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free", "12 work"])
 def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -> None:
     machine = Linux(tmp_path)
     machine.has("580.95", "8.9")
@@ -163,7 +163,7 @@ def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -
         (tmp_path / "no-network").touch()
     elif trouble == "install g++":
         (machine.bin / "c++").unlink()
-    elif trouble == "12 suit it":
+    elif trouble == "12 work":
         write_commands(machine.bin, {"fake-nvcc": "echo 'error: \"rsqrt\" differs'; exit 1"})
     else:
         write_commands(machine.bin, {"df": "echo; echo d 0 0 3000000"})
@@ -189,5 +189,5 @@ def test_a_dry_run_writes_nothing(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     assert machine.install("--dry-run", "sglang")[0] == ["cpu torch x86_64", "sglang x86_64"]
     assert machine.install("--dry-run=macos")[0] == ["vlm macos"]
-    assert "under Linux" in machine.install("--dry-run=macos", "sglang", status=1)[1]
+    assert "requires Linux" in machine.install("--dry-run=macos", "sglang", status=1)[1]
     assert not (tmp_path / ".local").exists()

@@ -39,7 +39,11 @@ class Attachment(MessageImage, frozen=True):
 def image_attachment(source: EncodedFile | None, field: str, file_id: object = None) -> Attachment:
     if source is not None and source.text:
         return Attachment(b"", 0, field, source)
-    why = "pxd stores no files, so it knows no `file_id`" if file_id else "this image has no data"
+    why = (
+        "pxd does not store files, so `file_id` is not supported"
+        if file_id
+        else "this image has no data"
+    )
     return refused_attachment(f"{why}; {_AS_BASE64}", field)
 
 
@@ -48,7 +52,7 @@ def file_attachment(source: EncodedFile | None, field: str) -> Attachment:
     found = _DATA_URL.match(source.text) if source else None
     if found and found[1].lower().startswith("image/"):
         return image_attachment(source, field)
-    why = "pxd reads no PDFs or other files, and knows no `file_id`; send their text, or images"
+    why = "pxd does not support PDFs, other files or `file_id`; send their text, or images"
     return refused_attachment(why, field)
 
 
@@ -95,7 +99,9 @@ async def _load(source: str, fetch: FetchImage) -> bytes:
     if not (found := _SCHEME.match(source)):
         return _decode(source)
     if found[1].lower() not in ("http", "https"):
-        raise UnusableAttachment(f"pxd opens no URLs that begin with {found[1]}:; {_AS_BASE64}")
+        raise UnusableAttachment(
+            f"pxd does not open URLs that begin with {found[1]}:; {_AS_BASE64}"
+        )
     return await fetch(source.strip())
 
 

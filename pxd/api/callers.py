@@ -144,8 +144,8 @@ class Caller:
             )
         if not self._quotas.memory.acquire(self.name, size):
             raise Overloaded(
-                "your requests hold their share of this node's memory; send fewer at once, or ask "
-                "for fewer choices, embeddings or log probabilities"
+                "your requests are using their full share of this node's memory; send fewer at "
+                "once, or ask for fewer choices, embeddings or log probabilities"
             )
         self._held += size
 

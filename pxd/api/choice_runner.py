@@ -117,7 +117,7 @@ class ChoiceRunner:
                     self._note_piece(choice, delta, source)
                     await take(choice, delta)
             if not choice.finish:
-                raise GenerationFailed("the output broke off")
+                raise GenerationFailed("the output ended unexpectedly")
         except RequestError as error:
             if isinstance(error, ContextExceeded) and len(self._parsed.prompts) > 1:
                 error = error.at_index(choice.index // self._parsed.n)
@@ -132,7 +132,9 @@ class ChoiceRunner:
                 for semaphore in semaphores:
                     await held.enter_async_context(semaphore)
             if waiting.cancelled_caught:
-                raise DeadlineExceeded("the request's time was over behind your other requests")
+                raise DeadlineExceeded(
+                    "the request timed out while queued behind your other requests"
+                )
             yield
 
     async def _start(self, choice: Choice) -> RequestStream:

@@ -86,7 +86,7 @@ def skip_server_tools(types: Sequence[str], *, alone: bool) -> None:
         if alone or not kind.startswith(_OPTIONAL):
             raise refused(
                 "tools",
-                f"pxd cannot offer tools of type {kind[:64]!r}: it runs no tools itself; "
+                f"pxd cannot offer tools of type {kind[:64]!r}: it does not run tools itself; "
                 "offer a function instead",
             )
     if types:

@@ -162,7 +162,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
 
     async def invited() -> object:
         if (latest := daemon.invited()) is None:
-            raise ApiError(404, "This node has invited nobody", code="not_found")
+            raise ApiError(404, "This node has no open invitation", code="not_found")
         return latest
 
     async def join(body: JoinBody) -> object:

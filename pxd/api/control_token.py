@@ -37,7 +37,7 @@ def is_called_as_here(request: Request) -> bool:
 def require_here(request: Request) -> None:
     """Raises `ApiError` 403 unless the request is from a program on the daemon's machine."""
     if is_forwarded(request) or not comes_from_here(request):
-        raise forbidden("only programs on the daemon's own machine may do this")
+        raise forbidden("only programs on the node's own machine may do this")
     if not is_called_as_here(request):
         raise forbidden(
             "the Host header names neither this machine's loopback nor the listening address"
@@ -49,6 +49,6 @@ def require_control(request: Request, token: str) -> None:
     require_here(request)
     if not hmac.compare_digest(request.headers.get(CONTROL_HEADER, "").encode(), token.encode()):
         raise forbidden(
-            f"the header `{CONTROL_HEADER}` does not hold the token of daemon.json in the daemon's "
-            "data directory; use the pxd command, as the user that runs the daemon"
+            f"the header `{CONTROL_HEADER}` does not hold the token of daemon.json in the node's "
+            "data directory; use the pxd command, as the user that runs the node"
         )

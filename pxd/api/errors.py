@@ -195,7 +195,7 @@ class CatchExceptions:
         except Exception:
             log.exception("%s %s failed; this is a bug in pxd", scope["method"], scope["path"])
             if not began:
-                message = "Internal error; `pxd logs` says more"
+                message = "Internal error; see `pxd logs`"
                 error = ApiError(500, message, type=SERVER)
                 await error.response(Request(scope))(scope, receive, send)
 

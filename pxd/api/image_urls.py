@@ -86,7 +86,7 @@ class ImageFetcher:
         if url not in self._files:
             self._urls += 1
             if self._urls > MAX_URLS:
-                raise _failed(f"a request has {MAX_URLS} URLs at most")
+                raise _failed(f"a request can have at most {MAX_URLS} URLs")
             try:
                 with trio.fail_at(min(self._deadline, trio.current_time() + _URL_S)):
                     self._files[url] = await self._follow(url)
@@ -95,7 +95,7 @@ class ImageFetcher:
             except (httpx.InvalidURL, UnicodeError):
                 raise _failed("the URL is not valid") from None
             except httpx.HTTPError:
-                raise _failed("its server did not answer properly") from None
+                raise _failed("its server sent an invalid response") from None
         return self._files[url]
 
     async def _follow(self, text: str) -> bytes:
@@ -113,14 +113,14 @@ class ImageFetcher:
 
     async def _read(self, response: httpx.Response) -> bytes:
         if response.status_code != 200:
-            raise _failed(f"its server answered with status {response.status_code}")
+            raise _failed(f"its server responded with status {response.status_code}")
         if response.headers.get("content-encoding", "identity").lower() != "identity":
-            raise _failed("its server compressed it unasked")
+            raise _failed("its server sent a compressed response")
         file = bytearray()
         async for piece in response.aiter_raw():
             self._bytes += len(piece)
             if self._bytes > MAX_DOWNLOADED:
-                raise _failed(f"a request downloads {MAX_DOWNLOADED >> 20} MiB at most")
+                raise _failed(f"a request can download {MAX_DOWNLOADED >> 20} MiB at most")
             self._hold(len(piece))
             file += piece
         return bytes(file)
@@ -138,7 +138,7 @@ def _tls() -> ssl.SSLContext:
 async def _get(transport: httpx.AsyncHTTPTransport, url: httpx.URL) -> httpx.Response:
     """Raises `UnusableAttachment` and `httpx.HTTPError`."""
     if url.scheme not in ("http", "https") or not url.raw_host or url.userinfo:
-        raise _failed("a URL needs http or https and a host, and may have no password")
+        raise _failed("a URL needs http or https and a host, and must not contain a password")
     if len(str(url)) > MAX_URL_LENGTH or not 0 <= (url.port or 0) < 1 << 16:
         raise _failed("the URL is not valid")
     host = url.raw_host.decode()
@@ -165,5 +165,5 @@ async def _public_addresses(host: str) -> list[str]:
         found = []
     addresses, own = [str(each[4][0]) for each in found], own_networks()
     if not addresses or not all(is_public(ip_address(each), own) for each in addresses):
-        raise _failed("its host is unknown, or not a public one outside this node's network")
+        raise _failed("its host is unknown, or is not a public address")
     return addresses

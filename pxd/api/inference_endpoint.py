@@ -83,7 +83,9 @@ class InferenceEndpoint:
             return json_response(formatter.whole(()))
         if (count := len(parsed.prompts) * parsed.n) > MAX_CHOICES:
             what = "embeddings" if parsed.generation.embeds else "choices"
-            raise InvalidRequest(f"One request gets {MAX_CHOICES} {what} at most; send several")
+            raise InvalidRequest(
+                f"A request can have at most {MAX_CHOICES} {what}; send several requests"
+            )
         caller.hold(count * CHOICE_BYTES)
         headers = (request.headers.get(name, "") for name in _SESSIONS)
         session = next(filter(None, headers), "") or parsed.session or parsed.user

@@ -49,9 +49,9 @@ class KnownHosts:
             # Every browser sends one.
             if name and not caller.needs_key and caller.key is None and not self._knows(name):
                 error = forbidden(
-                    f"this node does not know that it is called {name!r}; if it is, start it with "
-                    "`pxd start --known-hosts NAME`, send an API key, or let it ask for keys with "
-                    "`pxd share --url URL`"
+                    f"this node does not recognize the host name {name!r}; to allow it, start "
+                    "the node with `pxd start --known-hosts NAME`, send an API key, or require "
+                    "keys with `pxd share --url URL`"
                 )
                 await error.response(request)(scope, receive, send)
                 return

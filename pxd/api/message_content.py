@@ -79,7 +79,7 @@ def _piece(part: ContentPart, param: str) -> Piece:
 def unsupported_part(kind: str, param: str) -> Attachment:
     """Audio and video are refused like any attachment. A part of an unknown kind may be anything,
     and raises `InvalidRequest` wherever it is."""
-    why = f"pxd reads text and images, but no parts of type {kind[:64]!r}"
+    why = f"pxd supports text and images, but not parts of type {kind[:64]!r}"
     if kind not in _MEDIA_TYPES:
         raise InvalidRequest(f"{param}: {why}", param=param, code="unsupported_content")
     return refused_attachment(why, param)

@@ -73,14 +73,14 @@ class PullAndDelete:
         caller = caller_of(request)
         require_here(request)
         if "origin" in request.headers:
-            raise forbidden("a web page may not add or remove models")
+            raise forbidden("a web page may not pull or remove models")
         if self._daemon.sharing.has_proxy and not caller.is_owner:
             raise forbidden(
-                "guests of this node's proxy can pass for local programs, so no key may add or "
+                "clients of this node's proxy look like local programs, so no key may pull or "
                 "remove models; use `pxd pull` or `pxd rm`"
             )
         if not caller.may_load:
-            raise forbidden("this API key may not load models, so it may not add or remove any")
+            raise forbidden("this API key may not load models, so it may not pull or remove any")
         return decode_body(await read_json_body(request), PullRequest)
 
     def _public(self, name: str) -> str:
@@ -96,8 +96,8 @@ class PullAndDelete:
             message = f"there is no model {name!r}; {unknown_model_advice(name, names)}"
             raise ApiError(404, message, code="model_not_found")
         raise forbidden(
-            "without the control token, pull takes only the hub's models, as OWNER/NAME or "
-            "OWNER/NAME:QUANTISATION; choose files on this machine with `pxd pull`"
+            "without the control token, pull accepts only Hugging Face models, as OWNER/NAME or "
+            "OWNER/NAME:QUANTIZATION; for local files, use `pxd pull`"
         )
 
 

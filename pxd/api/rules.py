@@ -70,7 +70,7 @@ class RuledRoute(Route):
                     await stack.enter_async_context(caller.exclusive())
                 await super().handle(scope, receive, tracked)
         if timeout.cancelled_caught and not began:
-            message = f"The request was not done within {self.rule.timeout_s:g} s"
+            message = f"The request did not finish within {self.rule.timeout_s:g} s"
             raise ApiError(504, message, type=SERVER, code="deadline_exceeded")
 
     def knows_caller(self, request: Request) -> bool:
@@ -90,22 +90,23 @@ class RuledRoute(Route):
         cors = request.app.state.daemon.settings.cors
         if caller.key is None and is_from_foreign_page(request, cors):
             raise forbidden(
-                "a page of another site sent this request; `pxd start --cors ORIGIN` allows that"
+                "a web page on another site sent this request; `pxd start --cors ORIGIN` "
+                "allows that"
             )
         if self.rule.who == "owner" and request.method in (self.methods or ()):
             sign_in.require(request)
         if caller.is_client and not caller.is_admitted:
             raise Overloaded(
-                "you have your share of this node's connections in use; send fewer requests at "
-                "once. In Open WebUI, raise the embedding batch size"
+                "you are using your full share of this node's connections; send fewer requests "
+                "at once. In Open WebUI, raise the embedding batch size"
             )
 
 
 def _needs_key() -> ApiError:
     return ApiError(
         401,
-        "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`; "
-        "`pxd key create NAME` makes one on any machine of the cluster",
+        "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`; `pxd key "
+        "create NAME` creates one on any machine of the cluster",
         code="invalid_api_key",
         headers=ASKS_FOR_KEY,
     )

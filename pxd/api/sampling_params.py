@@ -156,7 +156,7 @@ class SamplingFields(KeepAliveFields, kw_only=True):
             *(bounded_constraint("gbnf", text) for text in grammars if text),
         ]
         if len(found) > 1:
-            raise InvalidRequest("Specify structured output in one way, not in several")
+            raise InvalidRequest("Specify structured output in only one way")
         return found[0] if found else None
 
 
@@ -187,7 +187,7 @@ def _logit_bias(biases: dict[str, float]) -> tuple[tuple[int, float], ...]:
     for key in biases:
         if not _TOKEN_ID.fullmatch(key):
             raise InvalidRequest(
-                f"logit_bias: keys are token ids in decimal digits, and {key[:64]!r} is none",
+                f"logit_bias: keys must be decimal token ids, not {key[:64]!r}",
                 param="logit_bias",
             )
     return tuple((int(key), bias) for key, bias in biases.items())

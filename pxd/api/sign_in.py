@@ -64,13 +64,13 @@ class SignIn:
         now = trio.current_time()
         link = self._links.get(code)
         if link is None or link.ends <= now:
-            raise forbidden("this link is too old; `pxd open` makes a new one")
+            raise forbidden("this link has expired; `pxd open` creates a new one")
         if link.session is not None:
             # Other users can see a browser's arguments, and one of them may have been first.
             self._sessions.pop(link.session.cookie, None)
             raise forbidden(
-                "this link was used before, and whoever used it is now signed out; "
-                "`pxd open` makes a new one"
+                "this link was already used, and that session is now signed out; `pxd open` "
+                "creates a new one"
             )
         self._sessions = {key: each for key, each in self._sessions.items() if each.ends > now}
         session = BrowserSession(
@@ -100,12 +100,12 @@ class SignIn:
         _require_private(request)
         session, key = self._session(request), request.headers[PAGE_HEADER]
         if session is None or not hmac.compare_digest(key.encode(), session.key.encode()):
-            raise forbidden("this browser is not signed in, or no longer; run `pxd open`")
+            raise forbidden("this browser is not signed in; run `pxd open`")
         own = f"{request.url.scheme}://{request.headers.get('host', '')}"
         # A proxy changes what this node takes for its origin, but not what the browser says.
         site = request.headers.get("sec-fetch-site")
         if site != "same-origin" and (site or request.headers.get("origin", own) != own):
-            raise forbidden("only the node's own page may do this")
+            raise forbidden("only the node's own web page may do this")
 
     def _session(self, request: Request) -> BrowserSession | None:
         now = trio.current_time()

@@ -38,7 +38,7 @@ class StatusRoutes:
         # A model that has to be fetched or converted first is not in the plan yet.
         reasons += filter(None, (status.describing, *(node.problem for node in status.nodes)))
         planned = status.epoch is not None
-        nothing = "no model is chosen to be served" if planned else "the cluster has no plan yet"
+        nothing = "no model is pinned" if planned else "the cluster has no plan yet"
         return _not_ready("; ".join(reasons) or nothing)
 
     async def metrics(self, _: Request) -> Response:
@@ -64,7 +64,7 @@ class StatusRoutes:
         if planning is None:
             raise ApiError(
                 503,
-                "there is no plan yet; the cluster is still being formed",
+                "there is no plan yet; the cluster is still forming",
                 type=SERVER,
                 code="no_plan",
                 headers={"retry-after": str(RETRY_AFTER_S)},

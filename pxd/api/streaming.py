@@ -4,7 +4,7 @@ A failure before the first chunk is an ordinary HTTP error, which clients know h
 one is the stream's last event.
 
 While a request waits, server-sent events say why in a comment, which clients skip unless they know
-it: `: waiting: ben does not answer`, and `: waiting:` when that is over. A comment begins the
+it: `: waiting: ben is not responding`, and `: waiting:` when that is over. A comment begins the
 response only if the request has the header `X-Pxd-Notices`, as those of `pxd run` and the page do.
 These get `: progress: JSON` instead while there is a bar to show; each comment replaces the last.
 """

@@ -98,7 +98,7 @@ async def replay_session(
         )
         timing = await timed(warm.server, request, timeout_s, keep)
         if timing.prompt_tokens and timing.prompt_tokens <= before:
-            raise RequestFailed(f"the server cut the conversation at {before:,} tokens")
+            raise RequestFailed(f"the server truncated the conversation at {before:,} tokens")
         before = timing.prompt_tokens or 0
         measured, missing = timing.ended - timing.sent, turn.output_tokens - timing.output_tokens
         prompt, lines = "".join(each["content"] for each in messages), "".join(pieces).split("\n")

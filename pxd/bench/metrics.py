@@ -139,7 +139,7 @@ def _load_notes(run: LoadRun, sent: Sequence[RequestTiming]) -> Iterator[str]:
         first, last = statistics.median(ttfts[:third]), statistics.median(ttfts[-third:])
         if last > 2 * first + 1 / run.pattern.rate:
             yield (
-                f"TTFT grew from {short_time(first)} to {short_time(last)}: the server does not "
+                f"TTFT grew from {short_time(first)} to {short_time(last)}: the server cannot "
                 "keep up with this rate, and a longer run would be worse."
             )
 
@@ -162,19 +162,19 @@ def _token_notes(
     if cached > TOLERANCE * sum(prompts) > 0:
         yield f"{cached / sum(prompts):.0%} of the prompts' tokens came from the prefix cache."
     elif prefix_tokens and completed and not cached:
-        yield "The server reported no hit of its prefix cache."
+        yield "The server reported no prefix cache hits."
     if early := sum(each.ignore_eos and each.output_tokens < each.max_tokens for each in completed):
         yield (
-            f"{early} of {plural(len(completed), 'answer')} ended early: the server does not know "
-            "ignore_eos, or the context was full."
+            f"{early} of {plural(len(completed), 'response')} ended early: the server does not "
+            "support ignore_eos, or the context was full."
         )
     chunks = sum(len(each.chunks) for each in completed)
     # The token that stops an answer has no text.
     tokens = sum(each.output_tokens - (each.finish_reason == "stop") for each in completed)
     if chunks and tokens > SEVERAL_TOKENS * chunks:
         yield (
-            f"There were {tokens / chunks:.1f} tokens for each chunk of text. ITL is the time "
-            "between chunks; TPOT is the time per token."
+            f"There were {tokens / chunks:.1f} tokens per chunk. ITL is the time between chunks; "
+            "TPOT is the time per token."
         )
     if silent := sum(each.ttft_s is None for each in completed):
-        yield f"{plural(silent, 'answer')} had no text, and so no TTFT."
+        yield f"{plural(silent, 'response')} had no text, and so no TTFT."

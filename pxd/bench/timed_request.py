@@ -164,8 +164,8 @@ async def timed(
 
 def _check_complete(timing: RequestTiming) -> None:
     if not timing.finish_reason:
-        raise RequestFailed("the response is no stream, or ended without a finish reason")
+        raise RequestFailed("the response is not a stream, or ended without a finish reason")
     if timing.finish_reason in ("error", "abort"):
-        raise RequestFailed(f"the server ended the answer with {timing.finish_reason!r}")
+        raise RequestFailed(f"the server ended the response with {timing.finish_reason!r}")
     if timing.output_tokens > CHUNKS_PER_TOKEN * timing.max_tokens:
         raise RequestFailed("the server counts far more tokens than max_tokens")

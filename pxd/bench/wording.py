@@ -23,7 +23,7 @@ def title(result: LoadResult) -> str:
     if result.mean_prompt_tokens is not None:
         parts.append(f"prompts of {result.mean_prompt_tokens:,.0f} tokens")
     if result.mean_output_tokens is not None:
-        parts.append(f"answers of {result.mean_output_tokens:,.0f} tokens")
+        parts.append(f"responses of {result.mean_output_tokens:,.0f} tokens")
     return ", ".join(parts)
 
 
@@ -34,9 +34,9 @@ def summary(result: LoadResult) -> Iterator[str]:
     parts = [f"{rate(result.output_tokens_per_s)} output tokens/s"]
     if result.prompt_tokens_per_s is not None:
         parts.append(f"{rate(result.prompt_tokens_per_s)} prompt tokens/s")
-    yield f"in all: {', '.join(parts)}, {rate(result.requests_per_s)} requests/s"
+    yield f"total: {', '.join(parts)}, {rate(result.requests_per_s)} requests/s"
     if result.tpot_ms and result.tpot_ms.median:
-        yield f"each request: {rate(1e3 / result.tpot_ms.median)} tokens/s after its first token"
+        yield f"per request: {rate(1e3 / result.tpot_ms.median)} tokens/s after its first token"
     yield f"{plural(result.completed, 'request')} completed in {seconds(result.duration_s)}"
 
 

@@ -77,7 +77,7 @@ def write_grammar(
     `thinks` says that the prompt ends inside the reasoning. Raises `GrammarRefused`.
     """
     if not vocabulary.eos:
-        raise GrammarRefused("this model has no token that ends the output")
+        raise GrammarRefused("this model has no end-of-sequence token")
     control = {vocabulary.piece(t).decode(errors="replace"): t for t in vocabulary.control}
     rules, parts, outputs = [_HEAD], [], list[str]()
     if calls is None or not calls.needed:
@@ -137,7 +137,7 @@ class _Table(TokenizerWrapper):
 def table_of(vocabulary: Vocabulary) -> LLTokenizer:
     """Takes a second and 100 MiB for 150,000 tokens."""
     if not vocabulary.eos:
-        raise ValueError("it has no token that ends the output")
+        raise ValueError("it has no end-of-sequence token")
     return LLTokenizer(_Table(vocabulary), eos_token=list(vocabulary.eos))
 
 

@@ -88,8 +88,8 @@ def _opened(file: bytes) -> Iterator[Image.Image]:
         raise ModelError(f"the image has {_SCALE_DOWN}") from error
     except UnidentifiedImageError as error:
         raise ModelError(
-            "this is no PNG, JPEG, WebP or GIF image, or its header is damaged; convert it to PNG "
-            "or JPEG"
+            "this is not a PNG, JPEG, WebP or GIF image, or its header is damaged; convert it "
+            "to PNG or JPEG"
         ) from error
     except Exception as error:
         # Decoders raise errors of many kinds.

@@ -59,8 +59,8 @@ def render_images(
     first, *rest = render(messages, add_generation_prompt=True, **options).split(placeholder)
     if len(rest) != len(marks):
         raise ModelError(
-            f"the model's chat template has places for {len(rest)} of these {len(marks)} images; "
-            "fetch the model again, or use its makers' template"
+            f"the model's chat template has placeholders for {len(rest)} of these {len(marks)} "
+            "images; pull the model again, or use the original template"
         )
     text = first + "".join(mark + after for mark, after in zip(marks, rest, strict=True))
     return text.replace(_TYPED, placeholder)

@@ -70,7 +70,7 @@ class ModelImageProcessor:
     def preprocess(self, file: bytes) -> ImageInputs:
         _, tokens, arrays = self._process(file, {})
         if not np.isfinite(arrays["pixel_values"]).all():
-            raise ModelError("the model's image_mean or image_std is wrong; fetch it again")
+            raise ModelError("the model's image_mean or image_std is wrong; pull it again")
         return ImageInputs(tuple(tokens), {name: ImageArray.of(a) for name, a in arrays.items()})
 
     def _process(
@@ -91,8 +91,8 @@ class ModelImageProcessor:
             )
         except ValueError as error:
             raise ModelError(
-                f"the model's processor refuses an image of {image.width} x {image.height} "
-                f"pixels ({error!s:.200}); try another size, or else fetch the model again"
+                f"the model's processor rejects an image of {image.width} x {image.height} "
+                f"pixels ({error!s:.200}); try another size, or else pull the model again"
             ) from error
         arrays = {name: np.asarray(each) for name, each in found.items() if name not in _OF_TEXT}
         [tokens], [[replaced]] = found["input_ids"], found["text_replacement_offsets"]
@@ -100,7 +100,7 @@ class ModelImageProcessor:
         places = [at for at, each in enumerate(tokens) if each == token]
         tokens = tokens[places[0] : places[-1] + 1] if places else []
         if not tokens or ((vision.mrope or vision.bidirectional) and len(places) < len(tokens)):
-            raise ModelError("the model's processor does not fit its config.json; fetch it again")
+            raise ModelError("the model's processor does not match its config.json; pull it again")
         # Pixels are still single bytes if they were not rescaled.
         if sum(max(each.itemsize, 4) * each.size for each in arrays.values()) > MAX_ARRAY_BYTES:
             raise ModelError(
@@ -138,7 +138,7 @@ class ModelImageProcessor:
             return lenient(**settings | dict.fromkeys(whole.get_attributes()) | parts)
         except Exception as error:
             raise ModelError(
-                f"the model's processor cannot be loaded; fetch it again: {error!s:.200}"
+                f"the model's processor cannot be loaded; pull it again: {error!s:.200}"
             ) from error
 
 
@@ -186,5 +186,5 @@ def _check_settings(settings: Config, *, has_areas: bool) -> None:
         limit = MAX_PIXELS if is_area else MAX_SETTING
         if any(n is not None and not (isinstance(n, int) and 0 < n <= limit) for n in each):
             raise ModelError(
-                f"the {name:.40} of the model's processor is not from 1 to {limit}; fetch it again"
+                f"the {name:.40} of the model's processor is not from 1 to {limit}; pull it again"
             )

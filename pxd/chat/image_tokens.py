@@ -42,7 +42,7 @@ def expand_images(
     pieces = MARK.split(text)
     order = [number_of(mark) for mark in pieces[1::2]]
     if sorted(order) != list(range(len(images))):
-        raise ModelError("the arguments of a tool call have half of a Unicode character")
+        raise ModelError("the arguments of a tool call contain an unpaired surrogate")
     pieces[1::2] = (zlib.decompress(images[number][1].expansion).decode() for number in order)
     tokens, any_layout = encode("".join(pieces)), images[0][1]
     places = [at for at, token in enumerate(tokens) if token == any_layout.token]

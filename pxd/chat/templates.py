@@ -152,8 +152,8 @@ class ChatTemplate:
             at = _find(message, text, at)
             if at < 0 or not all(part in printed for part in _parts(sentinels[index])):
                 raise ModelError(
-                    f"the model's chat template leaves out all or part of what the {message.role} "
-                    f"says in message {index + 1}; say it in another message"
+                    f"the model's chat template drops all or part of the {message.role} text in "
+                    f"message {index + 1}; move it to another message"
                 )
         return text
 

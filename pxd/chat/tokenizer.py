@@ -236,7 +236,7 @@ class ChatTokenizer:
         """Like `encode_chat`, for messages with at least one image; also returns the spans."""
         if self._is_plain or self._render is not None:
             raise ModelError(
-                "images need the Jinja chat template of the model's makers; put its "
+                "images need the Jinja chat template of the original model; put its "
                 "chat_template.jinja beside config.json, and use no other template"
             )
         template = self._image_template
@@ -268,7 +268,7 @@ class ChatTokenizer:
             if MARK.search(begun := last.content):
                 raise ModelError(
                     "the model continues the last message, which is the assistant's, so that "
-                    "cannot have images; put them in a message of the user"
+                    "cannot have images; put them in a user message"
                 )
             # Content that has begun comes after any reasoning.
             options = {**options, "enable_thinking": False, "thinking": False}
@@ -284,7 +284,9 @@ class ChatTokenizer:
                 raise OptionRefused(
                     f"the model's chat template cannot use these options: {error}"
                 ) from error
-            raise ModelError(f"the model's chat template refuses this chat: {error}") from error
+            raise ModelError(
+                f"the model's chat template rejects this conversation: {error}"
+            ) from error
         return self._before_content(text) + begun if begun else text
 
     def _before_content(self, text: str) -> str:
@@ -369,7 +371,9 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
     check_tokenizer(path)
     if has_code(path) and not run_code and not (path / "tokenizer.json").is_file():
         # For some models, transformers would make up another one.
-        raise ModelError(f"the tokenizer in {path} is code of its makers, which may not run here")
+        raise ModelError(
+            f"the tokenizer in {path} is custom code, which is not allowed to run here"
+        )
     # Without this, the import warns about frameworks that are not needed here.
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
     if is_gguf(path):
@@ -394,7 +398,7 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
         # Tokenizers from any maker run here, and a bad one must not end the daemon.
         text = " ".join(str(error).split())
         raise ModelError(
-            f"the tokenizer in {path} cannot be loaded; fetch it again or copy the original "
+            f"the tokenizer in {path} cannot be loaded; pull it again or copy the original "
             f"model's tokenizer there: {text}"
         ) from error
 

@@ -144,7 +144,7 @@ class _Queue:
                         exceeded = f"{memory >> 20} MiB of memory"
                         break
                     if worker.seconds > until:
-                        exceeded = f"{seconds:.0f} s of processor time"
+                        exceeded = f"{seconds:.0f} s of CPU time"
                         break
                 else:
                     exceeded = f"{TIMEOUT_S:.0f} s"

@@ -398,7 +398,7 @@ class TokenizerProcess:
             raise ModelError(reply.reason)
         await child.reap()
         if child.signal == signal.SIGXCPU:
-            over = "its share of processor time"
+            over = "its share of CPU time"
         if over:
             raise self._exceeded(over)
         raise TokenizerStopped(f"the process of {self._whose} ended: {child.explain()}")

@@ -80,7 +80,7 @@ def _check_vocabulary(path: Path) -> None:
     try:
         model = msgspec.json.decode(path.read_bytes(), type=_Tokenizer).model
     except (*DECODE_ERRORS, OSError) as error:
-        raise ModelError(f"{path} cannot be loaded; fetch it again: {error}") from error
+        raise ModelError(f"{path} cannot be loaded; pull it again: {error}") from error
     for key, value in msgspec.structs.asdict(model).items():
         if bytes(memoryview(value)[:1]) == b'"':
             raise names_file(path, f"model.{key}")
@@ -98,6 +98,6 @@ def _check_class(path: Path, settings: Config) -> None:
     names = {*transformers.__all__, *vars(transformers)}
     if not _TOKENIZER_CLASS.fullmatch(name) and {name, f"{name}Fast"} & names:
         raise ModelError(
-            f"{path} asks for {name}, which is no plain tokenizer and may read other files: "
+            f"{path} asks for {name}, which is not a plain tokenizer and may read other files: "
             "correct its `tokenizer_class`, or choose another model"
         )

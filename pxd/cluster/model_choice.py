@@ -38,7 +38,7 @@ def use(
     if not only and name in before:
         names = before
     if len(names) > MAX_CHOSEN:
-        message = f"the cluster serves {MAX_CHOSEN} models at most; `pxd unpin` one of them"
+        message = f"at most {MAX_CHOSEN} models can be pinned; `pxd unpin` one of them"
         raise ChoiceError("full", message)
     ending = dict.fromkeys((*(before if only else ()), *current.outgoing))
     outgoing = tuple(other for other in ending if other not in names)[:MAX_CHOSEN]

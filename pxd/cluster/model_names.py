@@ -153,10 +153,10 @@ def nearest(asked: str, names: Iterable[str]) -> list[str]:
 def others(asked: str, names: Collection[str]) -> str:
     """Say which of `names` may have been meant by `asked`, which is none of them."""
     if alike := nearest(asked, names):
-        return f"it may be {' or '.join(alike)}"
+        return f"closest match: {' or '.join(alike)}"
     shown = list(names)[:MAX_LISTED]
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
-    return f"there is {', '.join(shown) or 'no other model either'}{more}"
+    return f"available: {', '.join(shown) or 'none'}{more}"
 
 
 def _letters(name: str) -> str:

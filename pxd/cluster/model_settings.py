@@ -89,7 +89,7 @@ class ModelSettings(
     frequency_penalty: Annotated[Penalty | None, Setting("Frequency penalty", "0")] = None
     max_tokens: Annotated[_Tokens | None, Setting("Max tokens", "no limit")] = None
     stop: Annotated[_Stops | None, Setting("Stop strings", "none")] = None
-    reasoning: Annotated[Reasoning | None, Setting("Reasoning", "as its template has it")] = None
+    reasoning: Annotated[Reasoning | None, Setting("Reasoning", "template default")] = None
     reasoning_budget: Annotated[
         _Budget | None, Setting("Reasoning budget in tokens", "no limit")
     ] = None
@@ -132,13 +132,13 @@ class SettingField(msgspec.Struct, frozen=True):
                 *others, last = map(str, values)
                 allowed = f"{', '.join(others)} or {last}" if others else last
             case msgspec.inspect.StrType(max_length=length):
-                allowed = f"a text of at most {length:,} characters"
+                allowed = f"a string of at most {length:,} characters"
             case msgspec.inspect.IntType(ge=low, le=high):
                 allowed = f"{low} to {high}" if high else f"{low} or more"
             case msgspec.inspect.FloatType(ge=low, le=high):
                 allowed = f"{low:g} to {high:g}"
             case _:
-                allowed = f"at most {MAX_STOPS} texts of 1 to {MAX_STOP_LENGTH} characters"
+                allowed = f"at most {MAX_STOPS} strings of 1 to {MAX_STOP_LENGTH} characters"
         return f"{allowed}; {self.setting.note}" if self.setting.note else allowed
 
 
@@ -155,12 +155,12 @@ def checked_values(values: Mapping[str, Any], label: Callable[[str], str] = str)
     checked = {}
     for field, value in values.items():
         if field not in FIELDS:
-            raise ValueError(f"there is no setting {field[:64]!r}; there is {', '.join(FIELDS)}")
+            raise ValueError(f"there is no setting {field[:64]!r}; available: {', '.join(FIELDS)}")
         try:
             settings = msgspec.convert({field: value}, ModelSettings)
             msgspec.msgpack.encode(settings)
         except (msgspec.ValidationError, UnicodeError) as error:
-            raise ValueError(f"{label(field)}: give {FIELDS[field].allowed}") from error
+            raise ValueError(f"{label(field)}: expected {FIELDS[field].allowed}") from error
         checked[field] = getattr(settings, field)
     return checked
 
@@ -307,7 +307,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             )
         wanted = {_key(alias): target for alias, target in (self.targets | dict(aliases)).items()}
         if sum(map(bool, wanted.values())) > MAX_ALIASES:
-            raise ValueError(f"there can be {MAX_ALIASES} aliases at most")
+            raise ValueError(f"at most {MAX_ALIASES} aliases are allowed")
         return table
 
     def as_newcomer(self) -> "SettingsTable":

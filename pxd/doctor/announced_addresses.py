@@ -28,7 +28,7 @@ def _finding(facts: Facts, address: AnnouncedAddress, asked: Sequence[DialBackRe
         if result.address == multiaddr
     }
     if not results:
-        return findings.note("announce", f"it announces {address}; no other node has tried that")
+        return findings.note("announce", f"it announces {address}; no other node has tested it")
     listen, data = facts.ports
     outer_data = data_port_at(address.port, listen, data)
     forward = f"forward TCP {outer_data} of {address.host} to port {data} here"
@@ -36,8 +36,8 @@ def _finding(facts: Facts, address: AnnouncedAddress, asked: Sequence[DialBackRe
     if not able:
         why = listed(dict.fromkeys(OUTCOME_WORDS[result.listen] for result in results.values()))
         remedy = (
-            f"{forward}, and {address.port} to {listen}, or correct `--announce`. Many routers do "
-            "not let machines behind them use their outer address"
+            f"{forward}, and {address.port} to {listen}, or correct `--announce`. Many routers "
+            "do not let machines behind them use their public address"
         )
         text = f"{listed(results)} cannot connect to {address}: {why}"
         return findings.warning("announce", text, remedy)

@@ -54,13 +54,13 @@ def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
     # This node's own clock also gets a vote.
     middle = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
     if len(offsets) > 1 and abs(middle) > TOLERATED_S:
-        text = f"this machine's clock is {_signed(-middle)} those of most others"
+        text = f"this machine's clock is {_signed(-middle)} most others"
     else:
-        differ = (f"that of {name} is {_signed(offset)}" for name, offset in wrong.items())
-        text = f"clocks differ: {formats.listed(differ)} that of this machine"
+        differ = (f"{name} is {_signed(offset)}" for name, offset in wrong.items())
+        text = f"clocks differ: {formats.listed(differ)} this machine"
     macos = sys.platform == "darwin"
     command = "sudo sntp -sS time.apple.com" if macos else "sudo timedatectl set-ntp true"
-    remedy = f"correct the wrong one; on this machine:\n{command}"
+    remedy = f"fix the wrong clock; on this machine:\n{command}"
     return [findings.warning("clock", text, remedy)]
 
 

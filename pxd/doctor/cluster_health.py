@@ -13,10 +13,10 @@ SETTLING_S = 30.0
 
 def daemon(facts: Facts) -> list[Finding]:
     status = facts.status
-    text = f"the daemon has been up for {formats.seconds(status.uptime)} at {status.http}"
+    text = f"the node has been up for {formats.seconds(status.uptime)} at {status.http}"
     found = [findings.ok("daemon", f"{text}, pxd {status.version}")]
     if facts.own.problem:
-        remedy = "`pxd logs` says more; `pxd status` shows the plan"
+        remedy = "`pxd logs` has details; `pxd status` shows the plan"
         found.append(findings.warning("daemon", facts.own.problem, remedy))
     remedy = "if it happens again, test the memory and the disk of that machine"
     faults = (f"{node.name}: {each}" for node in status.nodes for each in node.faults)
@@ -31,17 +31,17 @@ def _leader(facts: Facts) -> Finding:
     if facts.status.uptime < SETTLING_S:
         return findings.note("leader", "no leader yet; this node has only just started")
     remedy = "see below whether this node can reach the others; if all is well, run `pxd restart`"
-    return findings.problem("leader", "there is no leader, so nobody makes a plan", remedy)
+    return findings.problem("leader", "there is no leader, so no plan can be made", remedy)
 
 
 def _nodes(facts: Facts) -> list[Finding]:
     found = []
     if suspect := [peer for peer in facts.peers if peer.state == "suspect"]:
-        text = f"no answer from {_since(suspect)}"
+        text = f"no response from {_since(suspect)}"
         remedy = "is that machine overloaded, asleep, or off the network? run `pxd doctor` there"
         found.append(findings.warning("nodes", text, remedy))
     if apart := [peer.name for peer in facts.peers if peer.state == "alive" and peer.host is None]:
-        text = f"no connection with {formats.listed(apart)}, though known to be online"
+        text = f"no connection with {formats.listed(apart)}, although online"
         remedy = "run `pxd doctor` there, too: at least one must be able to connect to the other"
         found.append(findings.warning("nodes", text, remedy))
     # The status has them for longer than the table of members does.
@@ -66,7 +66,7 @@ def models(facts: Facts) -> list[Finding]:
             layers = layer_range(stage.start, stage.end)
             text = f"layers {layers} of {stage.model} here: {stage.state}"
             text += f" ({stage.reason})" if stage.reason else ""
-            remedy = "the daemon's log on this machine has the executor's last output"
+            remedy = "the node's log on this machine has the executor's last output"
             make = findings.problem if stage.state == "failed" else findings.warning
             found.append(make("model", text, remedy))
     return found
@@ -77,7 +77,7 @@ def _model(view: ModelView) -> Finding:
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     match view.state:
         case "serving" if view.warning:
-            remedy = "compare its files with those of the model that it was made from"
+            remedy = "compare its files with those of the original model"
             return findings.warning("model", f"{view.name} is loaded, but {view.warning}", remedy)
         case "serving" if view.is_blocked:
             text = f"{view.name} is loaded as before, since the change does not fit: {view.reason}"
@@ -85,7 +85,7 @@ def _model(view: ModelView) -> Finding:
         case "serving":
             return findings.ok("model", model_sentence(view))
         case "loading" | "stopping" | "waiting" | "interrupted":
-            return findings.note("model", text, "wait a little")
+            return findings.note("model", text, "wait a moment")
         case "no_memory":
             return findings.warning("model", text, more_memory)
         case "failed":

@@ -79,7 +79,7 @@ def disk(machine: DiskAndMemory | None) -> list[Finding]:
     where = formats.path(machine.cache_dir)
     text = f"{formats.gib(machine.cache_free)} free in the model cache {where}"
     if machine.cache_free < CACHE_WANTED:
-        remedy = "free some before you fetch a big model, or set HF_HOME to a larger disk"
+        remedy = "free some space before you pull a large model, or set HF_HOME to a larger disk"
         return [findings.note("disk", text, remedy)]
     return [findings.ok("disk", text)]
 
@@ -100,11 +100,12 @@ def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
         found = [findings.warning("memory", f"{text}{formats.gib(usable)} of {total}", remedy)]
     else:
         text = (
-            f"offers {formats.gib(offered)} to models; {formats.gib(usable)} of {total} are there"
+            f"offers {formats.gib(offered)} to models; {formats.gib(usable)} of {total} are "
+            "available"
         )
         found = [findings.ok("memory", f"{text} for it")]
     if machine.swapped > SWAP_NOTED * machine.total:
         text = f"{formats.gib(machine.swapped)} are swapped out, which makes everything slow"
-        remedy = "close programs that need much memory, or offer less with --memory"
+        remedy = "close programs that use a lot of memory, or offer less with --memory"
         found.append(findings.note("memory", text, remedy))
     return found

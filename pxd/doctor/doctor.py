@@ -73,7 +73,7 @@ async def all_within(seconds: float, *calls: Callable[[], Awaitable[Any]]) -> li
             results[number] = await calls[number]()
         except Exception:
             # One failed test must not cost the person all the others.
-            log.exception("a test of the doctor failed; this is a bug in pxd")
+            log.exception("a diagnostic test failed; this is a bug in pxd")
 
     with trio.move_on_after(seconds):
         async with trio.open_nursery() as nursery:
@@ -88,7 +88,7 @@ def run_check(check: Callable[..., list[Finding]], *arguments: Any) -> list[Find
         return check(*arguments)
     except Exception:
         log.exception("the doctor's check of %s failed; this is a bug in pxd", check.__name__)
-        text = "this check crashed, which is a bug in pxd; `pxd logs` says more"
+        text = "this check crashed, which is a bug in pxd; `pxd logs` has details"
         return [findings.note(check.__name__, text)]
 
 
@@ -258,10 +258,10 @@ def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
     if taken is None:
         return []
     if not taken:
-        return [findings.ok("ports", f"ports {port} and {port + 1} are free for a daemon")]
+        return [findings.ok("ports", f"ports {port} and {port + 1} are free for a node")]
     names = formats.listed(map(str, taken))
-    text = f"another program uses port {names}, so a daemon would take any free one instead"
-    remedy = "if a firewall matters, choose a port of your own: `pxd start --listen HOST:PORT`"
+    text = f"another program uses port {names}, so a node would use a random free port"
+    remedy = "if you use a firewall, choose a fixed port: `pxd start --listen HOST:PORT`"
     return [findings.note("ports", text, remedy)]
 
 

@@ -79,7 +79,9 @@ def images(device: Device | None) -> list[Finding]:
     """Say what to install if this node's executor takes no images."""
     remedy = "add it with `scripts/install vlm`, then `pxd restart`"
     return [
-        findings.warning("executor", f"{kind} lacks {missing}, so models here cannot see", remedy)
+        findings.warning(
+            "executor", f"{kind} lacks {missing}, so models here cannot see images", remedy
+        )
         for kind in (device.executors if device else ())
         if (missing := missing_for_images(kind))
     ]
@@ -87,9 +89,9 @@ def images(device: Device | None) -> list[Finding]:
 
 def downgrades(record: NodeRecord) -> list[Finding]:
     """Name the models that this node's preferred executor should run, but does not."""
-    remedy = "`pxd logs` says more; `pxd restart` tries again"
+    remedy = "`pxd logs` has details; `pxd restart` tries again"
     return [
-        findings.warning("executor", f"{each.model} does without {each.reason}", remedy)
+        findings.warning("executor", f"{each.model} avoids {each.reason}", remedy)
         for each in record.downgrades
     ]
 

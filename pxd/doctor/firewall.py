@@ -186,9 +186,9 @@ def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
         what = f"check whether a firewall on this machine blocks {which}:"
         return "\n".join([what, *commands])
     return (
-        "no firewall on this machine keeps them out, so check the network between the machines: "
+        "no firewall on this machine blocks them, so check the network between the machines: "
         f"routers, switches and cloud rules must let {which} through, and Wi-Fi guest networks "
-        "keep machines apart"
+        "isolate machines"
     )
 
 
@@ -205,7 +205,7 @@ def firewall(firewalls: Firewalls, reached: bool | None, listen: int) -> list[Fi
         return [_active(each, reached, ("tcp", listen)) for each in active]
     text = f"only root can see the rules of {formats.listed(each.name for each in firewalls)}"
     if reached:
-        return [findings.ok("firewall", f"{text}; others get through")]
+        return [findings.ok("firewall", f"{text}; others can connect")]
     return [
         findings.note(
             "firewall", text, "\n".join(["list them:", *(f.list_command for f in firewalls)])
@@ -221,7 +221,7 @@ def _active(each: Firewall, reached: bool | None, listen: Port) -> Finding:
         if listen in blocked and reached is False:
             return findings.problem("firewall", text, _remedy(each, blocked))
         if listen in blocked and reached:
-            text += ", and yet others get through"
+            text += ", yet others can connect"
         return findings.warning("firewall", text, _remedy(each, blocked))
     if each.blocked and not reached:
         unknown = each.ports(sure=False)

@@ -29,7 +29,9 @@ def loopback(loops: Sequence[MulticastResult] | None, firewalls: Firewalls) -> l
     ]
     if good := [loop.interface.interface for loop in loops if not loop.failure]:
         found.insert(0, findings.ok("multicast", f"multicast works on {formats.listed(good)}"))
-    text = "no network interface of this machine can do multicast, so it finds no other node"
+    text = (
+        "no network interface of this machine can do multicast, so it cannot discover other nodes"
+    )
     return found or [findings.note("multicast", text, f"join by address: {JOIN}")]
 
 
@@ -62,11 +64,11 @@ def _neighbours(
         silent = [peer for peer in silent if peer.id not in heard]
     if silent and facts.status.uptime >= SETTLED_S:
         names = formats.listed(peer.name for peer in silent)
-        text = f"{names} in the same network cannot be heard by multicast"
+        text = f"{names} on the same network cannot be found by multicast"
         remedy = (
-            f"no hurry, as machines can join by address: {JOIN}. The usual causes: "
-            "Wi-Fi access points that keep clients apart, managed switches, a firewall there that "
-            "blocks UDP 5353 (run `pxd doctor` there), or a start there with --no-mdns"
+            f"not urgent: machines can join by address: {JOIN}. The usual causes: Wi-Fi access "
+            "points that isolate clients, managed switches, a firewall there that blocks UDP "
+            "5353 (run `pxd doctor` there), or a node started with --no-mdns"
         )
         return [findings.warning("neighbours", text, remedy)]
     if near:
@@ -76,10 +78,10 @@ def _neighbours(
     if facts.live or heard or answered or facts.discovered.foreign:
         return []
     remedy = (
-        "if there should be one: is `pxd start` running there, and is it in the same network (not "
-        f"a guest Wi-Fi)? Across networks, {JOIN}"
+        "if there should be one: is `pxd start` running there, and is it on the same network "
+        f"(not a guest Wi-Fi)? Across networks, {JOIN}"
     )
-    return [findings.note("neighbours", "no other pxd is heard on this network", remedy)]
+    return [findings.note("neighbours", "no other pxd node was found on this network", remedy)]
 
 
 def _is_near(facts: Facts, peer: Peer) -> bool:

@@ -47,7 +47,9 @@ def rdma(
 ) -> list[Finding]:
     """`trusted` is the setting, if a daemon runs. `among` are this machine's addresses."""
     if facts is None:
-        return [findings.ok("rdma", "not here: pxd has RDMA only between Macs with Thunderbolt 5")]
+        return [
+            findings.ok("rdma", "not available: pxd uses RDMA only between Macs with Thunderbolt 5")
+        ]
     if "enabled" in facts.status.lower():
         return [_enabled(facts.active, trusted, among)]
     # A free port says "Up to 120 Gb/s"; one in use gives the speed of what is plugged in.
@@ -66,7 +68,7 @@ def rdma(
 
 def _enabled(active: Sequence[str], trusted: str | None, among: Sequence[LocalAddress]) -> Finding:
     if not active:
-        remedy = "join each pair of Macs by a Thunderbolt 5 cable, and turn RDMA on on both"
+        remedy = "connect each pair of Macs with a Thunderbolt 5 cable, and enable RDMA on both"
         return findings.note("rdma", "RDMA is on, but no port is active", remedy)
     own = [each for each in among if each.interface in active and each.ip.version == 4]
     if bare := [name for name in active if all(each.interface != name for each in own)]:
@@ -80,8 +82,9 @@ def _enabled(active: Sequence[str], trusted: str | None, among: Sequence[LocalAd
     links, names = parse_trusted_links(trusted or ""), formats.listed(active)
     if trusted is not None and not any(is_declared(links, each) for each in own):
         remedy = (
-            "it is neither encrypted nor authenticated; to use it, run this, and the like on the "
-            f"other Macs:\npxd config trusted-link {','.join(active)}"
+            "it is neither encrypted nor authenticated; to use it, run this here, and the "
+            "equivalent on the other Macs:\n"
+            f"pxd config trusted-link {','.join(active)}"
         )
         return findings.note("rdma", f"RDMA works on {names}, but is not trusted", remedy)
     return findings.ok("rdma", f"RDMA over Thunderbolt works on {names}")

@@ -21,9 +21,9 @@ ASK_TIMEOUT_S = 7.0
 OUTCOME_WORDS: dict[Outcome, str] = {
     "ok": "works",
     "refused": "refused",
-    "timeout": "no answer",
+    "timeout": "no response",
     "unreachable": "no route",
-    "unknown-name": "the name is not known there",
+    "unknown-name": "the name does not resolve there",
     "other": "another program or node answers there",
 }
 
@@ -94,12 +94,12 @@ def reach(
     here = f"connect to this machine on port {facts.ports[0]}"
     if not able and not unable:
         text = "no other node would try to connect to this one"
-        return [findings.note("reach", text, "ask again in half a minute", details)]
+        return [findings.note("reach", text, "try again in 30 seconds", details)]
     if not able:
         outcomes = {result.listen for each in unable for result in each.results}
         what = OUTCOME_WORDS[outcomes.pop()] if len(outcomes) == 1 else "all its addresses fail"
         text = f"{_names(unable)} cannot {here}: {what}; it is in the cluster only through "
-        text += "connections that it makes itself"
+        text += "outgoing connections"
         if what == OUTCOME_WORDS["other"]:
             remedy = (
                 "another machine has this one's address, or a router forwards the port elsewhere: "

@@ -38,7 +38,7 @@ def refusals(facts: Facts) -> list[Finding]:
             text, *remedy = re.split(r"; |\. ", each.message, maxsplit=1)
             found.append(make(check, f"{text} ({_ago(each)})", "".join(remedy)))
     if all(each.check != "cluster-key" for each in found):
-        text = "nobody with another key has tried to get in, and none turned this node away"
+        text = "no node with a different key has tried to connect or has rejected this one"
         if facts.connected:
             names = formats.listed(peer.name for peer in facts.connected)
             text = f"same cluster key as {names}"
@@ -54,9 +54,9 @@ def _wrong_key(facts: Facts, wrong: list[Refusal]) -> Finding:
     who = formats.listed(
         f"{each.address} ({facts.name(each.peer)})" if each.peer else each.address for each in wrong
     )
-    hold = "hold other keys" if len(wrong) > 1 else "holds another key"
+    hold = "have different keys" if len(wrong) > 1 else "has a different key"
     last = _ago(max(wrong, key=lambda each: each.at))
-    text = f"{who} {hold} than this node, so they do not let each other in (last {last})"
+    text = f"{who} {hold} than this node, so they reject each other (last {last})"
     if facts.connected:
         remedy = (
             "nothing, if it is not yours. To bring it into this cluster, run `pxd invite` here, "

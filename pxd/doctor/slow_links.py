@@ -32,7 +32,7 @@ def links(facts: Facts) -> list[Finding]:
     details = tuple(map(_line, peers[:LISTED]))
     if len(peers) > LISTED:
         details += (f"and {len(peers) - LISTED} more, all closer",)
-    remedy = "a cable helps most; every token passes each link of a pipeline"
+    remedy = "a cable helps most; every token crosses each link of a pipeline"
     complaints = []
     if relayed := [peer.name for peer in peers if peer.relayed]:
         names = formats.listed(relayed)
@@ -41,7 +41,7 @@ def links(facts: Facts) -> list[Finding]:
         remedy = f"let TCP {ports} through to one side; {remedy}"
     # Pings wait for busy daemons, so a timed all-reduce says more.
     if far := [peer.name for peer in peers if (2 * peer.group.p90 or peer.rtt or 0) > SLOW_RTT_S]:
-        away = f"{SLOW_RTT_S * 1000:.0f} ms away, as by Wi-Fi or far off"
+        away = f"{SLOW_RTT_S * 1000:.0f} ms away, typical of Wi-Fi or long distances"
         complaints.append(f"{formats.listed(far)} over {away}")
     if narrow := [peer.name for peer in peers if (peer.bandwidth or 1) < NARROW_GBS]:
         complaints.append(f"less than {NARROW_GBS} GB/s to {formats.listed(narrow)}")

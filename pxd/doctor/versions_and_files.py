@@ -69,14 +69,14 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
         try:
             if hugging_face.cached_directory(source) is not None:
                 continue
-            text = f"nothing of {name} has been fetched from the hub to this machine yet"
+            text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
         except ModelError as error:
             if not holders and facts.own.offers(name):
                 continue  # a copy that was made here
             if not holders:
                 remedy = (
-                    "put the model there on one node at least, or choose one by its hub id: "
-                    "`pxd pin M`"
+                    "put the model there on at least one node, or choose one by its Hugging "
+                    "Face ID: `pxd pin M`"
                 )
                 found.append(findings.problem("model-files", str(error), remedy))
                 continue

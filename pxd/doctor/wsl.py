@@ -33,7 +33,7 @@ def nat(mode: str | None, ports: tuple[int, int]) -> list[Finding]:
         return []
     rule = f"New-NetFirewallHyperVRule -VMCreatorId '{_WSL_VM}' -Direction Inbound"
     remedy = (
-        "let WSL share the network of Windows 11: write the first two lines into "
+        "let WSL share the network of Windows 11: add the first two lines to "
         "%UserProfile%\\.wslconfig, and run the others in PowerShell as an administrator:",
         "[wsl2]",
         "networkingMode=mirrored",

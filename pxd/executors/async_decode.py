@@ -150,7 +150,7 @@ def open_async_decoder(
         return None
 
     if is_allowed(FAST_PATH) and not runner.kv_cache.spec.capabilities.can_rollback:
-        record_fast_path(FAST_PATH, "its caches cannot take a token back")
+        record_fast_path(FAST_PATH, "its caches cannot be rolled back")
         return None
 
     def validate() -> None:

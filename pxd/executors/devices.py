@@ -107,7 +107,7 @@ def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
     try:
         hardware.store(settings.files.hardware, _key(settings), _Measured(devices))
     except OSError as error:
-        log.warning("the speed of this machine is not stored for the next start: %s", error)
+        log.warning("the speed of this machine cannot be saved for the next start: %s", error)
 
 
 async def measure_devices(
@@ -119,7 +119,7 @@ async def measure_devices(
     `warn` is told of each device that is gone or unusable. Then nothing is stored, so that the next
     start tries it again.
     """
-    log.info("measuring this machine, once")
+    log.info("benchmarking this machine (first start only)")
     named = parse_devices(settings.devices)
     try:
         devices, problems = await _for_both_formats(settings, named)

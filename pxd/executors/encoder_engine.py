@@ -130,7 +130,7 @@ class EncoderEngine:
         for row in step.rows:
             task, whole = tasks.pop(row.request, None), (row.position, row.num_samples) == (0, 1)
             if not isinstance(task, EncoderPass) or not whole or len(step.rows) > MAX_VECTORS:
-                reason = "an encoder takes only whole texts, and writes none"
+                reason = "an encoder takes only whole texts, and does not generate"
                 raise StepRejected("bad-step", reason, requests_of(step.rows))
             texts.append(_Text(tokens[: row.count], task))
             tokens = tokens[row.count :]

@@ -44,7 +44,9 @@ def describe_encoder(
         raise refuse_kv_bits("an encoder has no KV cache")
     cost = read_encoder_cost(path, model_files)
     if variant.scaled_context:
-        raise ModelError(f"this encoder reads {cost.context:,} tokens at most; ask for no more")
+        raise ModelError(
+            f"this encoder reads {cost.context:,} tokens at most; ask for a shorter context"
+        )
     return ModelDescription(
         layers=cost.layers,
         hidden_size=cost.hidden_size,
@@ -56,7 +58,7 @@ def describe_encoder(
         kv_bytes_per_token=cost.kv_bytes_per_token,
         splits=(),
         fingerprint=model_files.fingerprint,
-        unsupported="an encoder runs whole on one machine",
+        unsupported="an encoder cannot be split across machines",
     )
 
 
@@ -79,7 +81,7 @@ def read_dense(path: Path, layer: DenseLayer) -> tuple[Floats, Floats]:
     """A projection's weight, float32 ``(out, in)``, and its bias ``(out,)``."""
     file = path / layer.folder / "model.safetensors"
     if not file.is_file():
-        raise ModelRefused(f"{file} is missing; pxd reads no pytorch_model.bin in its place")
+        raise ModelRefused(f"{file} is missing; pxd does not read pytorch_model.bin")
     found = dict(_read(file, reranks=False))
     shapes: dict[str, tuple[int, ...]] = {"linear.weight": (layer.out_features, layer.in_features)}
     shapes |= {"linear.bias": (layer.out_features,)} if layer.bias else {}

@@ -465,7 +465,7 @@ class Engine:
                 drafts = mtp.draft(token, step.mtp_tokens, request.sampling.params)
                 results[accepted] = TokenWithDrafts(last, drafts)
         except Exception:
-            log.exception("the MTP head has failed, and is not used any more")
+            log.exception("the MTP head failed and is now disabled")
             self._mtp = None
 
     def _discard(self, runner: ModelRunner, step: Step) -> tuple[int, ...]:

@@ -70,7 +70,7 @@ class Fallbacks:
 
     def __init__(self, disabled: Iterable[str] = (), *, speculates: bool = True) -> None:
         """The `disabled` fast paths are always left out."""
-        self._disabled = {name: FastPath(name, "--disable names it") for name in disabled}
+        self._disabled = {name: FastPath(name, "turned off by --disable") for name in disabled}
         if not speculates:
             self._disabled["mtp"] = FastPath("mtp", "--speculate is off")
         self._histories: dict[str, _History] = {}

@@ -63,10 +63,10 @@ class HealthCheck:
         except StepRejected as error:
             if error.code not in ("not-finite", "out-of-memory"):
                 raise ExecutorError(f"it cannot compute: {error.reason}") from error
-            log.warning("health checks compare no results: %s", error.reason)
+            log.warning("health checks do not compare results: %s", error.reason)
             return None
         if not _is_close(first, second):
-            log.warning("health checks compare no results: this device does not repeat them")
+            log.warning("health checks do not compare results: this device is not deterministic")
             return None
         return second
 
@@ -89,8 +89,8 @@ class HealthCheck:
             # Requests can make it run out of memory.
             if code == "out-of-memory" or (code == "not-finite" and reference is None):
                 return ""
-            return f"a known computation failed: {error}"[:MAX_FAULT]
-        return "" if agrees(result, reference) else "a known computation gave another result"
+            return f"a test computation failed: {error}"[:MAX_FAULT]
+        return "" if agrees(result, reference) else "a test computation gave a different result"
 
 
 def agrees(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:

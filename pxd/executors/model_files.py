@@ -61,7 +61,9 @@ def check_kv_dims(head_dims: Collection[int], *, whole_model: bool) -> None:
     if whole_model and not head_dims:
         raise refuse_kv_bits("this model has only state, windows or compressed KV")
     if odd := [dim for dim in head_dims if dim % KV_GROUP]:
-        raise refuse_kv_bits(f"this model's heads have {odd[0]} values, no multiple of {KV_GROUP}")
+        raise refuse_kv_bits(
+            f"this model's heads have {odd[0]} values, not a multiple of {KV_GROUP}"
+        )
 
 
 def read_files(spec: LoadSpec) -> ModelFiles:
@@ -80,8 +82,8 @@ def read_files(spec: LoadSpec) -> ModelFiles:
     absent = set(model_files.files_for(spec.start, spec.end)) & set(model_files.missing)
     if absent:
         raise ExecutorError(
-            f"{spec.path} lacks {', '.join(sorted(absent))}, which its index lists; "
-            "fetch the model again"
+            f"{spec.path} lacks {', '.join(sorted(absent))}, which its index lists; pull the "
+            "model again"
         )
     return model_files
 
@@ -129,7 +131,7 @@ def check_cuts(model_files: ModelFiles, splits: tuple[int, ...], start: int, end
     for cut in {start, end} - {0, model_files.layers, *splits}:
         allowed = ", ".join(map(str, splits)) or "nowhere"
         raise ModelRefused(
-            f"{model_files.architecture} cannot be cut after layer {cut}; allowed: {allowed}"
+            f"{model_files.architecture} cannot be split after layer {cut}; allowed: {allowed}"
         )
 
 
@@ -159,8 +161,8 @@ def check_tensors(
     if unused:
         # Ignoring tensors that belong to the weights would silently give wrong results.
         raise ModelRefused(
-            f"{library}'s {model_files.architecture} has no use for {listed(unused)}: "
-            "it would not compute what the model's makers intended"
+            f"{library}'s {model_files.architecture} does not use {listed(unused)}: its output "
+            "would be wrong"
         )
 
 

@@ -173,7 +173,7 @@ class ReadyExecutors:
                 if kind == kinds[-1]:
                     raise
                 # Plans would lack its sizes.
-                found[kind] = ExecutorError(f"it died when it described the model: {error}")
+                found[kind] = ExecutorError(f"it crashed while inspecting the model: {error}")
         return replace(combine(found), gguf=gguf)
 
     async def _describe(

@@ -14,8 +14,8 @@ REQUIRED = "PXD_NEEDS_GPU"
 """The daemon sets this variable for workers that must not compute on the CPU."""
 UNUSED_GPU, LOST_GPU = "unused GPU", "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
-ACCEPT = "`pxd start --devices cpu` does without the GPU"
-ADD_LLAMA_CPP = "`scripts/install llama.cpp` adds the build that suits this machine"
+ACCEPT = "`pxd start --devices cpu` runs without the GPU"
+ADD_LLAMA_CPP = "`scripts/install llama.cpp` installs the right build for this machine"
 _MAX_REASON = 300
 
 
@@ -43,12 +43,12 @@ def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
     installed = (Path(sys.prefix).resolve().parent / "source").exists()
     install = "`pxd update`" if installed else "`scripts/install`"
     if maker == "NVIDIA" and not hardware.nvidia_driver():
-        why = "`nvidia-smi` does not reach it"
+        why = "`nvidia-smi` cannot reach it"
         return why, f"restart the machine or install its driver, then run {install}"
     release = metadata.version("torch") if is_in_this_environment("torch") else ""
     if release and not release.endswith("+cpu"):
         why = failure[: 2 * _MAX_REASON] or f"PyTorch {release} does not find it"
-        return why, f"{install} installs a PyTorch that suits it, or names the driver that it needs"
+        return why, f"{install} installs a matching PyTorch, or tells you which driver it needs"
     why = f"PyTorch {release} is for CPUs only" if release else "PyTorch is not installed"
     if maker == "AMD" and shutil.which("rocm_agent_enumerator") is None:
         return why, f"install ROCm, if it supports this GPU, then run {install}"

@@ -150,10 +150,10 @@ def _try_chat(path: Path) -> None:
     from pxd.models.errors import ModelError
 
     try:
-        log.info("trying out the tokenizer")
+        log.info("testing the tokenizer")
         limit_time(LOAD_S)
         tokenizer = ChatTokenizer.load(path)
-        log.info("trying out the chat template, if it has one")
+        log.info("testing the chat template, if it has one")
         limit_time(CHAT_S)
         tokenizer.probes()
     except ModelError as error:

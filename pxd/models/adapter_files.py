@@ -22,10 +22,12 @@ def find_adapter(name: str) -> Path:
         if (directory / CONFIG).is_file():
             fetch_large(name, directory, (PEFT, MLX))
     else:
-        raise ModelError(f"there is no adapter {name!r}: it is neither a directory nor a hub id")
+        raise ModelError(
+            f"there is not an adapter {name!r}: it is neither a directory nor a Hugging Face ID"
+        )
     checked_directory(directory)
     if not (directory / CONFIG).is_file():
-        raise ModelError(f"{name} is no adapter: it has no {CONFIG}")
+        raise ModelError(f"{name} is not an adapter: it has no {CONFIG}")
     return directory
 
 

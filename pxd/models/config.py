@@ -84,7 +84,7 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
     if len(data) > limit:
-        raise ModelError(f"{path} is larger than {limit} bytes; that cannot be right")
+        raise ModelError(f"{path} is larger than {limit} bytes, which is invalid")
     try:
         # Not msgspec: real configurations contain NaN and Infinity.
         value = json.loads(data)
@@ -94,7 +94,7 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     except (ValueError, RecursionError) as error:
         raise ModelError(f"{path} is damaged: {error}") from error
     if not isinstance(value, dict):
-        raise ModelError(f"{path} is damaged: it holds no object")
+        raise ModelError(f"{path} is damaged: it is not a JSON object")
     return value
 
 
@@ -142,7 +142,7 @@ class ModelConfig:
             value = self._get(key)
             if isinstance(value, int) and not isinstance(value, bool):
                 if not 0 < value <= limit:
-                    raise ModelError(f"config.json has {key} = {value}; that cannot be right")
+                    raise ModelError(f"config.json has {key} = {value}, which is invalid")
                 return value
         return None
 

@@ -33,7 +33,7 @@ def check_file(path: Path, directory: Path) -> None:
     root, target = _real(directory), _real(path)
     if not (target.is_relative_to(root) or _is_blob(path, target, root) or is_linked(path)):
         raise ModelError(
-            f"{path} is a link that leads out of {directory}, and a model may not read other "
+            f"{path} is a link that points outside {directory}, and a model may not read other "
             "files: if you trust it, put a copy or a hard link of its target in its place"
         )
     if os.path.exists(target) and not (os.path.isfile(target) or os.path.isdir(target)):

@@ -324,7 +324,7 @@ def _check_last(directory: Path, shards: Iterable[str], prefix: str | None, laye
         if number >= layers and parts[number] <= usual:
             raise ModelError(
                 f"{directory} has tensors of layer {number}, but layers 0 to {layers - 1} by its "
-                "config.json; fetch the model again"
+                "config.json; pull the model again"
             )
 
 
@@ -425,7 +425,7 @@ def _shards(directory: Path, index: _Index | None, headers: Headers) -> dict[str
     for tensor, file in promised.items():
         if tensor not in shards and file in headers:
             raise ModelError(
-                f"{directory / file} lacks {tensor}, which its index lists; fetch it again"
+                f"{directory / file} lacks {tensor}, which its index lists; pull it again"
             )
     return {**promised, **shards}
 
@@ -473,7 +473,7 @@ def _estimated_sizes(
 ) -> TensorSizes:
     total = index.total_size if index else None
     if index is None or total is None:
-        raise ModelError(f"{INDEX_NAME} has no total_size; fetch the whole model first")
+        raise ModelError(f"{INDEX_NAME} has no total_size; pull the whole model first")
     vision = _vision_bytes(config, index.weight_map)
     if config.upcast and _has_16_bits(config, total - vision):
         total *= 2

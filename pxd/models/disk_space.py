@@ -30,7 +30,7 @@ def reserve_disk(
         others = sum(left for where, left in _unwritten.values() if where == device)
         free = shutil.disk_usage(existing).free
         if size and size > free - others:
-            taken = f", of which other downloads and copies will take {_shown(others)}"
+            taken = f", of which other downloads and copies will use {_shown(others)}"
             raise DiskFull(
                 f"no space left for {name}: it needs {_shown(size)} more, and {existing} has "
                 f"{_shown(free)} free{taken if others else ''}; {advice}"

@@ -64,15 +64,15 @@ def _flaw(config: ModelConfig) -> str:
     if config.architecture not in FAMILIES:
         return f"pxd runs the encoders {', '.join(FAMILIES)}"
     if config.quantization is not None:
-        return "its weights are quantised; use the original model, or a GGUF file of it"
+        return "its weights are quantized; use the original model, or a GGUF file of it"
     # transformers ignores these settings.
     positions = raw.get("position_embedding_type", "absolute")
     if positions != "absolute" and config.architecture not in ("modernbert", "nomic_bert"):
-        return f"its position_embedding_type is {positions!r:.40}, which pxd cannot do"
+        return f"its position_embedding_type is {positions!r:.40}, which pxd does not support"
     fixed = _NOMIC | {"rotary_emb_base": config.rope.get("rope_theta", 1000)}
     for name, value in fixed.items() if config.architecture == "nomic_bert" else ():
         if raw.get(name, value) != value:
-            return f"its {name} is {raw[name]!r:.40}, which pxd cannot do"
+            return f"its {name} is {raw[name]!r:.40}, which pxd does not support"
     labels = raw.get("id2label")
     count = len(labels) if isinstance(labels, dict) else raw.get("num_labels", 2)
     if encoder_task(raw) == "rerank" and count != 1:

@@ -59,7 +59,7 @@ class SharedFiles:
             if is_damaged_blob(path):
                 if not is_linked(path):
                     discard_blob(path)
-                raise DamagedChunk(f"{file} in the hub's cache")
+                raise DamagedChunk(f"{file} in the Hugging Face cache")
             self._intact.add(file)
         return self._weights[file].digests(first, count)
 

@@ -93,7 +93,7 @@ def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
             )
     # After a power failure, the old part may have other bytes than were written.
     if have and not _is_intact(partial, blob.name, size):
-        log.warning("%s is damaged, and is fetched from its beginning", partial)
+        log.warning("%s is damaged, and is being downloaded from the start", partial)
         partial.unlink()
         _complete(url, blob, size, meter)
     else:

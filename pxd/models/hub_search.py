@@ -153,7 +153,7 @@ def _check(config: Config) -> bool:
     if config.get("is_encoder_decoder") is True:
         raise ModelError("it is an encoder-decoder model")
     if classes and not any(ending in classes for ending in writes):
-        raise ModelError("it is no model for chat, embeddings or reranking")
+        raise ModelError("it is not a model for chat, embeddings or reranking")
     if not _has_code(family):
         raise ModelError(f"neither transformers nor mlx-lm here knows {family[:40]}")
     return False
@@ -185,7 +185,7 @@ def _ask(path: str, parameters: dict[str, Any], kind: type[AnswerT]) -> AnswerT:
     try:
         return msgspec.json.decode(answer, type=kind)
     except DECODE_ERRORS as error:
-        raise ModelError(f"its answer is not the expected one: {error}") from error
+        raise ModelError(f"unexpected response: {error}") from error
 
 
 def _get(url: str, parameters: dict[str, Any], limit: int) -> bytes:
@@ -197,11 +197,11 @@ def _get(url: str, parameters: dict[str, Any], limit: int) -> bytes:
             "GET", url, params=parameters, headers=build_hf_headers(), timeout=TIMEOUT_S
         ) as response:
             if response.status_code != 200:
-                raise ModelError(f"it answered with HTTP status {response.status_code}")
+                raise ModelError(f"it responded with HTTP status {response.status_code}")
             for piece in response.iter_bytes():
                 data += piece
                 if len(data) > limit or time.monotonic() > deadline:
-                    raise ModelError("its answer does not end")
+                    raise ModelError("its response is too long")
     except ModelError:
         raise
     except Exception as error:  # The kinds depend on the hub client's version.

@@ -58,8 +58,8 @@ def fetch_metadata(
         _repair(name, directory)
         if not (directory / "config.json").is_file():
             raise ModelError(
-                f"the hub's {name} has no config.json; is this a language model? If it has GGUF "
-                f"files, name one: {name}:{DEFAULT_QUANTIZATION}"
+                f"{name} on Hugging Face has no config.json; is this a language model? If it has "
+                f"GGUF files, name one: {name}:{DEFAULT_QUANTIZATION}"
             )
         if not _has_index(name, directory):
             _fetch_files(name, directory.name, _weight_files(name, directory), progress)
@@ -81,15 +81,17 @@ def _repair(name: str, directory: Path) -> None:
     for file in damaged_metadata(directory):
         # Somebody may have edited it on purpose.
         kept = shutil.copyfile(directory / file, directory / f"{file}.damaged")
-        log.warning("%s of %s is not the hub's; it is kept as %s", file, name, kept)
+        log.warning(
+            "%s of %s differs from the file on Hugging Face; it is kept as %s", file, name, kept
+        )
         hf_hub_download(name, file, revision=directory.name, force_download=True)
     if files := damaged_metadata(directory):
-        raise ModelError(f"the hub's {files[0]} of {name} does not match its digest")
+        raise ModelError(f"{files[0]} of {name} on Hugging Face does not match its digest")
     try:
         describe_files(directory)
     except ModelError:
         for path in filter(is_damaged_blob, list(directory.glob(_WEIGHTS))):
-            log.warning("%s of %s is damaged, and is fetched again", path.name, name)
+            log.warning("%s of %s is damaged, and is being downloaded again", path.name, name)
             discard_blob(path)
 
 
@@ -248,7 +250,9 @@ def local_directory(name: str) -> Path | None:
         raise ModelError(f"{name!r} cannot be read on this machine: {error}") from error
     if is_directory:
         if not has_config:
-            raise ModelError(f"{path} has no config.json, so it is no model in Hugging Face layout")
+            raise ModelError(
+                f"{path} has no config.json, so it is not a model in Hugging Face layout"
+            )
         return checked_directory(path.resolve())
     if is_hub_id(name):
         return None
@@ -258,7 +262,7 @@ def local_directory(name: str) -> Path | None:
         )
     raise NoSuchModel(
         f"there is no model {name!r}: it is neither a name from `pxd search`, nor a directory on "
-        "this machine, nor a hub id such as Qwen/Qwen3-0.6B"
+        "this machine, nor a Hugging Face ID such as Qwen/Qwen3-0.6B"
     )
 
 
@@ -268,8 +272,8 @@ def checked_directory(directory: Path) -> Path:
     check_directory(directory)
     if os.path.lexists(directory / SIDE_DIRECTORY):
         raise ModelError(
-            f"{directory} has {SIDE_DIRECTORY}, in which a node notes what its own copy of a model "
-            f"is: call such a model by its name, or copy a complete one without {SIDE_DIRECTORY}"
+            f"{directory} has {SIDE_DIRECTORY}, so it is a node's own copy of a model: refer to "
+            f"that model by name, or copy a complete one without {SIDE_DIRECTORY}"
         )
     return directory
 
@@ -283,7 +287,9 @@ def _check_merged(name: str, revision: str) -> None:
     if here is not None and any(here.glob("*.py")):
         return  # It was checked before; the hub may be out of reach now.
     if revision not in {commit.commit_id for commit in HfApi().list_repo_commits(name)}:
-        raise ModelError(f"{revision} of {name} is not on its main branch, so no code of it runs")
+        raise ModelError(
+            f"{revision} of {name} is not on its main branch, so its code will not be run"
+        )
 
 
 def _has_index(name: str, directory: Path) -> bool:
@@ -308,7 +314,8 @@ def _weight_files(name: str, directory: Path) -> list[str]:
     weights = [file for file in files if Path(file).match(_WEIGHTS) and "/" not in file]
     if not weights:
         raise ModelError(
-            f"the hub's {name} has no {_WEIGHTS}; choose a repository with safetensors weights"
+            f"{name} on Hugging Face has no {_WEIGHTS}; choose a repository with safetensors "
+            "weights"
         )
     return weights
 
@@ -317,7 +324,9 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
     """Fetch large files; a download that was interrupted goes on."""
     for file in files:
         if any(part in ("", "..") for part in f"{commit}/{file}".split("/")):
-            raise ModelError(f"the hub's {name} names {file!r}, which is outside the repository")
+            raise ModelError(
+                f"{name} on Hugging Face names {file!r}, which is outside the repository"
+            )
     sizes = [sizes_of(name, commit, file) for file in files]
     total, paths = sum(size for size, _ in sizes), []
     missing = total - sum(here for _, here in sizes)
@@ -353,34 +362,34 @@ def _hub_errors(name: str) -> Iterator[None]:
         raise
     except errors.GatedRepoError as error:
         raise ModelError(
-            f"{name} is gated: accept its terms on its hub page, "
-            "then set HF_TOKEN to a token of that account"
+            f"{name} is gated: accept its terms on Hugging Face, then set HF_TOKEN to a token "
+            "for that account"
         ) from error
     except errors.RepositoryNotFoundError as error:
         raise NoSuchModel(
-            f"the hub has no model {name}, or it is private: check the spelling, "
-            "or set HF_TOKEN to a token that may read it"
+            f"Hugging Face has no model {name}, or it is private: check the spelling, or set "
+            "HF_TOKEN to a token with access to it"
         ) from error
     except (errors.LocalEntryNotFoundError, errors.OfflineModeIsEnabled) as error:
         if isinstance(cause := error.__cause__, errors.HfHubHTTPError):
             raise ModelError(
-                f"the hub answered with HTTP status {cause.response.status_code} for {name}: "
-                "check HF_TOKEN and any proxy or mirror, or try again later"
+                f"Hugging Face responded with HTTP status {cause.response.status_code} for "
+                f"{name}: check HF_TOKEN and any proxy or mirror, or try again later"
             ) from error
         raise ModelError(
-            f"{name} is not complete in the local cache and the hub cannot be reached: "
+            f"{name} is not complete in the local cache and Hugging Face cannot be reached: "
             "connect this machine (and unset HF_HUB_OFFLINE), or name a local directory instead"
         ) from error
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise ModelError(f"no space left for {name}: {IN_HUB_CACHE}") from error
-        raise ModelError(f"{name} could not be fetched: {without_secrets(error)}") from error
+        raise ModelError(f"{name} could not be downloaded: {without_secrets(error)}") from error
     except errors.HFValidationError as error:
-        raise ModelError(f"{name} is not a hub id: {error}") from error
+        raise ModelError(f"{name} is not a Hugging Face ID: {error}") from error
     except Exception as error:
         # The client may raise anything, and a broken download must not end the daemon.
         reason = f"{type(error).__name__}: {without_secrets(error)}"
-        raise ModelError(f"{name} could not be fetched: {reason}") from error
+        raise ModelError(f"{name} could not be downloaded: {reason}") from error
 
 
 def without_secrets(error: Exception) -> str:

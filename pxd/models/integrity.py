@@ -226,7 +226,7 @@ class _Check:
                 f"{path.resolve()} does not match its digest: delete it, and pull the model again"
             )
         discard_blob(path)
-        return f"{path.name} in the hub's cache"
+        return f"{path.name} in the Hugging Face cache"
 
     def _chunks(self, paths: list[Path], tensors: frozenset[str]) -> str:
         files = [ChunkedFile(path, self._digests) for path in paths]
@@ -237,8 +237,8 @@ class _Check:
         if damaged and not is_filled(paths[0]):
             where = paths[0].resolve() if is_linked(paths[0]) else paths[0].parent
             raise ChecksumError(
-                f"{damaged[0]} has changed, though not the file's modification time: restore it "
-                f"in {where}, or `touch` it if that was meant"
+                f"{damaged[0]} has changed, but the file's modification time has not: restore it "
+                f"in {where}, or `touch` it if the change was intended"
             )
         for file in due:
             _remember(file.path, file.mark_verified)

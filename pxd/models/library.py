@@ -142,8 +142,8 @@ class ModelLibrary:
         found = [self._damage.get(name, "")]
         if label is not None and label.source:
             found.append(
-                f"to make this copy again: `pxd stop {name}`, `pxd rm {name}`, "
-                "and `pxd pull` as before"
+                f"to recreate this copy: `pxd stop {name}`, `pxd rm {name}`, and `pxd pull` as "
+                "before"
             )
         return "".join(f"{each}; " for each in found if each)
 

@@ -154,11 +154,11 @@ class _Manifest(msgspec.Struct):
 
 def _read_manifest(file: Path) -> _Manifest:
     if not file.is_file():
-        raise ModelError(f"{file} is no file")
+        raise ModelError(f"{file} is not a file")
     try:
         return msgspec.convert(read_json(file), _Manifest)
     except msgspec.ValidationError as error:
-        raise ModelError(f"{file} is no manifest of Ollama: {error}") from error
+        raise ModelError(f"{file} is not an Ollama manifest: {error}") from error
 
 
 def _read(program: str, path: Path) -> LocalModel:

@@ -129,7 +129,9 @@ def _read(
     first = next(iter(sorted(directory.glob("sentence_*_config.json"))), None)
     transformer = _settings(first, _Transformer) if first else _Transformer()
     if "message" in transformer.modality_config:
-        raise ModelError("its modality_config puts texts into a chat template, which pxd cannot do")
+        raise ModelError(
+            "its modality_config puts texts into a chat template, which pxd does not support"
+        )
     plain = EmbeddingConfig(
         size=config.hidden_size,
         # Encoders that were trained for it, such as nomic-embed-text, do not say so.
@@ -147,7 +149,9 @@ def _read(
         activation = _activation(named) if named else "Sigmoid"
         return replace(plain, size=1, normalizes=False, activation=activation)
     if general.model_type == "CrossEncoder":
-        raise ModelError("it is a reranker without a classification head, which pxd cannot do")
+        raise ModelError(
+            "it is a reranker without a classification head, which pxd does not support"
+        )
     return plain if modules is None else _with_modules(directory, plain, modules)
 
 
@@ -164,7 +168,7 @@ def _with_modules(
         if module.type == "Pooling":
             settings = read_json(folder / "config.json")
             if settings.get("include_prompt") is False and any(found.prompts.values()):
-                raise ModelError("its pooling leaves out the prompt, which pxd cannot do")
+                raise ModelError("its pooling leaves out the prompt, which pxd does not support")
             found = replace(found, pooling=_pooling(settings))
         elif module.type == "Dense":
             if not re.fullmatch("[0-9]{1,2}_Dense", module.path):
@@ -180,7 +184,7 @@ def _settings(path: Path, kind: type[SettingsT]) -> SettingsT:
     """An absent file has no settings."""
     settings = read_json(path) if path.is_file() else {}
     for name in filter(settings.get, _UNSUPPORTED):
-        raise ModelError(f"{path.name} sets {name}, which pxd cannot do")
+        raise ModelError(f"{path.name} sets {name}, which pxd does not support")
     if "activation_function" in settings:
         settings["activation_function"] = _activation(settings["activation_function"])
     try:
@@ -202,7 +206,7 @@ def _activation(name: object) -> Activation:
     for known in get_args(Activation):
         if re.fullmatch(rf"torch\.[\w.]+\.{known}", str(name)[:200]):
             return known  # type: ignore[no-any-return]
-    raise ModelError(f"its activation function is {name!r:.100}, which pxd cannot do")
+    raise ModelError(f"its activation function is {name!r:.100}, which pxd does not support")
 
 
 def _modules(path: Path) -> list[_Module]:
@@ -217,7 +221,7 @@ def _modules(path: Path) -> list[_Module]:
 def _check_kinds(modules: list[_Module], pattern: str) -> None:
     if not re.fullmatch(pattern, "".join(f"{module.type} " for module in modules)):
         kinds = ", ".join(module.type for module in modules)[:200] or "nothing"
-        raise ModelError(f"{_FILE} asks for {kinds}, which pxd cannot do")
+        raise ModelError(f"{_FILE} asks for {kinds}, which pxd does not support")
 
 
 def _pooling(config: Config) -> Pooling:
@@ -227,4 +231,4 @@ def _pooling(config: Config) -> Pooling:
     for known in get_args(Pooling):
         if names == [known]:
             return known  # type: ignore[no-any-return]
-    raise ModelError(f"its pooling is {' and '.join(map(str, names))}, which pxd cannot do")
+    raise ModelError(f"its pooling is {' and '.join(map(str, names))}, which pxd does not support")

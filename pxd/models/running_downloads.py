@@ -21,7 +21,7 @@ class RunningDownload:
     def advance(self, done: int) -> None:
         """Raises `DownloadCancelled` once the download is cancelled."""
         if self.cancelled:
-            raise DownloadCancelled("it was removed while it was downloaded")
+            raise DownloadCancelled("it was removed during the download")
         self.done = done
 
 

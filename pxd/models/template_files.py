@@ -62,7 +62,7 @@ def _by_name(path: Path, value: Any) -> dict[str, str]:
         value = {str(each.get("name")): each.get("template") for each in value}
     named = value if isinstance(value, dict) else {DEFAULT: value or ""}
     if not all(isinstance(text, str) for text in named.values()):
-        raise ModelError(f"{path} is damaged: its chat_template is no text")
+        raise ModelError(f"{path} is damaged: its chat_template is not a string")
     return {name: text for name, text in named.items() if text}
 
 

@@ -163,4 +163,6 @@ def _lacks_template(directory: Path) -> str:
     """Base models have no template, and some fine-tuned ones have one for text alone."""
     if _IMAGE_WORD.search(read_templates(directory, for_images=True).get(DEFAULT, "")):
         return ""
-    return f"this copy of it has no chat template for images; put its makers' {JINJA} there"
+    return (
+        f"this copy of it has no chat template for images; put the original model's {JINJA} there"
+    )

@@ -192,7 +192,7 @@ class _Builder:
                 verb = "limits" if len(slowest) == 1 else "limit"
                 return f"{listed(slowest)} {verb} the speed of {short_name(model.name)}"
         if len(self._status.nodes) == 1 and self._status.models:
-            return "This machine works alone: another one would share the layers"
+            return "This is the only machine: add another to share the load"
         return ""
 
     def _model(self, model: ModelView) -> ModelCard:

@@ -72,7 +72,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def parse_cluster(raw: bytes) -> ClusterSpec:
     """Raises ValueError, in one line that says what is wrong and where in the file."""
     if len(raw) > MAX_BYTES:
-        raise ValueError(f"it has more than {MAX_BYTES >> 20} MiB")
+        raise ValueError(f"it is larger than {MAX_BYTES >> 20} MiB")
     file = decode_json(raw, _File)
     if sum(node.count or 1 for node in file.nodes) > MAX_NODES:
         raise ValueError(f"nodes: there are more than {MAX_NODES}")
@@ -129,11 +129,13 @@ def _machine(node: _Node, where: str) -> MachineSpec:
 def _links(file: _File, nodes: Mapping[str, NodeOffer]) -> Iterator[Link]:
     for a, b, ms in _pairs("rtt_ms", file.rtt_ms, nodes):
         if not 0 <= ms <= _MAX_VALUE:
-            raise ValueError(f"rtt_ms[{a!r}][{b!r}]: {ms:g} ms is no round-trip time")
+            raise ValueError(f"rtt_ms[{a!r}][{b!r}]: {ms:g} ms is not a valid round-trip time")
         yield Link(a, b, rtt=max(ms, _MIN_RTT_MS) / 1e3)
     for a, b, value in _pairs("bandwidth_gbps", file.bandwidth_gbps, nodes):
         if not 0 < value <= _MAX_VALUE:
-            raise ValueError(f"bandwidth_gbps[{a!r}][{b!r}]: {value:g} GB/s is no bandwidth")
+            raise ValueError(
+                f"bandwidth_gbps[{a!r}][{b!r}]: {value:g} GB/s is not a valid bandwidth"
+            )
         yield Link(a, b, bandwidth=value)
 
 
@@ -176,7 +178,7 @@ _WORDS = {
     " | null": "",
     "`float`": "a number",
     "`int`": "a whole number",
-    "`str`": "a text",
+    "`str`": "a string",
     "`array`": "a list",
     "`object`": "an object",
     "Object contains unknown": "there is no such",

@@ -56,8 +56,8 @@ class StateFile:
         if not self._unsaved:
             return ""
         return (
-            f"cannot write to {self._files.root}: {self._unsaved}; the node serves what it holds, "
-            "but remembers no choices and fetches no models"
+            f"cannot write to {self._files.root}: {self._unsaved}; the node keeps serving, but "
+            "cannot save settings or download models"
         )
 
     async def save(self, **changes: Unpack[StateChanges]) -> None:

@@ -68,18 +68,18 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
         if model.variant.scaled_context:
             return f"Rope scaling extends the model's context of {own:,} tokens."
         if 0 < model.options.context < own:
-            return f"`--context` limits the model's {own:,} tokens; `{use} auto` lifts that."
+            return f"`--context` limits the model's {own:,} tokens; `{use} auto` removes the limit."
         return ""
     was = f" ({earlier:,} earlier)" if earlier > tokens else ""
     agents = f" Coding agents need {AGENT_CONTEXT:,}." if is_short(model, tokens) else ""
     if clipped := _clipped_nodes(model, members, tokens):
         why = f"Too little memory is free on {clipped}, so the context is {tokens:,} tokens{was}."
-        return f"{why}{agents} End other programs there, or offer less with `--memory`."
+        return f"{why}{agents} Close other programs there, or offer less with `--memory`."
     # A context within a quarter of what memory allows counts as limited by that.
     price = context_price(model, plan, members, min(model.max_context, tokens * 5 // 4), tokens)
     if price and price.costs_speed and not model.options.context:
         why = f"More than {tokens:,} tokens of context would make it slower{was}."
-        return f"{why}{agents} `{use} N` asks for up to {model.max_context:,}."
+        return f"{why}{agents} `{use} N` allows up to {model.max_context:,}."
     models = plan.models if plan else ()
     others = [m.name for m in models if m.name != model.name and m.pipelines and not m.on_demand]
     away = [
@@ -100,7 +100,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
         vision = f" `--no-vision` frees {in_gib(saved)[0]} on the first stage."
     if model.options.context:
         return f"{has}, not for the {model.options.context:,} of `--context`.{agents}{vision}"
-    remedies = "Add a machine or stop another model" if others else "Add a machine"
+    remedies = "Add a machine or unload another model" if others else "Add a machine"
     return (
         f"{has}; the model allows {model.max_context:,}.{agents} "
         f"{remedies}; `{use} N` says how much memory is missing.{vision}"

@@ -79,7 +79,7 @@ class DataPlane:
         self.heads.apply(plan)
         self.ingress.apply(plan)
         is_too_much = overcommitted(plan, self._cluster.record)
-        problem = "the leader's plan puts more on this node than the memory that it offers"
+        problem = "the leader's plan needs more memory than this node offers"
         if is_too_much or self._cluster.problem_of("plan"):
             self._cluster.report_problem("plan", problem * is_too_much)
 
@@ -92,7 +92,7 @@ class DataPlane:
         for peer, incarnation in self._incarnations.items():
             if incarnations.get(peer) != incarnation:
                 self.heads.peer_gone(peer)
-                self.ingress.dispatch.head_lost(peer, f"{self._cluster.name_of(peer)} has gone")
+                self.ingress.dispatch.head_lost(peer, f"{self._cluster.name_of(peer)} went offline")
         self._incarnations = incarnations
         self.heads.on_change(members)
         self.ingress.loader.on_change()

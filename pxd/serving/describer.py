@@ -115,7 +115,7 @@ class Describer:
             is_sound = spec.cost.is_consistent or not spec.is_known
             if is_sound and [each.software for each in spec.support] == [query.software]:
                 return spec
-            problems.append(f"the description from {self._cluster.name_of(node)} makes no sense")
+            problems.append(f"the description from {self._cluster.name_of(node)} is invalid")
         if not problems:
             return None
         return ModelSpec(support=(Support(query.software, "no-answer", problems[0][:MAX_REASON]),))
@@ -154,7 +154,7 @@ class Describer:
             while not is_wanted() or (request.is_held and not self._is_held(name)):
                 await cluster.changed.event.wait()
         if not is_wanted():
-            raise CallFailed("unknown-model", "it has not heard that the model is to be served")
+            raise CallFailed("unknown-model", "it does not know about this model yet")
         try:
             return await self._describe(request.query)
         except (ModelError, ExecutorDied, OSError) as error:

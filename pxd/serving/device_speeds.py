@@ -55,6 +55,6 @@ async def correct_devices(cluster: Cluster, store: Callable[[tuple[Device, ...]]
                 devices[report.device] = corrected(devices[report.device], report, cost)
         if (found := tuple(devices)) != cluster.record.devices:
             speeds = (f"{each.tflops:g} TFLOP/s and {each.bandwidth:g} GB/s" for each in found)
-            log.info("this machine is faster than it was measured: %s", ", ".join(speeds))
+            log.info("this machine is faster than last measured: %s", ", ".join(speeds))
             cluster.update(devices=found)
             store(found)

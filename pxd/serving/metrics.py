@@ -53,42 +53,36 @@ class Metrics:
         self.first_token = histogram(
             "vllm:time_to_first_token_seconds", "From a request's arrival to its first token."
         )
-        self.between_tokens = histogram(
-            "vllm:inter_token_latency_seconds", "Between one arrival of new tokens and the next."
-        )
+        self.between_tokens = histogram("vllm:inter_token_latency_seconds", "Inter-token latency.")
         self.whole = histogram(
             "vllm:e2e_request_latency_seconds", "From a request's arrival to its last token."
         )
         self.queue = histogram(
-            "vllm:request_queue_time_seconds", "How long a request waited for a pipeline's steps."
+            "vllm:request_queue_time_seconds", "Time a request spent in the queue."
         )
         self.prompt_lengths = histogram(
-            "vllm:request_prompt_tokens", "Tokens of a request's prompt.", TOKENS
+            "vllm:request_prompt_tokens", "Prompt tokens per request.", TOKENS
         )
         self.generation_lengths = histogram(
-            "vllm:request_generation_tokens", "Output tokens of a request.", TOKENS
+            "vllm:request_generation_tokens", "Output tokens per request.", TOKENS
         )
-        self.prompt_tokens = counter("vllm:prompt_tokens", "Tokens of prompts.")
+        self.prompt_tokens = counter("vllm:prompt_tokens", "Prompt tokens.")
         self.generation_tokens = counter("vllm:generation_tokens", "Output tokens.")
         self.looked_up = counter(
-            "vllm:prefix_cache_queries", "Tokens of prompts that were looked up in the cache."
+            "vllm:prefix_cache_queries", "Prompt tokens looked up in the prefix cache."
         )
-        self.cached = counter("vllm:prefix_cache_hits", "Those of them that needed no computing.")
+        self.cached = counter("vllm:prefix_cache_hits", "Prompt tokens found in the prefix cache.")
         self.ended = counter(
-            "vllm:request_success", "Requests that have ended, also in failure.", "finished_reason"
+            "vllm:request_success", "Finished requests, including failed ones.", "finished_reason"
         )
-        self.recoveries = counter(
-            "pxd_recoveries", "How often requests were submitted again after a failure."
-        )
-        self.images_encoded = counter(
-            "pxd_images_encoded", "Images that the vision encoder has run on, at this node."
-        )
-        self._running = gauge("vllm:num_requests_running", "Requests that take part in steps.")
-        self._waiting = gauge("vllm:num_requests_waiting", "Requests that wait to be let in.")
-        self._kv = gauge("vllm:kv_cache_usage_perc", "Part of the KV cache in use; 1 is all.")
+        self.recoveries = counter("pxd_recoveries", "Requests resubmitted after a failure.")
+        self.images_encoded = counter("pxd_images_encoded", "Images encoded on this node.")
+        self._running = gauge("vllm:num_requests_running", "Running requests.")
+        self._waiting = gauge("vllm:num_requests_waiting", "Queued requests.")
+        self._kv = gauge("vllm:kv_cache_usage_perc", "Fraction of the KV cache in use.")
         self._faults = gauge(
             "pxd_faults",
-            "Failed health checks and damaged files of any node lately.",
+            "Recent failed health checks and damaged files, on all nodes.",
             "node",
             "kind",
         )

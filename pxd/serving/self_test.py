@@ -41,12 +41,12 @@ LIKELIEST = 10
 MIN_RIGHT = 0.75
 
 LIKE_NOISE = (
-    "its answers look like noise: it does not know how plain sentences end. The weights may be "
-    "damaged, or not fit the configuration or the tokenizer"
+    "its output looks like noise: it cannot complete simple sentences. The weights may be "
+    "damaged, or may not match the configuration or the tokenizer"
 )
 
 TOO_SURE = (
-    "it is far too sure how sentences go on. The weights behind its last layer may be damaged"
+    "its predictions are implausibly confident. The weights after its last layer may be damaged"
 )
 SURE = 12.0
 """How much likelier the first of `LIKELIEST` tokens may be than the last where they are closest, as
@@ -189,7 +189,7 @@ class SelfTest:
                 # A first failure may only mean that a node was lost for a moment.
                 if failures > 1:
                     log.error("pipeline %s cannot serve %s: %s", key, model.name, error)
-                    reason = f"did not pass its test: {error}"
+                    reason = f"failed its self-test: {error}"
                     self._stages.publish_test(key, passed=False, warning=reason)
                     await trio.sleep(AGAIN_S)
                 continue

@@ -208,18 +208,20 @@ def context_warning(agent: Agent, model: ModelView) -> str:
     price, is_set = model.agent_context_price, 0 < model.options.context < AGENT_CONTEXT
     if model.max_context < AGENT_CONTEXT and not is_set:
         remedy = (
-            f"The model's own is {model.max_context:,}; `pxd search` recommends others. If its "
-            f"makers allow rope scaling, {more} extends it"
+            f"The model's maximum is {model.max_context:,}; `pxd search` recommends others. If "
+            f"the model supports rope scaling, {more} extends it"
         )
     else:
-        remedy = f"That is its setting: {more} raises it" if is_set else f"{more} asks for that"
+        remedy = (
+            f"That is its current setting; {more} raises it" if is_set else f"{more} requests that"
+        )
     if price is None:
         remedy += "."
     elif price.missing_bytes:
-        remedy += f", but {in_gib(price.missing_bytes)[0]} of memory are missing."
+        remedy += f", but {in_gib(price.missing_bytes)[0]} more memory is needed."
     elif price.costs_speed:
         remedy += (
-            f"; answers then take {price.token_slowdown:.1f} times as long, and prompts "
+            f"; responses then take {price.token_slowdown:.1f} times as long, and prompts "
             f"{price.prompt_slowdown:.1f} times (estimated)."
         )
     else:

@@ -11,8 +11,8 @@ from pxd.views.shortage import explain_shortage
 
 NO_ENCODER = "it has no vision encoder"
 NO_EXECUTOR = (
-    "no machine offers memory to models now; bring back one that is offline, add one with "
-    "`pxd invite`, or start this one without `--memory 0`"
+    "no machine has memory for models right now; bring an offline one back, add one with `pxd "
+    "invite`, or restart this one without `--memory 0`"
 )
 
 
@@ -23,15 +23,15 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
     others = ", ".join(cause.models)
     match cause.code:
         case "planning":
-            return "it is about to be loaded"
+            return "layers are being assigned to machines"
         case "describing":
             return "its files are being checked"
         case "turn":
-            return f"it waits for its turn after {others}"
+            return f"it is queued behind {others}"
         case "unload":
-            return f"it waits for the memory of {others}, which has to end first"
+            return f"it is waiting for {others} to unload"
         case "replaced":
-            return f"it is unloaded once {others} is loaded"
+            return f"it will be unloaded once {others} is loaded"
         case "stages":
             return " | ".join(map(explain_stages, cause.pipelines))
         case "no-executor":
@@ -43,7 +43,7 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
             pinned = f", which {'is' if len(cause.models) == 1 else 'are'} pinned"
             why = f": {_shortage(cause, model, members)}" if cause.shortage else pinned
             return (
-                f"there is no room for it beside {others}{why}. Add a machine, or make room "
+                f"there is no room for it alongside {others}{why}. Add a machine, or make room "
                 f"with `pxd unpin {one}`"
             )
         case "unsupported":
@@ -51,21 +51,21 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
             several = "; ".join(unsupported(cause.support, members)) if len(reasons) > 1 else ""
             return several or "; ".join(sorted(reasons))
         case "bad-plan":
-            return f"its plan is wrong, which is a bug in pxd: {cause.detail}"
+            return f"its plan is invalid, which is a bug in pxd: {cause.detail}"
         case "text-model":
             return NO_ENCODER
         case "vision-off":
-            undo = f"`pxd set {model} --unset vision` undoes that"
-            return f"its vision encoder is switched off; {undo}"
+            undo = f"`pxd set {model} --unset vision` turns it back on"
+            return f"its vision encoder is turned off; {undo}"
         case "vision-no-memory":
             return (
-                "its vision encoder is left out to make room for its layers; add a machine, or put "
-                f"images first with `pxd set {model} --vision`"
+                "its vision encoder is left out to make room for its layers; add a machine, or "
+                f"prioritize images with `pxd set {model} --vision`"
             )
         case "vision-not-fetched":
             return (
-                "no online machine has the weights of its vision encoder; "
-                f"`pxd pull {model}` fetches them"
+                f"no online machine has the weights of its vision encoder; `pxd pull {model}` "
+                "downloads them"
             )
         case "vision-refused":
             return cause.detail
@@ -90,8 +90,8 @@ def unsupported(support: Iterable[Support], members: Members) -> list[str]:
 
 def _problem(support: Support) -> str:
     if support.problem == "other-cuts" and not support.detail:
-        return "its executor cannot cut the model where those of the other nodes do"
-    return support.detail or "its executor refuses the model"
+        return "its executor cannot split the model at the same layers as the other nodes"
+    return support.detail or "its executor does not support the model"
 
 
 def _stage(stage: StageStatus) -> str:
@@ -105,14 +105,14 @@ def _stage(stage: StageStatus) -> str:
         case "drained":
             return f"{name} was drained with `--force`"
         case "planned":
-            return f"{name} has not begun to load {layers} yet"
+            return f"{name} has not started loading {layers} yet"
         case "loading":
             step = f" ({stage.detail})" if stage.detail else ""
             return f"{name} is loading {layers}{step}, {stage.progress:.0%} done"
         case "testing":
-            return f"the pipeline that begins at {name} is being tested"
+            return f"the pipeline starting at {name} is being tested"
         case "failed" if stage.self_test:
-            return f"the pipeline that begins at {name} {stage.detail}"
+            return f"the pipeline starting at {name} {stage.detail}"
         case _:
             return f"{name}, {layers}: {stage.detail}"
 
@@ -137,7 +137,7 @@ def _left_out(model: str, members: Members) -> list[str]:
         if each.model == model
     ]
     return quarantined + [
-        f"{member.record.name} is drained, which `pxd resume {member.record.name}` undoes"
+        f"{member.record.name} is drained (undo with `pxd resume {member.record.name}`)"
         for _, member in sorted(members.items())
         if member.record.drained and member.live
     ]

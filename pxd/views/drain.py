@@ -30,6 +30,6 @@ def why_blocked(node: NodeView, status: ClusterStatus) -> str:
     names = listed(clean(model.name) for model in models)
     why = next((f" ({clean(each.shortage)})" for each in models if each.shortage), "")
     return (
-        f"The drain of {name} cannot finish: {names} cannot stay loaded without it{why}. "
-        f"`pxd drain --force{who}` frees its memory anyway; `pxd resume{who}` ends the drain."
+        f"{name} cannot finish draining: {names} cannot stay loaded without it{why}. `pxd drain "
+        f"--force{who}` frees its memory anyway; `pxd resume{who}` cancels the drain."
     )

@@ -32,7 +32,7 @@ def event_sentence(event: Event, names: Mapping[str, str]) -> str:
 def _words(event: Event, who: str) -> str:
     span = "" if event.since is None else seconds(max(1, round(event.at - event.since)))
     after, on, model = span and f" after {span}", who and f" on {who}", event.model
-    answers = "an answer" if event.count == 1 else f"{event.count} answers"
+    answers = "a request" if event.count == 1 else f"{event.count} requests"
     were = "was" if event.count == 1 else "were"
     match event.kind:
         case "started":
@@ -40,17 +40,17 @@ def _words(event: Event, who: str) -> str:
         case "stopped" | "left":
             return f"{who} was stopped"
         case "crashed":
-            return f"{who} ended without being stopped, at about this time"
+            return f"{who} exited unexpectedly around this time"
         case "woke":
             return f"{who} woke up; it was asleep or paused for {span}"
         case "joined":
             return f"{who} joined"
         case "met":
-            return f"first contact with {who}"
+            return f"discovered {who}"
         case "died":
             return f"{who} went offline"
         case "missing":
-            return f"{who} is offline; this node did not see it go"
+            return f"{who} is offline; this node did not see it disconnect"
         case "returned":
             return f"{who} is online again{after}"
         case "restarted":
@@ -72,15 +72,15 @@ def _words(event: Event, who: str) -> str:
         case "ungrouped":
             return f"{model} no longer has a group"
         case "interrupted":
-            return f"{model} stopped answering"
+            return f"{model} stopped responding"
         case "failed":
             return f"{model} cannot be loaded"
         case "recovered":
-            return f"{model} is loaded{on}" + (span and f", after {span} without answers")
+            return f"{model} is loaded{on}" + (span and f", after {span} of downtime")
         case "resumed":
-            return f"{answers} requested at {who} {were} interrupted and resumed"
+            return f"{answers} sent to {who} {were} interrupted and resumed"
         case "lost":
-            return f"{answers} requested at {who} {were} lost"
+            return f"{answers} sent to {who} {were} lost"
     assert_never(event.kind)
 
 

@@ -4,8 +4,8 @@ from pxd.cluster.records import FailureCause, FastPath
 from pxd.views.formats import clean
 
 _CAUSES: dict[FailureCause, str] = {
-    "trial": "a load failed after it was tried",
-    "load": "a load failed",
+    "trial": "loading failed with it enabled",
+    "load": "loading failed",
     "steps": "steps kept failing",
     "crash": "its executor kept crashing",
     "hang": "its executor kept hanging",

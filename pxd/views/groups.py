@@ -59,7 +59,7 @@ def gain_notes(gain: float | None, slowdown: float | None) -> list[str]:
     """What a group gains for one answer and loses for long prompts, as far as that is known."""
     notes = []
     if gain:
-        notes.append(f"one answer is {gain:.1f} times as fast as without a group (estimated)")
+        notes.append(f"a single request is {gain:.1f} times as fast as without a group (estimated)")
     if slowdown:
         notes.append(
             f"long prompts take {slowdown:.1f} times as long as without a group (estimated)"
@@ -75,11 +75,11 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
     option = f"`--tp {why.ranks}`"
     match why.code:
         case "loading":
-            return "it waits until all machines have loaded their layers"
+            return "waiting for all machines to load their layers"
         case "busy":
-            return "it is formed when requests pause for half a minute"
+            return "it will form after 30 seconds without requests"
         case "untimed":
-            return "its links are being timed"
+            return "link latency is being measured"
         case "encoder":
             return "encoders are not sharded"
         case "fixed-layers":
@@ -87,23 +87,23 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
         case "unsharded":
             return why.detail or "it has one KV head"
         case "one-device":
-            return "that takes a second machine or GPU"
+            return "it needs a second machine or GPU"
         case "on-host":
-            return "a part of it is on the CPU beside a GPU"
+            return "part of the model is offloaded to the CPU"
         case "unlike":
             return "no two devices with room for it have the same kind, executor and software"
         case "indirect":
-            return f"{nodes} do not reach each other directly"
+            return f"{nodes} cannot reach each other directly"
         case "wireless":
-            return f"{nodes} are linked over Wi-Fi; that takes a cable"
+            return f"{nodes} are connected over Wi-Fi; a group needs a cable"
         case "slow":
-            return f"{nodes} is slower than usual now"
+            return f"{nodes} is slower than usual right now"
         case "context":
-            return "it fits only with a shorter context, which `--context` can ask for"
+            return "it fits only with a shorter context; set one with `--context`"
         case "memory":
-            return "the machines' memory cannot hold their shares"
+            return "the machines' memory cannot hold their shards"
         case "max-layers":
-            return "the machines' memory or `--max-layers` cannot hold their shares"
+            return "the machines' memory or `--max-layers` cannot hold their shards"
         case "gain":
             return (
                 f"with all-reduces of {why.all_reduce_s * 1e3:.2g} ms it would "
@@ -111,16 +111,16 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
                 f"(estimated: {why.gain:.1f} times as fast)"
             )
         case "prompts":
-            return "prompts would take too long over this link; that takes a faster cable"
+            return "prompts would take too long over this link; a group needs a faster cable"
         case "failed":
-            return f"the one that was tried failed: {why.detail}"
+            return f"the last attempt failed: {why.detail}"
         case "tp-heads":
             return f"its heads cannot be divided for {option}; `--tp {why.count}` would work"
         case "tp-devices":
-            return f"{option} takes {why.ranks} devices, and finds only {why.count}, on {nodes}"
+            return f"{option} needs {why.ranks} devices, but found only {why.count}, on {nodes}"
         case "tp-unlike":
             alike = "of the same kind, executor, software and `--layers`"
-            return f"{option} takes {why.ranks} devices {alike}"
+            return f"{option} needs {why.ranks} devices {alike}"
         case "tp-memory":
             return "it does not fit into groups"
         case "tp-layers":
@@ -130,7 +130,7 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
 
 
 def no_group_note(why: str, *, has_group: bool) -> str:
-    what = "some devices are in no group" if has_group else "no group (tensor parallelism)"
+    what = "some devices are not in a group" if has_group else "no group (tensor parallelism)"
     return f"{what}: {clean(why)}"
 
 

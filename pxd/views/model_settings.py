@@ -10,7 +10,7 @@ from pxd.views.formats import clean
 from pxd.views.operation_types import SettingsView
 
 SET, FILES, DEFAULT = "set for this model", "the model's files", "default"
-PRECEDENCE = "A request's own fields and system message come first."
+PRECEDENCE = "A request's parameters and system message override these."
 
 
 class SettingRow(msgspec.Struct, frozen=True):
@@ -52,4 +52,4 @@ def format_value(value: Any) -> str:
 
 def unread_note(view: SettingsView) -> str:
     """Empty if the model's files were read."""
-    return view.unread and f"What the model's files say is not known now: {clean(view.unread)}."
+    return view.unread and f"The model's own defaults could not be read: {clean(view.unread)}."

@@ -71,7 +71,7 @@ def one_more(
     `machines` names the kind of each node. `speed` is what counts of a plan, in tokens/s.
     """
     if len(inputs.offers) > MAX_NODES:
-        return WhatIfResult([], f"only done for up to {MAX_NODES} nodes")
+        return WhatIfResult([], f"only computed for up to {MAX_NODES} nodes")
     now = speed(plan)
     candidates = []
     for label, like, larger in _larger(inputs, machines, wanted):

@@ -167,11 +167,11 @@ class SettingsChange(msgspec.Struct, frozen=True):
 def not_stored(change: str, reason: str) -> str:
     """The message for a `change` that is in force, but could not be written to disk."""
     return (
-        f"{change}, but this node cannot store that ({reason}), so a restart may undo it: make "
-        "room on its disk while it runs, and it stores the change by itself"
+        f"{change}, but this node cannot save the change ({reason}), so a restart may undo it: "
+        "free some disk space and the node will save it automatically"
     )
 
 
 def nothing_changed(error: OSError) -> str:
     """The message for a change that was not made, because it could not be written to disk."""
-    return f"this node cannot store that ({error.strerror or error}), so nothing has changed"
+    return f"this node cannot save the change ({error.strerror or error}), so nothing has changed"

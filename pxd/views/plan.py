@@ -25,8 +25,8 @@ from pxd.views.speeds import THEORETICAL, format_speed
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _INDENT = 2
-_GAINS = "Nobody has measured these gains. They are theoretical"
-_ASSUMED = "Not every family can be sharded; `pxd status` tells once the model is loaded."
+_GAINS = "These gains are estimates"
+_ASSUMED = "Not every family can be sharded; check `pxd status` once the model is loaded."
 
 
 class PlanView:
@@ -69,8 +69,8 @@ class PlanView:
             yield Text(f"no images: {clean(self._query.why_no_images)}", AMBER)
         if exceeds_own_context(self._inputs):
             yield Text(
-                f"the model's own context is {model.context:,} tokens; more is served only if pxd "
-                "knows a rope scaling for it",
+                f"the model's own context is {model.context:,} tokens; more needs a rope scaling "
+                "that pxd supports",
                 AMBER,
             )
         yield Text()
@@ -94,12 +94,12 @@ class PlanView:
             yield Padding.indent(self._holdings(width), _INDENT)
         more = self._report.one_more
         rows = [(self._added(each), self._change(each)) for each in more.candidates]
-        title = "one more machine" + ", for one answer" * self._is_for_latency
+        title = "one more machine" + ", for a single request" * self._is_for_latency
         yield from _section(title, rows or [(more.skipped or "", "")])
         if not self._is_live:
             yield from (Text(), Text(THEORETICAL, AMBER))
         elif rows and plan.shortage is None:
-            many = "" if self._is_for_latency else ", for many requests at once"
+            many = "" if self._is_for_latency else ", for concurrent requests"
             yield Padding.indent(Text(f"{_GAINS}{many}.", AMBER), _INDENT)
 
     def _running(self) -> RenderResult:
@@ -122,11 +122,13 @@ class PlanView:
                 notes.append(no_group_note(why, has_group=has_group))
         is_apart = len({offer.node for offer in self._inputs.offers}) > 1
         if is_apart and cables is not None and not any(each.cable for each in cables):
-            notes.append("a faster cable would gain little or nothing for one answer (estimated)")
+            notes.append(
+                "a faster cable would gain little or nothing for a single request (estimated)"
+            )
         yield from map(Text, ["", *notes] if notes else ())
         if cables:
             option = "" if self._is_for_latency else " (--prefer latency)"
-            title = f"one answer with a group{option} against without, estimated"
+            title = f"single-request speed with a group{option} vs. without, estimated"
             yield from _section(title, list(map(self._cable, cables)))
         is_assumed = dict(self._inputs.model.shardings).keys() == {""}
         if is_assumed and (cables or (choice and choice.gain)):
@@ -207,7 +209,7 @@ class PlanView:
                 yield Padding.indent(Text(text, GREY), _INDENT)
             if stage.host_layers:
                 experts = f"the experts of {plural(stage.host_layers, 'layer')}"
-                note = f"{self._name(stage.node)} leaves {experts} to the CPU"
+                note = f"{self._name(stage.node)} offloads {experts} to the CPU"
                 yield Padding.indent(Text(note, GREY), _INDENT)
 
     def _holdings(self, width: int) -> Table:

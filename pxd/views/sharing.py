@@ -4,7 +4,9 @@ import msgspec
 
 from pxd.views.operation_types import NewApiKey, SharingStatus
 
-NO_NETWORK = "This machine is in no network now, so it has no address that others can reach."
+NO_NETWORK = (
+    "This machine is not connected to a network, so it has no address that others can reach."
+)
 NOT_YET = "The API is not shared yet: the address and the link work after `pxd share`."
 
 
@@ -12,8 +14,8 @@ def sharing_sentences(status: SharingStatus) -> list[str]:
     """The first says whether it is shared, and where. Commands are in backticks."""
     if not status.shared:
         return [
-            "The API is not shared: only programs on this machine reach it.",
-            "A proxy here can pass for one of them. If you run one, use `pxd share --url URL`.",
+            "The API is not shared: only programs on this machine can reach it.",
+            "A proxy on this machine counts as one. If you run one, use `pxd share --url URL`.",
         ]
     where = f" at {' and '.join(status.urls)}" if status.urls else ""
     sentences = [f"The API is shared{where}."]
@@ -23,11 +25,11 @@ def sharing_sentences(status: SharingStatus) -> list[str]:
         sentences.append("The node itself still listens only on this machine, for the proxy.")
     if status.needs_key:
         sentences.append(
-            "Every client needs a key, also programs on this machine. Your own pxd commands, "
-            "`pxd open` and `pxd launch` need none."
+            "Every client needs a key, including programs on this machine. Your own pxd "
+            "commands, `pxd open` and `pxd launch` need none."
         )
     else:
-        sentences.append("Nobody needs a key, because the node was started with `--open`.")
+        sentences.append("No key is needed, because the node was started with `--open`.")
     if status.http:
         sentences.append(
             f"`--http {status.http}` keeps it open. To close it, start the node without that "

@@ -34,21 +34,21 @@ def _missing(shortage: Shortage, node: str) -> str:
         case "memory" if not shortage.nodes:
             return f"the model needs {needs} and no node offers any"
         case "memory":
-            return f"the model needs {needs}, {offer} {has}: {lacks} are missing"
+            return f"the model needs {needs}, {offer} {has}: {lacks} short"
         case "max-layers":
             limited = f"{nodes} {'are' if several else 'is'} limited to {shortage.allowed_layers}"
             return f"{left} do not fit: {limited} by `--max-layers`"
         case "division":
             return (
                 f"the model needs {needs} and {offer} {has}, but {left} ({lacks}) do not fit, "
-                "however it is divided"
+                "however it is split"
             )
         case "order":
             return "the nodes of water_fill_only cannot hold the model in this order"
         case "layers-missing":
             return (
-                f"the machines' `--layers` leave out {ranges} of its {layers} layers; give those "
-                "to a machine with `--layers`, or start all without that option"
+                f"the machines' `--layers` leave out {ranges} of its {layers} layers; assign "
+                "those to a machine with `--layers`, or start all nodes without that option"
             )
         case "layers-beyond":
             return f"{given}, but the model's last layer is {layers}"
@@ -57,9 +57,12 @@ def _missing(shortage: Shortage, node: str) -> str:
         case "layers-limit":
             return f"{given}, but its `--max-layers` allows only {shortage.allowed_layers}"
         case "layers-memory":
-            return f"{given}, which need {needs}; it offers {has}: {lacks} are missing"
+            return f"{given}, which need {needs}; it offers {has}: {lacks} short"
         case "layers-overlap":
-            return "the machines' `--layers` overlap; let each begin where another ends"
+            return (
+                "the machines' `--layers` overlap; each range must start where the previous one "
+                "ends"
+            )
         case _:
             assert_never(shortage.code)
 

@@ -3,10 +3,10 @@
 from pxd.views.formats import rate, short_time, three_digits
 from pxd.views.status_types import SpeedMetrics
 
-NOT_MEASURED = "speed not measured yet; `pxd bench` does that"
+NOT_MEASURED = "speed not measured yet; run `pxd bench`"
 THEORETICAL = (
-    "Nobody has measured this. The speeds are limits that follow from the machines' "
-    "specifications; real ones can be several times lower."
+    "These speeds are upper bounds from the machines' specifications, not measurements. Real "
+    "speeds can be several times lower."
 )
 
 

@@ -22,7 +22,7 @@ Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""
 
 MAX_CLAUSES = 3
-NODE_STATES = {"alive": "online", "suspect": "no answer", "dead": "offline", "left": "stopped"}
+NODE_STATES = {"alive": "online", "suspect": "no response", "dead": "offline", "left": "stopped"}
 _USES = {"embedding": "embeddings", "rerank": "reranking"}
 MODEL_STATES: dict[ModelState, str] = {
     "serving": "loaded",
@@ -36,7 +36,7 @@ MODEL_STATES: dict[ModelState, str] = {
 _PREDICATES: dict[ModelState, tuple[str, str]] = {
     "serving": ("is loaded", "are loaded"),
     "loading": ("is loading", "are loading"),
-    "waiting": ("waits to be loaded", "wait to be loaded"),
+    "waiting": ("is waiting to load", "are waiting to load"),
     "stopping": ("is being unloaded", "are being unloaded"),
     "interrupted": ("is interrupted", "are interrupted"),
     "no_memory": ("does not fit", "do not fit"),
@@ -72,7 +72,7 @@ class StatusText:
         errors = [*self._models("failed", "no_memory", "interrupted")]
         others = [*self._machine_clauses(), *self._models("loading", "waiting", "stopping")]
         if self._status.epoch is None:
-            others.append("the cluster is being formed")
+            others.append("the cluster is forming")
         if not errors and not others and (count := len(self._warnings())):
             others.append(f"there {'is' if count == 1 else 'are'} {plural(count, 'warning')}")
         loaded = [*self._models("serving")]
@@ -93,7 +93,7 @@ class StatusText:
         dead = [self.name(node.id) for node in status.nodes if node.state == "dead"]
         yield from _clause(dead, "is offline", "are offline")
         silent = [self.name(node.id) for node in live if node.state == "suspect"]
-        yield from _clause(silent, "does not answer", "do not answer")
+        yield from _clause(silent, "is not responding", "are not responding")
         if lost := sum(node.lost_answers.count for node in live if node.lost_answers):
             yield f"{_answers(lost)} lost recently"
         draining = [node for node in live if node.drained and node.stages]
@@ -127,7 +127,7 @@ class StatusText:
         start, end = node.fixed_layers or (0, 0)
         fixed = layer_range(start, end) if end else f"{start + 1}–last"
         limits = {
-            "only answers clients": node.endpoint,
+            "API endpoint only": node.endpoint,
             f"{fixed} of pinned models": node.fixed_layers,
             f"{plural(node.max_requests or 0, 'request')} at once": node.max_requests,
         }
@@ -148,10 +148,10 @@ class StatusText:
         hints = (*status.hints, *status.better_files)
         found = self._node_warnings() + [(own, clean(hint)) for hint in hints]
         if status.waits_for:
-            found.append((own, f"is about to leave and waits for {clean(status.waits_for)}"))
+            found.append((own, f"is stopping and waiting for {clean(status.waits_for)}"))
         for node in status.nodes:
             if node.path == "relayed" and node.state == "alive":
-                way = f"is reached through {self.name(node.through)} only, which is slower"
+                way = f"is only reachable through {self.name(node.through)}, which is slower"
                 found.append((self.name(node.id), way))
             for stage in node.stages:
                 remarks = _remarks(stage, f"pxd resume{node_argument(node.name, node.id, status)}")
@@ -179,16 +179,16 @@ class StatusText:
         if not node.live:
             return
         if node.state == "suspect":
-            yield f"has not answered for {seconds(node.since)}"
+            yield f"has not responded for {seconds(node.since)}"
         elif not node.connected:
             yield "is online, but this node has no connection to it"
         if lost := node.lost_answers:
-            yield f"lost {plural(lost.count, 'answer')} recently: {clean(lost.reason)}"
+            yield f"lost {plural(lost.count, 'request')} recently: {clean(lost.reason)}"
         if node.drain_blocked_by:
             names = listed(map(short_name, node.drain_blocked_by))
             yield (
-                f"cannot finish draining: the other machines cannot take over {names}. "
-                f"`pxd drain --force{who}` frees it anyway, `pxd resume{who}` ends the drain"
+                f"cannot finish draining: the other machines cannot take over {names}. `pxd "
+                f"drain --force{who}` frees it anyway, `pxd resume{who}` cancels the drain"
             )
         if node.problem:
             yield clean(node.problem)
@@ -227,7 +227,7 @@ def format_context(model: ModelView) -> str:
     if model.encoder:
         return f"{model.context:,} tokens of context, for {_USES[model.encoder]}"
     bits = f", KV in {model.options.kv_bits} bits" if model.options.kv_bits != 16 else ""
-    sees = ", sees images" if "vision" in model.capabilities else ""
+    sees = ", vision" if "vision" in model.capabilities else ""
     return f"{model.context:,} tokens of context{bits}{sees}"
 
 
@@ -242,7 +242,7 @@ def _clause(subjects: Sequence[str], one: str, several: str) -> list[str]:
 
 
 def _answers(count: int) -> str:
-    return "an answer was" if count == 1 else f"{count} answers were"
+    return "a request was" if count == 1 else f"{count} requests were"
 
 
 def _where(stage: StageReport) -> str:
@@ -259,7 +259,10 @@ def _restarted(stage: StageReport) -> str:
 def _faults(stage: StageReport) -> Iterator[str]:
     """What is wrong with a stage now."""
     if stage.slow:
-        text = f"takes {stage.slow:g} times longer than usual; is it hot, or busy with other work?"
+        text = (
+            f"takes {stage.slow:g} times longer than usual; is it overheating, or busy with other "
+            "work?"
+        )
         yield f"{_where(stage)} {text}"
     if stage.state in ("failed", "relinking", "restarting"):
         yield f"{_restarted(stage)} {stage.state}" + (stage.reason and f": {clean(stage.reason)}")
@@ -272,7 +275,7 @@ def _remarks(stage: StageReport, resume: str) -> Iterator[str]:
     if stage.compiling:
         yield f"{where} is compiling kernels; that happens once, and can take an hour"
     if stage.out_of_memory:
-        text = "ran out of memory in a step, and tried again with smaller steps"
+        text = "ran out of memory in a step, and retried with smaller steps"
         remedy = "`pxd start --memory SIZE` with a smaller value leaves more headroom"
         yield f"{where} {_times(stage.out_of_memory)} {text}: {remedy}"
     if stage.not_finite:

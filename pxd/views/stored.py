@@ -55,9 +55,7 @@ class ListedModel(msgspec.Struct, frozen=True):
             return ""
         if not model.on_demand:
             return "pinned"
-        return (
-            "memory is needed" if model.expires_in is None else f"{seconds(model.expires_in)} left"
-        )
+        return "needs memory" if model.expires_in is None else f"{seconds(model.expires_in)} left"
 
     @property
     def note(self) -> str:
@@ -70,7 +68,7 @@ class ListedModel(msgspec.Struct, frozen=True):
             here = f"{added.progress:.0%} downloaded" if added.state == "fetching" else ""
             return ", ".join(filter(None, (here, added.reason)))
         if self.state == "incomplete":
-            return "files are missing; `pxd pull` fetches the rest, `pxd rm` frees the space"
+            return "files are missing; `pxd pull` downloads the rest, `pxd rm` frees the space"
         return ""
 
     @property
@@ -137,7 +135,7 @@ def disk_notes(status: ClusterStatus) -> list[str]:
     """What to say below the table of disks."""
     names, live, notes = machine_names(status), online(status), []
     if offline := [names[each.id] for each in status.nodes if each not in live]:
-        notes.append(f"Not counted, because offline: {', '.join(offline)}.")
+        notes.append(f"Offline, so not counted: {', '.join(offline)}.")
     if any(copy.external for model in status.stored for copy in model.copies):
         notes.append("External files are yours or another program's. pxd never deletes them.")
     return notes
@@ -161,7 +159,7 @@ def download_lines(status: ClusterStatus) -> list[str]:
     """One line for each running download."""
     names = machine_names(status)
     return [
-        f"{names.get(each.node, 'a machine')} downloads {clean(each.model)}: "
+        f"{names.get(each.node, 'a machine')} is downloading {clean(each.model)}: "
         + format_download(each)
         for each in status.downloads
     ]
@@ -174,10 +172,10 @@ def removal_question(status: ClusterStatus, model: StoredModel) -> str:
         for each in model.copies
         if each.size > each.external
     ]
-    frees = f"That frees {listed(own, len(own))}." if own else "That deletes no files."
+    frees = f"This frees {listed(own, len(own))}." if own else "No files will be deleted."
     if any(each.model == model.name for each in status.downloads):
-        frees = "That ends its download, and deletes what has arrived."
-    stays = " External files stay." if any(each.external for each in model.copies) else ""
+        frees = "This cancels its download and deletes the partial files."
+    stays = " External files are kept." if any(each.external for each in model.copies) else ""
     return f"Remove {clean(model.name)} from all machines? {frees}{stays}"
 
 
@@ -185,17 +183,17 @@ def removal_sentences(removed: Removed) -> list[str]:
     name, copies = clean(removed.model), removed.copies
     freed = [f"{disk_size(each.freed)} on {clean(each.name)}" for each in copies if each.freed]
     whole = not removed.offline and not any(each.error for each in copies)
-    found = [f"{name} is removed." if whole else f"{name} is not yet removed everywhere."]
+    found = [f"{name} is removed." if whole else f"{name} has not been removed everywhere yet."]
     found.append(f"Freed {listed(freed, len(freed))}." if freed else "No space was freed.")
     for each in copies:
         found += [
-            f"On {clean(each.name)}, {clean(path)} stays: pxd did not put it there."
+            f"On {clean(each.name)}, {clean(path)} was kept: pxd did not put it there."
             for path in each.left
         ]
         if each.error:
-            found.append(f"{clean(each.name)} failed: {clean(each.error)}. Remove it again.")
+            found.append(f"{clean(each.name)} failed: {clean(each.error)}. Try again.")
     found += [
-        f"{clean(machine)} is offline, and deletes any copy when it returns."
+        f"{clean(machine)} is offline and will delete its copy when it returns."
         for machine in removed.offline
     ]
     return found

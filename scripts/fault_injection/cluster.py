@@ -310,7 +310,7 @@ class Cluster:
 
     def recoveries(self) -> int:
         """How many times a request was resumed after a failure, according to the logs."""
-        words = "goes on after a failure"
+        words = "resumed after a failure"
         logs = [log for node in self.nodes for log in node.logs]
         return sum(log.read_text(errors="replace").count(words) for log in logs)
 

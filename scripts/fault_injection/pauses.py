@@ -16,10 +16,10 @@ import msgspec
 from scripts.fault_injection.tally import RequestTrace
 
 _LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}) \S+ +(\S+): (.*)")
-_NOTICED = re.compile(r"request (\S+) goes on after a failure")
+_NOTICED = re.compile(r"request (\S+) resumed after a failure")
 _PLACED = re.compile(r"request (\S+) is on pipeline")
 _COMPUTED = re.compile(r"request (\S+) has its next token")
-_SUSPECTED = re.compile(r"(\S+) does not answer")
+_SUSPECTED = re.compile(r"(\S+) is not responding")
 
 
 def _times() -> Any:

@@ -282,7 +282,7 @@ def serving_status() -> ClusterStatus:
 def report(*more: Finding) -> DoctorReport:
     """A node in good order, but for `more`."""
     found = (
-        ok("daemon", "the daemon has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
+        ok("daemon", "the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
         note("links", "ben over 5 ms away", "a cable helps most", ("ben: 7.10 ms",)),
         *more,
     )
@@ -307,7 +307,7 @@ class FakeAccessControl:
 
     async def rotate(self, grace: float) -> KeyRotation:
         if grace > MAX_GRACE_S:
-            raise AccessError("bad_grace", "a grace period is between 0 and 30 days")
+            raise AccessError("bad_grace", "the grace period must be between 0 and 30 days")
         self.grace = grace
         return KeyRotation(generation=1, grace=grace, confirmations=self.confirmations)
 
@@ -355,7 +355,7 @@ class FakeDrains:
         if wanted not in ("ben", None):
             raise NodeCallError("unknown_node", f"there is no such node: {wanted!r}")
         if self.unreachable:
-            raise NodeCallError("unreachable", "ben (dead) did not do it: no answer")
+            raise NodeCallError("unreachable", "ben (dead) refused: no answer")
         before, self.drained = self.drained, drained
         node = NodeRef(id=PEERS["ben"], name="ben")
         until = request.seconds and time.time() + request.seconds

@@ -88,7 +88,7 @@ def test_a_browser_is_asked_for_the_key_and_learns_nothing(asking: LiveServer) -
     page = {"accept": "text/html"}
     refused = httpx.get(asking.url, headers=page)
     assert (refused.status_code, refused.headers["www-authenticate"]) == (401, "Bearer")
-    assert "asks for a key" in refused.text
+    assert "requires an API key" in refused.text
     assert not {"anna", "demo"} & set(re.findall(r"\w+", refused.text))
     # Rendering what streams is no request of its own.
     key = make(asking, "laura", parallel=1)

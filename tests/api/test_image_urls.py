@@ -76,7 +76,7 @@ async def test_an_image_is_fetched_once_from_the_address_that_was_checked(site: 
         (b"302 Found\r\nlocation: http://127.0.0.1:99999/\r\n\r\n", "not valid"),
         (b"404 Not Found\r\n\r\n", "404"),
         (b"200 OK\r\ncontent-encoding: gzip\r\n\r\n", "compressed"),
-        (b"200 OK\r\ncontent-length: 9\r\n\r\nhalf", "properly"),
+        (b"200 OK\r\ncontent-length: 9\r\n\r\nhalf", "invalid response"),
         (b"200 OK\r\n\r\n" + b"x" * 101, "at most"),
     ],
 )

@@ -45,7 +45,7 @@ def test_the_link_of_pxd_open(server: LiveServer) -> None:
         # Whoever read the link from the process list, and was first, is out again.
         other, refused = enter(url)
         assert refused.status_code == 403
-        assert "used before" in refused.text
+        assert "already used" in refused.text
         assert "set-cookie" not in refused.headers
         assert browser.get(f"{server.url}/cluster/ticket").status_code == 403
         other.close()
@@ -123,7 +123,7 @@ async def test_links_and_sign_ins_end(autojump_clock: trio.testing.MockClock) ->
     sign_in, here = SignIn(TOKEN), asks("192.0.2.1", "http")
     old = sign_in.link()
     await trio.sleep(LINK_S + 1)
-    with pytest.raises(ApiError, match="too old"):
+    with pytest.raises(ApiError, match="has expired"):
         sign_in.enter(here, old)
     session = sign_in.enter(here, sign_in.link())
     here._cookies = {"pxd-8470": session.cookie}

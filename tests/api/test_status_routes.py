@@ -57,11 +57,11 @@ def test_ready(server: LiveServer) -> None:
     ("epoch", "models", "reason"),
     [
         (None, [], "the cluster has no plan yet"),
-        ("1.1@a", [], "no model is chosen to be served"),
+        ("1.1@a", [], "no model is pinned"),
         (
             "1.1@a",
             [ModelView(name="m", state="waiting", reason="2 GiB missing", layers=1, pipelines=[])],
-            "m waits to be loaded: 2 GiB missing",
+            "m is waiting to load: 2 GiB missing",
         ),
     ],
 )

@@ -48,7 +48,7 @@ def test_time_per_token_counts_tokens_that_share_a_chunk_or_have_no_text() -> No
     several = timing(1, 2, 3, 4, completion_tokens=9, finished=6)
     result = summarize(LoadRun(LoadPattern(), [several]))
     assert (result.output_tokens, result.tpot_ms.mean, result.itl_ms.mean) == (9, 500, 1000)
-    assert "3.0 tokens for each chunk" in result.notes[0]
+    assert "3.0 tokens per chunk" in result.notes[0]
 
 
 def test_an_answer_in_one_chunk_has_no_time_per_token() -> None:
@@ -59,7 +59,7 @@ def test_an_answer_in_one_chunk_has_no_time_per_token() -> None:
 @pytest.mark.parametrize(
     ("fields", "note"),
     [
-        ({"max_tokens": 3}, "1 of 1 answer ended early"),
+        ({"max_tokens": 3}, "1 of 1 response ended early"),
         ({"cached_tokens": 64}, "64% of the prompts' tokens came from the prefix cache"),
         ({"prompt_tokens": 50}, "Prompts had 50 tokens instead of 100"),
         ({"prompt_tokens": None, "completion_tokens": None}, "reports no token counts"),

@@ -43,7 +43,7 @@ async def test_reasoning_and_tool_calls_are_output_but_roles_and_keep_alives_are
         ([STREAM, piece(content="a"), b"data: [DONE]\n\n"], "without a finish reason"),
         ([STREAM, piece(content="a"), event({"error": {"message": "oom"}})], "stream: oom"),
         ([STREAM, event({"choices": [{"finish_reason": "abort"}]})], "with 'abort'"),
-        (whole(200, {"choices": []}), "no stream"),
+        (whole(200, {"choices": []}), "not a stream"),
         (whole(401, {"error": {"message": f"\x1b[2J bad key {KEY}"}}), "401: �[2J bad key [key]"),
         (whole(307, "", "location: http://127.0.0.1:1/\r\n"), "HTTP 307"),
         ([b"SSH-2.0\r\n\r\n"], "not HTTP"),

@@ -195,7 +195,7 @@ def test_a_typed_placeholder_is_text(
 def test_a_mark_cannot_be_forged(model_of: Callable[[str], Model]) -> None:
     call = ToolCall(CALL.id, "look", '{"a": "\\ud800"}')
     chat = [said("user", ONE), said("assistant", calls=(call,)), said("tool", "Taken.")]
-    with pytest.raises(ModelError, match="half of a Unicode character"):
+    with pytest.raises(ModelError, match="an unpaired surrogate"):
         model_of("qwen3_5").read(chat)
 
 

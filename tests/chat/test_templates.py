@@ -63,13 +63,13 @@ def test_a_template_may_write_texts_in_its_own_way(source: str) -> None:
     ],
 )
 def test_what_a_template_leaves_out_is_refused_by_name(source: str, place: int) -> None:
-    with pytest.raises(ModelError, match=f"template leaves out .* in message {place + 1};"):
+    with pytest.raises(ModelError, match=f"template drops .* in message {place + 1};"):
         template(source).write(CHAT, {})
 
 
 def test_a_text_that_is_in_the_prompt_by_chance_is_missed_too() -> None:
     chat = (Message("assistant", "a"), USER)
-    with pytest.raises(ModelError, match="the assistant says in message 1;"):
+    with pytest.raises(ModelError, match="the assistant text in message 1;"):
         template("{{ m.content if m.role == 'user' }}").write(chat, {})
 
 

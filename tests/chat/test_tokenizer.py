@@ -106,7 +106,7 @@ def test_a_template_may_be_mlx_lms_own_code(
 
 def test_what_a_template_in_python_cannot_use_is_reported(directory: Path, tmp_path: Path) -> None:
     ours = with_template(directory, tmp_path, None, chat_template_type="deepseek_v32")
-    with pytest.raises(ModelError, match="refuses this chat: ThinkingMode"):
+    with pytest.raises(ModelError, match="rejects this conversation: ThinkingMode"):
         ours.encode_chat([Message("assistant", "Yes?")])
     for option in ("thinking_mode", "nobody_knows_this"):
         with pytest.raises(OptionRefused, match="cannot use these options"):
@@ -131,9 +131,9 @@ def test_a_response_format_leaves_the_template_to_the_model(
     ("template", "message"),
     [
         ("{{ raise_exception('System role not supported') }}", "System role not supported"),
-        ("{% for %}", "refuses"),
-        ("{{ messages[9].content.x.y }}", "refuses"),
-        ("{{ ''.__class__.__mro__[1].__subclasses__() }}", "refuses"),
+        ("{% for %}", "rejects"),
+        ("{{ messages[9].content.x.y }}", "rejects"),
+        ("{{ ''.__class__.__mro__[1].__subclasses__() }}", "rejects"),
     ],
 )
 def test_what_a_template_refuses_is_passed_on(

@@ -156,7 +156,7 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
     directory = save_code_tokenizer(write_model(tmp_path / "coded"))
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
-            with pytest.raises(ModelError, match="code of its makers"):
+            with pytest.raises(ModelError, match="custom code"):
                 await nursery.start(TokenizerProcess("coded", directory).run)
             assert not (directory / "ran").exists()
             process = TokenizerProcess("coded", directory, run_code=True)

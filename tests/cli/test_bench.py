@@ -22,7 +22,7 @@ def test_prompts_have_the_asked_length_and_share_only_the_asked_prefix() -> None
         shared = server.bodies[-5:]
     [load] = json.loads(done.stdout)["loads"]
     assert (done.exit_code, load["completed"], load["output_tokens"]) == (0, 3, 12)
-    assert "reported no hit" in prefixed.stdout
+    assert "reported no prefix cache hits" in prefixed.stdout
     assert {fake.prompt_tokens(body) for body in fresh + shared} == {200}
     for bodies, salts, words in (
         (fresh, 3, range(1, 5)),
@@ -45,9 +45,9 @@ def test_the_standard_loads_find_a_long_prompt_that_fits(monkeypatch: pytest.Mon
     with fake_server(respond) as server:
         done = pxd("bench", "--url", server.url)
     assert [line for line in done.stdout.splitlines() if "prompts of" in line] == [
-        "1 stream, prompts of 64 tokens, answers of 2 tokens",
-        "8 streams, prompts of 64 tokens, answers of 2 tokens",
-        "1 stream, prompts of 1,000 tokens, answers of 16 tokens",
+        "1 stream, prompts of 64 tokens, responses of 2 tokens",
+        "8 streams, prompts of 64 tokens, responses of 2 tokens",
+        "1 stream, prompts of 1,000 tokens, responses of 16 tokens",
     ]
     assert done.exit_code == 0
 
@@ -162,4 +162,4 @@ def test_a_server_that_cuts_an_agents_session_is_not_measured() -> None:
     with fake_server(respond) as server:
         done = pxd("bench", "--agent", "--context", "2048", "--url", server.url)
     assert (done.exit_code, done.stdout) == (1, "")
-    assert "turn 2: the server cut the conversation" in done.stderr
+    assert "turn 2: the server truncated the conversation" in done.stderr

@@ -284,7 +284,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     terminal.expect("System prompt set")
     terminal.expect("> ")
     terminal.type("/model other\r")
-    terminal.expect("there is demo")
+    terminal.expect("available: demo")
     terminal.expect("> ")
     terminal.type('"""/etc/hosts?\rNo."""\r')
     terminal.expect("tokens")

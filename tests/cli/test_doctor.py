@@ -48,7 +48,7 @@ def test_all_is_well(server: LiveServer) -> None:
     assert result.stdout.splitlines() == [
         "pxd doctor  anna  pxd 0.1.0",
         "",
-        "✓ daemon the daemon has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0",
+        "✓ daemon the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0",
         "· links  ben over 5 ms away",
         "           ben: 7.10 ms",
         "           → a cable helps most",
@@ -58,7 +58,7 @@ def test_all_is_well(server: LiveServer) -> None:
 
 
 def test_a_problem_comes_with_commands_to_copy(server: LiveServer) -> None:
-    slow = warning("clock", "the clock of ben is 7 s ahead", "correct the wrong one")
+    slow = warning("clock", "the clock of ben is 7 s ahead", "fix the wrong clock")
     server.daemon.examined = report(BLOCKED, slow)
     result = pxd("doctor", "--node", server.url)
     assert result.exit_code == 1

@@ -47,14 +47,14 @@ def test_values_are_shown_with_their_origins_until_they_are_unset() -> None:
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("set demo --top-k 1 --top-p 2", "--top-p: give 0 to 1"),
-        ("set demo --temperature nan", "--temperature: give"),
+        ("set demo --top-k 1 --top-p 2", "--top-p: expected 0 to 1"),
+        ("set demo --temperature nan", "--temperature: expected"),
         ("set demo --top-k 1 --context 4k", "its maximum is 2048"),
-        ("set demo --top-k 1 --alias Other:latest", "already names the model other"),
-        ("set demo --alias qwen3:8b", "already names the model"),
+        ("set demo --top-k 1 --alias Other:latest", "already refers to the model other"),
+        ("set demo --alias qwen3:8b", "already refers to the model"),
         ("set demo --alias Qwen/Qwen3-8B", "cannot be an alias"),
         ("set nothing --top-k 1", "there is no model 'nothing'"),
-        ("set demo --unalias nothing", "is no alias of demo"),
+        ("set demo --unalias nothing", "is not an alias of demo"),
         ("set demo --unset topk", "unknown setting 'topk'"),
     ],
 )

@@ -128,11 +128,11 @@ def test_pin_waits_until_the_model_is_served(server: LiveServer) -> None:
 
 
 def test_pin_says_why_a_model_is_not_served(server: LiveServer) -> None:
-    crowded = model("other", "waiting", "there is no room for it beside demo")
+    crowded = model("other", "waiting", "there is no room for it alongside demo")
     show(server, models=[*serving_status().models, crowded])
     done = pxd("pin", "other")
     assert done.exit_code == 1
-    assert "no room for it beside demo" in done.stderr
+    assert "no room for it alongside demo" in done.stderr
     assert "no such model" in pxd("pin", "nonsense").stderr
     assert pxd("pin", "./nowhere").exit_code == 2
 
@@ -281,7 +281,7 @@ def test_remove_says_what_is_freed_and_what_is_left(server: LiveServer) -> None:
     assert pxd("rm", "acme/other").stdout.splitlines() == [
         "acme/other is removed.",
         "Freed 3.0 GiB on ben.",
-        "On ben, /hub/cache stays: pxd did not put it there.",
+        "On ben, /hub/cache was kept: pxd did not put it there.",
     ]
     assert "is pinned" in pxd("rm", "needed").stderr
     assert json.loads(pxd("rm", "--json", "other").stdout)["model"] == "other"
@@ -312,7 +312,7 @@ def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
         "anna 4.0 GiB 50.0 GiB",
         "ben 1.0 GiB 9.0 GiB",
         "External files are yours or another program's. pxd never deletes them.",
-        "ben downloads b: 1.0 of 3.0 GiB, 64 MiB/s, 32 s left",
+        "ben is downloading b: 1.0 of 3.0 GiB, 64 MiB/s, 32 s left",
     ]
     assert "No model is loaded" in pxd("ps").stdout
 

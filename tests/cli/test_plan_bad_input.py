@@ -61,7 +61,7 @@ def refusal(tmp_path: Path) -> Refusal:
         ({"nodes": [{**A, "memory_gib": float("nan")}]}, "it is not JSON"),
         ({"nodes": [A], "rtt_ms": {"a": {"x": 1}}}, "rtt_ms: there is no node 'x'"),
         ({"nodes": [A, A]}, "there is another node 'a'"),
-        ({"nodes": "a"}, "nodes: expected a list, got a text"),
+        ({"nodes": "a"}, "nodes: expected a list, got a string"),
         (b'{"nodes":\n [x', "it is not JSON: invalid character at line 2, column 3: 'x'"),
         (b" " * 10_000_000, "is larger than 1 MiB"),
         ({"nodes": [{**A, "count": 2000}, {**A, "id": "b"}]}, "there are more than 2000"),

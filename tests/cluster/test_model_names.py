@@ -67,8 +67,8 @@ def test_clients_need_not_write_the_whole_name(asked: str, name: str | None) -> 
 def test_a_part_that_may_have_meant_another_model_is_refused() -> None:
     left = {"ben/tiny": SERVED["ben/tiny"]}
     assert called("tiny", left) is None
-    assert others("tiny", left) == "it may be ben/tiny"
-    assert others("gpt-4o", SERVED) == "there is Qwen3-8B, tiny, ben/tiny, SmolLM2, Qwen3-8B:Q8_0"
+    assert others("tiny", left) == "closest match: ben/tiny"
+    assert others("gpt-4o", SERVED) == "available: Qwen3-8B, tiny, ben/tiny, SmolLM2, Qwen3-8B:Q8_0"
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_a_full_table_refuses_rather_than_forgets(monkeypatch: pytest.MonkeyPatc
     table = EMPTY.changed(10, "a", {"system": "x" * 600}, {"one": "a", "two": "a"})
     with pytest.raises(ValueError, match="settings of all models"):
         table.changed(11, "b", {"system": "x" * 600}, {})
-    with pytest.raises(ValueError, match="aliases at most"):
+    with pytest.raises(ValueError, match="aliases are allowed"):
         table.changed(11, "a", {}, {"three": "a"})
     table = table.changed(11, "a", {"system": None}, {"one": "", "three": "a"})
     table = table.changed(12, "b", {"system": "x" * 600}, {})

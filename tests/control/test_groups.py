@@ -103,7 +103,7 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_prefe
         [view] = model_views(leader.plan, leader.cluster.members)
         assert group_notes(view, lambda node, _: node) == [
             "group of a 50% and b 50%; all-reduces take 100 µs over TLS",
-            "one answer is 1.9 times as fast as without a group (estimated)",
+            "a single request is 1.9 times as fast as without a group (estimated)",
         ]
 
         leader.set_state("b", "dead")
@@ -155,8 +155,8 @@ async def test_tp_neither_groups_nor_changes_the_backend_of_what_works(clock: Mo
 @pytest.mark.parametrize(
     ("path", "sharding", "why"),
     [
-        (replace(CABLE, wireless=True), None, "a and b are linked over Wi-Fi"),
-        (replace(CABLE, direct=False), None, "a and b do not reach each other directly"),
+        (replace(CABLE, wireless=True), None, "a and b are connected over Wi-Fi"),
+        (replace(CABLE, direct=False), None, "a and b cannot reach each other directly"),
         (replace(CABLE, p90=0.005), None, "all-reduces of 5 ms it would be slower (estimated: 0.8"),
         (replace(CABLE, bandwidth=0.001), None, "prompts would take too long"),
         (CABLE, Sharding(refusal="gemma is not sharded"), "gemma is not sharded"),
@@ -194,14 +194,16 @@ async def test_tp_forms_groups_at_once_and_falls_back_to_tls_and_then_to_none(
     async with leader.running():
         assert leader.groups_formed == 1
         assert sorted(leader.holders) == ["a*4+b*4", "c"]
-        assert leader.why == "`--tp 2` takes 2 devices, and finds only 1, on c"
+        assert leader.why == "`--tp 2` needs 2 devices, but found only 1, on c"
         leader.set_state("c", "dead")
         leader.fails = lambda line: line.stages[0].collective == "ring"
         await leader.follow(20)
         assert [line.stages[0].collective for line in leader.model().pipelines] == ["tls"]
         assert leader.holders == ["a*4+b*4"]
         [view] = model_views(leader.plan, leader.cluster.members)
-        assert re.search("uses TLS for some hours, as MLX's ring failed: .*no good", view.lacks[-1])
+        assert re.search(
+            "uses TLS for the next few hours because MLX's ring failed: .*no good", view.lacks[-1]
+        )
         leader.fails = lambda line: bool(line.stages[0].other_ranks)
         await leader.follow(20)
         assert leader.holders == ["a", "b"]

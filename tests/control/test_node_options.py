@@ -34,8 +34,8 @@ async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: Mock
     async with trio.open_nursery() as nursery:
         nursery.start_soon(leader.run_for, 20)
         await trio.sleep(5)
-        assert "no machine offers memory" in leader.reason()
-        assert "no machine offers memory" in explain(leader.plan.pending["other"], "other", {})
+        assert "no machine has memory" in leader.reason()
+        assert "no machine has memory" in explain(leader.plan.pending["other"], "other", {})
         leader.record("a", devices=(Device(tflops=1.0, offer=40 << 30),))
         leader.changed.notify()
     assert leader.model().pipelines[0].placement == (("a", 0, 6),)

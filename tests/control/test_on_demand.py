@@ -300,7 +300,7 @@ async def test_unloading_waits_for_an_answer_at_another_node_however_long(clock:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("green", "no room for it beside red, which is pinned.*pxd unpin red"),
+        ("green", "no room for it alongside red, which is pinned.*pxd unpin red"),
         ("huge", "huge cannot be loaded: .*GiB"),
         ("unreadable", "config.json is empty"),
     ],
@@ -330,7 +330,7 @@ async def test_a_failed_load_gives_its_reason_and_is_not_repeated_for_each_reque
 
 async def test_names_keys_and_parts_that_load_nothing(clock: MockClock) -> None:
     async with Household().running() as house:
-        with pytest.raises(UnknownModel, match="only a part of half"):
+        with pytest.raises(UnknownModel, match="only part of half"):
             await house.request("half")
         with pytest.raises(UnknownModel):
             await house.request("purple")

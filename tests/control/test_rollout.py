@@ -287,7 +287,7 @@ async def test_without_memory_for_both_the_old_one_goes_first(clock: MockClock) 
     leader.choose("other", outgoing=("sums",))
     await leader.run_for(5)
     assert leader.states() == {"sums": "stopped", "other": "waiting"}
-    assert "waits for the memory of sums" in leader.reason("other")
+    assert "is waiting for sums" in leader.reason("other")
     # `pxd pin` goes on waiting.
     assert not any(view.is_blocked for view in model_views(leader.plan, leader.cluster.members))
     await leader.run_for(REPLACED_GRACE_S - 10)
@@ -399,7 +399,7 @@ async def test_a_model_without_memory_says_what_to_do(clock: MockClock) -> None:
     await leader.run_for(5)
     assert leader.states() == {"sums": "planned", "other": "waiting"}
     reason = leader.reason("other")
-    assert "no room for it beside sums" in reason
+    assert "no room for it alongside sums" in reason
     assert "`pxd unpin sums`" in reason
     assert "GiB" in reason
 

@@ -41,7 +41,7 @@ async def test_the_first_stage_has_fewer_layers_until_vision_is_switched_off(
     assert leader.model().variant_id != before.variant_id
     [view] = model_views(leader.plan, leader.cluster.members)
     assert "vision" not in view.capabilities
-    assert "switched off; `pxd set sums --unset vision`" in view.lacks[0]
+    assert "turned off; `pxd set sums --unset vision`" in view.lacks[0]
 
 
 async def test_the_option_changes_nothing_for_a_text_model(clock: MockClock) -> None:

@@ -55,7 +55,7 @@ def test_a_machine_that_membership_has_dropped_is_still_offline() -> None:
 @pytest.mark.parametrize(
     ("other", "level", "words"),
     [
-        (peer("ben", state="suspect", since=12.0), "warning", "no answer from ben for 12 s"),
+        (peer("ben", state="suspect", since=12.0), "warning", "no response from ben for 12 s"),
         (peer("ben", host=None), "warning", "no connection with ben"),
     ],
 )
@@ -113,7 +113,7 @@ def test_another_key() -> None:
     twice = (refusal("wrong-key", 60, address="10.0.0.9:8471"), refusal("wrong-key", 3))
     found = only(refused_peers.refusals(facts(BEN, refusals=twice)))
     assert found.level == "problem"
-    assert "10.0.0.9 (~EEEEE) holds another key" in found.text
+    assert "10.0.0.9 (~EEEEE) has a different key" in found.text
     assert "last 3 s ago" in found.text
     assert "`pxd invite` here" in found.remedy
     assert "pxd join CODE" in found.remedy.splitlines()
@@ -122,7 +122,7 @@ def test_another_key() -> None:
 def test_another_key_and_alone() -> None:
     here = facts(refusals=(refusal("wrong-key"), refusal("wrong-key", address="x", peer="y")))
     found = only(refused_peers.refusals(here))
-    assert "hold other keys" in found.text
+    assert "have different keys" in found.text
     assert "`pxd invite` there" in found.remedy
     assert "pxd join CODE --data-dir /nowhere/pxd" in found.remedy.splitlines()
 
@@ -214,14 +214,14 @@ def test_clocks_that_agree() -> None:
 def test_two_clocks_that_differ() -> None:
     found = only(clocks.clocks(offsets(ben=7.0)))
     assert found.level == "warning"
-    assert found.text == "clocks differ: that of ben is 7 s ahead of that of this machine"
+    assert found.text == "clocks differ: ben is 7 s ahead of this machine"
 
 
 def test_the_majority_is_right() -> None:
     found = only(clocks.clocks(offsets(ben=-40.0, carl=0.0, dora=0.1)))
-    assert "that of ben is 40 s behind that of this machine" in found.text
+    assert "ben is 40 s behind this machine" in found.text
     found = only(clocks.clocks(offsets(ben=40.0, carl=41.0, dora=40.5)))
-    assert "this machine's clock is 40 s behind those of most others" in found.text
+    assert "this machine's clock is 40 s behind most others" in found.text
 
 
 def test_an_uncertain_offset_is_no_difference() -> None:
@@ -343,7 +343,7 @@ def test_executors(monkeypatch: pytest.MonkeyPatch) -> None:
         ("", "NVIDIA", "PyTorch is not installed", "scripts/install"),
         ("2.13.0+cpu", "NVIDIA", "PyTorch 2.13.0+cpu is for CPUs only", "scripts/install"),
         ("2.13.0+cpu", "AMD", "PyTorch 2.13.0+cpu is for CPUs only", "install ROCm"),
-        ("2.13.0+cu130", "NVIDIA", "does not find it", "names the driver"),
+        ("2.13.0+cu130", "NVIDIA", "does not find it", "tells you which driver"),
     ],
 )
 def test_a_gpu_that_computes_nothing(

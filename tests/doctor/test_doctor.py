@@ -147,7 +147,7 @@ async def test_a_wrong_key_is_named_on_both_sides(nodes: Nodes, tmp_path: Path) 
         assert not report.healthy
         [found] = [f for f in report.findings if f.check == "cluster-key"]
         assert found.level == "problem"
-        assert "holds another key" in found.text
+        assert "has a different key" in found.text
         assert "pxd invite" in found.remedy
 
 
@@ -235,7 +235,7 @@ async def test_a_part_that_hangs_or_fails_costs_only_itself(
 
     assert await all_within(5.0, hangs, fails, works) == [None, None, 7]
     assert trio.current_time() == pytest.approx(5.0)
-    assert "a test of the doctor failed" in caplog.text
+    assert "a diagnostic test failed" in caplog.text
 
 
 def test_a_check_that_fails_says_so_in_its_place() -> None:

@@ -124,7 +124,7 @@ def test_a_blocked_port_is_named_with_the_command(reached: bool | None, level: s
     found = only(firewall.firewall([blocking("nftables", LISTEN)], reached, 8471))
     assert found.level == level
     assert "blocks TCP 8471 (inet f in: tcp dport 8471 drop)" in found.text
-    assert ("and yet" in found.text) is (reached is True)
+    assert ("yet others" in found.text) is (reached is True)
     assert "sudo nft insert rule inet f in tcp dport 8471 accept" in found.remedy.splitlines()
 
 

@@ -56,7 +56,7 @@ def test_without_a_firewall_here_silence_now_outweighs_what_was_heard_before() -
 def test_a_neighbour_is_connected_but_never_heard() -> None:
     found = multicast(facts(BEN), [GOOD], [])
     assert levels(found) == {"multicast": "ok", "neighbours": "warning"}
-    assert "ben in the same network cannot be heard" in found[1].text
+    assert "ben on the same network cannot be found" in found[1].text
     assert "pxd join CODE --at HOST" in found[1].remedy
     own_fault = multicast(facts(BEN), [BAD], [])
     assert levels(own_fault) == {"multicast": "problem"}
@@ -82,7 +82,7 @@ def test_a_young_node_has_time() -> None:
 
 def test_alone() -> None:
     found = multicast(facts(), [GOOD], [])
-    assert "no other pxd is heard on this network" in found[1].text
+    assert "no other pxd node was found on this network" in found[1].text
     assert levels(found)["neighbours"] == "note"
 
 

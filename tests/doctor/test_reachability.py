@@ -40,12 +40,12 @@ def test_some_addresses_fail() -> None:
     first, data = reach(here, asked, [])
     assert (first.level, data.level) == ("note", "ok")
     assert "not on every address, but one is enough" in first.text
-    assert first.details == ("from ben: 10.0.0.1 (eth0) works, 10.8.0.1 (wg0) no answer",)
+    assert first.details == ("from ben: 10.0.0.1 (eth0) works, 10.8.0.1 (wg0) no response",)
 
 
 @pytest.mark.parametrize(
     ("outcome", "words"),
-    [("timeout", "no answer"), ("refused", "refused"), ("unreachable", "no r")],
+    [("timeout", "no response"), ("refused", "refused"), ("unreachable", "no r")],
 )
 def test_nobody_can_connect(outcome: Outcome, words: str) -> None:
     asked = [tried(BEN, ("10.0.0.1", outcome, outcome)), tried(CARL, ("10.0.0.1", outcome, "ok"))]

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
 REMARKS = {
     "error": "runs without flash-attention: steps kept failing",
-    "abort": "runs without batched-decode: a load failed after it was tried",
+    "abort": "runs without batched-decode: loading failed with it enabled",
     "hang": "runs without flash-attention: its executor kept hanging",
 }
 

@@ -86,7 +86,7 @@ def test_no_byte_travels_that_a_stage_does_not_need(three: list[Daemon], model: 
     }
     for stage in chain:
         [daemon] = [each for each in three if each.name == names[stage["node"]]]
-        moved = [int(count) for count in re.findall(r"of tiny; (\d+) came", daemon.log)]
+        moved = [int(count) for count in re.findall(r"of tiny; (\d+) transferred", daemon.log)]
         if daemon.name == "ben":
             assert moved == []
             continue

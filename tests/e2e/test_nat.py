@@ -45,7 +45,7 @@ def test_two_homes_share_a_model_through_a_relay(tmp_path: Path) -> None:
             wait_for(split, "a pipeline over both homes")
             for daemon in (b, a):
                 assert daemon.answer(QUESTION) == FACT
-            assert "! a is reached through relay only" in b.pxd("status").stdout
+            assert "! a is only reachable through relay" in b.pxd("status").stdout
         finally:
             for daemon in daemons:
                 daemon.end()

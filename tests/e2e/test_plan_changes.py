@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 NAMES = ("anna", "ben", "carl")
 QUESTIONS = ("Count from 1 to 20.", "Say the alphabet.", "What is 17 + 25?")
 MAX_TOKENS = 20
-MOVED = "goes on after a failure"
+MOVED = "resumed after a failure"
 
 
 def control(daemon: Daemon, *arguments: str) -> Any:
@@ -200,7 +200,7 @@ def test_who_leaves_under_load_costs_no_answer(
         load.wait_more(1)
     assert leaver.url, "it is the same process"
     log = asked.pxd("logs", "-n", "9999", leaver.name).stdout
-    assert " DEBUG " in log.partition(f"restarting, as asked on {asked.name}")[2]
+    assert " DEBUG " in log.partition(f"restarting (requested by {asked.name}")[2]
     assert "12D3KooW" not in log
     own = ("started", "stopped", "crashed")
     kinds = [each["kind"] for each in leaver.status()["events"] if each["kind"] in own]

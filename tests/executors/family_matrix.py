@@ -128,7 +128,7 @@ def after_a_kill(
                     found += logprobs["token_logprobs"] if logprobs else []
                 while found and victims:
                     victims.pop().kill()
-        assert "goes on after a failure" in daemons[0].log, "the kill came too late"
+        assert "resumed after a failure" in daemons[0].log, "the kill came too late"
     return float(np.abs(wanted - found).max())
 
 

@@ -61,7 +61,7 @@ def load(directory: Path, start: int = 0, end: int = 3) -> None:
         ),
         (
             lambda directory: change_config(directory, num_hidden_layers=-1),
-            r"num_hidden_layers = -1; that cannot be right",
+            r"num_hidden_layers = -1, which is invalid",
         ),
         (truncate, r"model-00001-of-00003\.safetensors is damaged or incomplete.*fetch it again"),
         (
@@ -86,7 +86,7 @@ def test_a_missing_shard_matters_to_the_stages_that_need_it(sound: Path, tmp_pat
     directory = Path(shutil.copytree(sound, tmp_path / "tiny" / "snapshots" / "c0ffee"))
     first_shard(directory).unlink()
     assert describe(directory).splits == (1, 2, 3, 4, 5)
-    with pytest.raises(ExecutorError, match=r"lacks model-00001-of-00003.*fetch the model again"):
+    with pytest.raises(ExecutorError, match=r"lacks model-00001-of-00003.*pull the model again"):
         load(directory)
 
 
@@ -96,7 +96,7 @@ def test_a_missing_shard_matters_to_the_stages_that_need_it(sound: Path, tmp_pat
         (lambda directory: (directory / "tokenizer.json").unlink(), "has no tokenizer; copy"),
         (
             lambda directory: (directory / "tokenizer.json").write_text('{"version":'),
-            "cannot be loaded; fetch it again",
+            "cannot be loaded; pull it again",
         ),
     ],
 )

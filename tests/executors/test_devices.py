@@ -50,7 +50,7 @@ class Box:
             raise ExecutorDied("no kernel image")
         if size is None or kind == "mlx":
             if environment[REQUIRED]:
-                raise GpuUnusable(f"{kind} finds no GPU")
+                raise GpuUnusable(f"{kind} found no GPU")
             return Device(memory=64 * GIB, tflops=len(kind), bandwidth=1, executors=(kind,))
         return Device(
             kind="cuda",
@@ -291,7 +291,7 @@ def test_an_executor_that_finds_no_gpu_does_not_take_the_cpu(
         pytest.skip("this machine has a GPU")
     monkeypatch.setenv(REQUIRED, device_environment(0)[REQUIRED])
     spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=1)
-    with pytest.raises(GpuUnusable, match="finds no GPU"):
+    with pytest.raises(GpuUnusable, match="found no GPU"):
         Backend(kind).engine().load(spec, lambda _: None)
-    with pytest.raises(GpuUnusable, match="finds no GPU"):
+    with pytest.raises(GpuUnusable, match="found no GPU"):
         Backend(kind).measure()

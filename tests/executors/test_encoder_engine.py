@@ -120,7 +120,7 @@ def test_pooling_and_dense_follow_the_files(tmp_path: Path, pooling: str) -> Non
     [
         ("ForSequenceClassification", {"num_labels": 3}, "classifier with 3 labels"),
         ("", {"position_embedding_type": "alibi"}, "position_embedding_type is 'alibi'"),
-        ("ForTokenClassification", {}, "no use for classifier"),
+        ("ForTokenClassification", {}, "not use classifier"),
     ],
 )
 def test_what_would_be_wrong_is_refused(
@@ -137,7 +137,7 @@ def test_only_whole_texts_within_the_positions_are_run(tmp_path: Path) -> None:
     engine = load("mlx", tmp_path)
     with pytest.raises(StepRejected, match="context of 30"):
         run(engine, EncoderPass(), [[5] * 31])
-    with pytest.raises(StepRejected, match="writes none"):
+    with pytest.raises(StepRejected, match="does not generate"):
         run(engine, Generate())
     with pytest.raises(ExecutorError, match="no encoders on SGLang"):
         Backend("sglang").describe(tmp_path)

@@ -27,12 +27,12 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         (
             {"quant_method": "fp8", "weight_block_size": [32, 32]},
-            "weight_scale_inv is not quantised as",
+            "weight_scale_inv is not quantized as",
         ),
         ({"quant_method": "fp8", "weight_block_size": [0, 1]}, "invalid block size"),
         ({"quant_method": "awq", "bits": 4, "version": "gemv"}, "in the format gemv"),
         ({"quant_method": "compressed-tensors", "transform_config": {"a": 1}}, "are rotated"),
-        ({"quant_method": "quark"}, "quantised with quark"),
+        ({"quant_method": "quark"}, "quantized with quark"),
         (None, r"config\.json does not mention"),
     ],
 )

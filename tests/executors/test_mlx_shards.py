@@ -55,7 +55,7 @@ def test_what_cannot_be_sharded_is_refused_by_name(tmp_path: Path) -> None:
     assert describe(gemma).sharding.refusal == "mlx-lm cannot shard gemma models"
     # Its MLP has three groups of columns, and its attention two KV heads.
     llama = make_in_process("llama", tmp_path / "llama", quantize="4")
-    assert "groups of quantised weights" in describe(llama).sharding.refusal
+    assert "groups of quantized weights" in describe(llama).sharding.refusal
     with pytest.raises(ExecutorError, match="cannot have this share"):
         load_groups(llama, (0, 6), "mlx", [(1, 1)])
     # Its `shard()` raises, which must not keep it from being served.

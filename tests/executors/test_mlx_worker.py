@@ -192,7 +192,7 @@ async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
                 name = "model.layers.0.mlp.down_proj.weight"
                 _, weight = tensor_in(DEMO_DIRECTORY / "model.safetensors", name)
                 assert flip_in_memory(executor.pid, weight)
-                assert "another result" in await check(executor)
+                assert "a different result" in await check(executor)
                 assert not any(tmp_path.iterdir()), "what a faulty device offloaded is deleted"
                 with pytest.raises(AssertionError, match="not-ready"):
                     await run(executor, 2, [Row(5, BLOCK_TOKENS + 1, 1, 1)])
@@ -208,7 +208,7 @@ async def test_a_load_that_is_refused_or_killed(tmp_path: Path) -> None:
     path = make_tiny_model("gemma4_text", tmp_path / "gemma4_text")
     with trio.fail_after(DEADLINE_S):
         async with open_executor("mlx") as executor:
-            with pytest.raises(ModelRefused, match="cannot be cut after layer 4"):
+            with pytest.raises(ModelRefused, match="cannot be split after layer 4"):
                 await executor.load(LoadSpec(path=str(path), start=0, end=4), lambda _: None)
             await executor.load(LoadSpec(path=str(path), start=0, end=6), lambda _: None)
             # Where it is installed, importing it would take longer than all the rest.

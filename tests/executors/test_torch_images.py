@@ -101,7 +101,7 @@ def test_a_gpu_sees_images(references: References) -> None:
 def test_only_a_model_that_sees_keeps_its_deepstack_layers_together(references: References) -> None:
     path, text_only = references("qwen3_vl").path, ModelVariant(vision=False)
     assert Backend("torch").describe(path).splits == (3, 4, 5)
-    with pytest.raises(ModelRefused, match="cannot be cut after layer 2"):
+    with pytest.raises(ModelRefused, match="cannot be split after layer 2"):
         ScheduledPipeline.load(path, (0, 2), ["torch"])
     [info] = ScheduledPipeline.load(path, (0, 2), ["torch"], variant=text_only).infos
     assert not info.capabilities.takes_images

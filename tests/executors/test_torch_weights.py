@@ -158,7 +158,7 @@ def test_fp8_blocks_at_the_ends_may_be_smaller() -> None:
     got = read({"w": weight, "w_scale_inv": scales}, FP8)["w"][...]
     for row, column in [(0, 0), (47, 31), (48, 32), (99, 69)]:
         assert got[row, column] == weight[row, column].float() * scales[row // 48, column // 32]
-    with pytest.raises(ExecutorError, match="w_scale_inv is not quantised as"):
+    with pytest.raises(ExecutorError, match="w_scale_inv is not quantized as"):
         read({"w": weight, "w_scale_inv": random(2, 3)}, FP8)
 
 
@@ -241,13 +241,13 @@ def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
-        ({"quant_method": "quark"}, "quantised with quark, which"),
+        ({"quant_method": "quark"}, "quantized with quark, which"),
         ({"quant_method": "awq", "bits": 4, "version": "gemv"}, "format gemv"),
         ({"quant_method": "gptq", "bits": 5}, "to 5 bits"),
         ({"quant_method": "compressed-tensors", "transform_config": {"a": 1}}, "are rotated"),
         ({"quant_method": "fp8", "weight_block_size": [0, 1]}, "invalid block size"),
-        ({"mode": "fp3", "bits": 3, "group_size": 32}, "no fp3 quantisation"),
-        ({"bits": 4, "group_size": 48}, "quantisation of 4 bits in groups of 48"),
+        ({"mode": "fp3", "bits": 3, "group_size": 32}, "no fp3 quantization"),
+        ({"bits": 4, "group_size": 48}, "quantization of 4 bits in groups of 48"),
     ],
 )
 def test_other_kinds_are_refused_before_anything_is_read(
@@ -277,7 +277,7 @@ def test_what_belongs_to_quantised_weights_is_not_left_out(tmp_path: Path) -> No
 
     load(save_changed(base, also, FP8, tmp_path / "known"))
     unused["smoothing"] = random(1)
-    with pytest.raises(ExecutorError, match=r"has no use for .*smoothing"):
+    with pytest.raises(ExecutorError, match=r"does not use .*smoothing"):
         load(save_changed(base, also, FP8, tmp_path / "unknown"))
 
 

@@ -33,7 +33,7 @@ def log(*lines: tuple[float, str]) -> LogEvents:
 
 
 RESUMED = log(
-    (10.7, "request aa goes on after a failure (silence: bob does not answer)"),
+    (10.7, "request aa resumed after a failure (silence: bob is not responding)"),
     (11.0, "request aa is on pipeline 17 now"),
     (11.5, "request bb is on pipeline 17 now"),
     (11.9, "request aa has its next token"),
@@ -71,7 +71,7 @@ def test_a_request_outside_the_kill_has_no_pause(sent: float, ended: float) -> N
 
 
 def test_suspicions_are_read_from_logs() -> None:
-    events = log((3.25, "bob does not answer"), (4.0, "bob answers again"))
+    events = log((3.25, "bob is not responding"), (4.0, "bob answers again"))
     assert dict(events.suspected) == {"bob": [pytest.approx(3.25, abs=0.002)]}
     assert not events.noticed
     assert not events.placed

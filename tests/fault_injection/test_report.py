@@ -28,7 +28,7 @@ CLEAN = Report(
         ({"wrong": [ending("wrong")]}, False),
         ({"lost": [ending("lost")]}, False),
         ({"leaks": ["a process"]}, False),
-        ({"problem": "ann does not answer"}, False),
+        ({"problem": "ann is not responding"}, False),
         ({"crashed": ["ann"]}, False),
         ({"failures": ["drain"]}, False),
     ],

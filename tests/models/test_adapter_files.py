@@ -30,5 +30,5 @@ def test_only_what_matters_comes_from_the_hub(
     small = {name for name in names if any(fnmatch(name, one) for one in asked)}
     assert small == MATTERS - {"adapter_model.safetensors"}
     for odd in ("acme/elsewhere", str(tmp_path), "/nowhere"):
-        with pytest.raises(ModelError, match="no adapter"):
+        with pytest.raises(ModelError, match="not an adapter"):
             find_adapter(odd)

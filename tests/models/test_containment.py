@@ -67,7 +67,7 @@ def link(path: Path, target: Path | str) -> Path:
 def test_links_and_pipes_are_refused_by_every_reader(model: Path, secret: Path, name: str) -> None:
     path = link(model / name, secret)
     for read in READERS:
-        with pytest.raises(ModelError, match=f"{name} is a link that leads out"):
+        with pytest.raises(ModelError, match=f"{name} is a link that points outside"):
             read(model)
     path.unlink()
     os.mkfifo(path)
@@ -95,12 +95,12 @@ def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path)
     assert model_paths(snapshot) == [snapshot, repository / "blobs", tmp_path / shared]
     for target in ("blobs/odd", "../models--c--d/blobs/small", f"../{shared}", "refs/main"):
         link(snapshot / "vocab.txt", f"../../{target}")
-        with pytest.raises(ModelError, match="leads out"):
+        with pytest.raises(ModelError, match="points outside"):
             check_directory(snapshot)
     (snapshot / "vocab.txt").unlink()
     shutil.rmtree(repository / "blobs")
     link(repository / "blobs", tmp_path)
-    with pytest.raises(ModelError, match="leads out"):
+    with pytest.raises(ModelError, match="points outside"):
         check_directory(snapshot)
 
 
@@ -114,14 +114,14 @@ def test_a_file_that_has_become_a_link_is_not_sent(model: Path, secret: Path) ->
 def test_adapters_and_gguf_files(tmp_path: Path, secret: Path) -> None:
     write_peft(tmp_path / "adapter", {})
     link(tmp_path / "adapter" / "vocab.txt", secret)
-    with pytest.raises(ModelError, match="leads out"):
+    with pytest.raises(ModelError, match="points outside"):
         find_adapter(str(tmp_path / "adapter"))
     link(tmp_path / "parts" / "a-00002-of-00002.gguf", secret)
-    with pytest.raises(ModelError, match="leads out"):
+    with pytest.raises(ModelError, match="points outside"):
         parts_of(tmp_path / "parts" / "a-00001-of-00002.gguf")
     manifest = write_ollama(tmp_path, secret, system="Be brief.")
     link(layers_of(manifest)["system"], secret)
-    with pytest.raises(ModelError, match="leads out"):
+    with pytest.raises(ModelError, match="points outside"):
         layers_of(manifest)
 
 

@@ -186,11 +186,11 @@ def test_pickled_weights_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("config", "message"),
     [
-        ({"num_hidden_layers": 10**9}, "cannot be right"),
-        ({"num_hidden_layers": 0}, "cannot be right"),
+        ({"num_hidden_layers": 10**9}, "is invalid"),
+        ({"num_hidden_layers": 0}, "is invalid"),
         ({"model_type": "../evil"}, "model_type"),
         ({"model_type": 5}, "model_type"),
-        ({"vocab_size": -5}, "cannot be right"),
+        ({"vocab_size": -5}, "is invalid"),
     ],
 )
 def test_absurd_configurations_are_refused(

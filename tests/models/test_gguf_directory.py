@@ -104,7 +104,7 @@ def test_a_users_directory_cannot_have_such_links(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"has \.pxd"):
         local_directory(str(directory))
     (directory / ".pxd").rmdir()
-    with pytest.raises(ModelError, match="leads out"):
+    with pytest.raises(ModelError, match="points outside"):
         local_directory(str(directory))
 
 

@@ -54,7 +54,7 @@ def test_a_running_download_is_shown_cancelled_and_deleted(
 
     with local_hub({NAME: source}, monkeypatch):
         whole = hugging_face.fetch_gguf(f"{NAME}:Q4_0")
-        with pytest.raises(ModelError, match="removed while it was downloaded"):
+        with pytest.raises(ModelError, match="removed during the download"):
             hugging_face.fetch_gguf(f"{NAME}:Q8_0", cancel_half_way)
     assert 600_000 < seen[-1][0] < seen[-1][1] == 1_200_000
     first, partial = hub_cache.downloaded_sources()

@@ -297,7 +297,7 @@ def test_a_name_that_means_nothing_is_refused_without_asking_anyone(name: str) -
 @pytest.mark.parametrize("name", ["acme/a--b", "acme/a.git", "acme/a-", "acme-/a"])
 def test_what_the_hub_would_not_call_a_model_is_refused_by_all(name: str) -> None:
     for find in (hugging_face.fetch_metadata, hugging_face.cached_directory):
-        with pytest.raises(ModelError, match="is not a hub id"):
+        with pytest.raises(ModelError, match="is not a Hugging Face ID"):
             find(name)
     assert ModelLibrary(Path("nowhere")).find(name) is None
 

@@ -166,7 +166,7 @@ def test_changes_below_the_precision_of_the_weights_are_kept_on_average(tmp_path
         (PAIR, {"use_dora": True}, "lacks magnitudes"),
         (PAIR, {"lora_alpha": math.nan}, "weights that are not finite"),
         ({f"{QUERY}.lora_A.weight": (RANK, 128)}, {}, "has lora_A, which pxd cannot merge"),
-        (PAIR | {f"{QUERY}.lora_E": (4,)}, {}, f"does not fit the model: {QUERY}.lora_E; it was"),
+        (PAIR | {f"{QUERY}.lora_E": (4,)}, {}, f"does not match the model: {QUERY}.lora_E; it was"),
         (PAIR | {f"{QUERY}.bias": (128,)}, {}, "trained for acme/other"),
         (PAIR | {"a.lora_A.weight": (4, 8), "a.lora_B.weight": (8, 4)}, {}, "model: a.weight"),
         (PAIR | {"model.norm.weight": (64,)}, {}, r"model.norm.weight, which has the shape \(128,"),

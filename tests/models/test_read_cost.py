@@ -90,7 +90,7 @@ def test_a_configuration_alone_is_enough(tmp_path: Path) -> None:
     ("text", "complaint"),
     [
         ("{", "damaged"),
-        ("[]", "no object"),
+        ("[]", "not a JSON object"),
         (json.dumps({"hidden_size": -1}), "num_hidden_layers"),
         (json.dumps({"num_hidden_layers": 2, "hidden_size": -1}), "hidden_size = -1"),
     ],

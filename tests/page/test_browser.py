@@ -157,7 +157,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         dialog.get_by_label("Stop strings").fill("\\n\\n\nEND")
         dialog.get_by_label("Aliases").fill("coder, demo")
         page.keyboard.press("Enter")
-        expect(dialog.get_by_role("alert")).to_contain_text("already names the model")
+        expect(dialog.get_by_role("alert")).to_contain_text("already refers to the model")
         dialog.get_by_label("Aliases").fill("coder")
         page.keyboard.press("Enter")
         expect(dialog).to_be_hidden()
@@ -170,7 +170,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         assert choices.choice.names == ()
         page.get_by_role("button", name="What fits these machines?").press("Enter")
         page.get_by_role("button", name="Pull and pin qwen3:8b").press("Enter")
-        expect(page.locator("#toast")).to_contain_text("being downloaded")
+        expect(page.locator("#toast")).to_contain_text("pinned and downloading")
         assert choices.choice.names == ("qwen3:8b",)
         page.get_by_label("From Hugging Face").fill("nonsense")
         page.keyboard.press("Enter")
@@ -178,7 +178,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_label("Model", exact=True).last.fill("big")
         page.get_by_label("Bits per weight").select_option("8 bits")
         page.get_by_role("button", name="Quantize").press("Enter")
-        expect(page.locator("#toast")).to_contain_text("is being made")
+        expect(page.locator("#toast")).to_contain_text("Quantizing")
         assert server.daemon.downloads.names == ["big-8bit"]
         check_for_all(page)
 

@@ -26,7 +26,7 @@ def shortage(layers: int, layer_bytes: int, *nodes: NodeOffer) -> Shortage:
 def test_too_little_memory() -> None:
     found = shortage(8, GIB, NodeOffer("a", 5 * GIB), NodeOffer("b", 6 * GIB))
     assert explain_shortage(found, {}) == (
-        "the model needs 16.0 GiB of memory, the 2 nodes offer 11.0 GiB: 5.0 GiB are missing"
+        "the model needs 16.0 GiB of memory, the 2 nodes offer 11.0 GiB: 5.0 GiB short"
     )
     assert found.missing_bytes == 5 * GIB
     assert found.missing_layers == 8 - 2 - 3
@@ -60,7 +60,7 @@ def test_no_context_is_suggested_beyond_the_models_own() -> None:
 def test_nodes_that_spread_weights_out_need_more_memory() -> None:
     found = shortage(8, GIB, NodeOffer("a", 16 * GIB, expansion=2.0))
     assert explain_shortage(found, {}) == (
-        "the model needs 32.0 GiB of memory, the node offers 16.0 GiB: 16.0 GiB are missing"
+        "the model needs 32.0 GiB of memory, the node offers 16.0 GiB: 16.0 GiB short"
     )
     assert found.missing_layers == 4
 
@@ -68,14 +68,14 @@ def test_nodes_that_spread_weights_out_need_more_memory() -> None:
 def test_tiny_sizes_stay_readable() -> None:
     found = shortage(5, 333_000, NodeOffer("a", 1_070_000))
     assert explain_shortage(found, {}) == (
-        "the model needs 0.0032 GiB of memory, the node offers 0.0010 GiB: 0.0022 GiB are missing"
+        "the model needs 0.0032 GiB of memory, the node offers 0.0010 GiB: 0.0022 GiB short"
     )
 
 
 def test_a_small_gap_between_large_sizes_shows_in_all_of_them() -> None:
     found = shortage(8, GIB, NodeOffer("a", 16 * GIB - 5_000_000))
     assert explain_shortage(found, {}) == (
-        "the model needs 16.0000 GiB of memory, the node offers 15.9953 GiB: 0.0047 GiB are missing"
+        "the model needs 16.0000 GiB of memory, the node offers 15.9953 GiB: 0.0047 GiB short"
     )
 
 
@@ -99,7 +99,7 @@ def test_layers_that_fit_in_sum_only() -> None:
     found = shortage(3, 2 * GIB, NodeOffer("a", 6 * GIB), NodeOffer("b", 6 * GIB))
     assert explain_shortage(found, {}) == (
         "the model needs 12.0 GiB of memory and the 2 nodes offer 12.0 GiB, but 1 of 3 layers "
-        "(4.0 GiB) do not fit, however it is divided"
+        "(4.0 GiB) do not fit, however it is split"
     )
 
 

@@ -51,7 +51,7 @@ def test_a_description_holds_for_both_executors() -> None:
 
 @pytest.mark.parametrize(
     ("changes", "words"),
-    [({"hidden_size": 2}, "other values"), ({"context": 100}, "only 100")],
+    [({"hidden_size": 2}, "incompatible"), ({"context": 100}, "only 100")],
 )
 def test_what_only_the_other_executor_gets_right(changes: dict[str, Any], words: str) -> None:
     answers = {"sglang": replace(description(), **changes), "torch": description()}

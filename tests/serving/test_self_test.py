@@ -90,7 +90,7 @@ async def test_requests_come_after_the_test(clock: MockClock) -> None:
         [model] = cluster.publish("a").models
         await cluster.until(lambda: node.running + node.waiting > 0)
         assert pipeline_status(model.pipelines[0], cluster.members).states == ("testing",)
-        assert told(cluster) == ("loading", "the pipeline that begins at a is being tested")
+        assert told(cluster) == ("loading", "the pipeline starting at a is being tested")
         node.gate.set()
         await cluster.until(lambda: told(cluster) == ("serving", ""))
         assert await ask(node, "hello", 4) == (expected("hello", 4, 1), "length")
@@ -134,7 +134,7 @@ async def test_what_cannot_answer_is_not_served(clock: MockClock) -> None:
         cluster.publish("a")
         await cluster.until(lambda: told(cluster)[0] == "failed")
         assert (
-            "did not pass its test: the model computed NaN or infinity: a: layers 3–4: why"
+            "failed its self-test: the model computed NaN or infinity: a: layers 3–4: why"
             in told(cluster)[1]
         )
         with pytest.raises(NotReady, match="NaN"):

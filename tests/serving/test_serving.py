@@ -273,7 +273,7 @@ async def test_a_dead_node_costs_a_pause(victim: str, clock: MockClock) -> None:
                     break
         assert tokens == 30
         assert answer.recoveries >= 1
-        assert said[0].startswith("the answer was interrupted: ")
+        assert said[0].startswith("the response was interrupted: ")
         assert said[-2:] == [REPLAYING, ""]
 
 
@@ -319,7 +319,7 @@ async def test_a_request_that_kills_executors_is_stopped(clock: MockClock) -> No
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(poison)
-            with pytest.raises(GenerationFailed, match=r"2 executor deaths.*out of memory"):
+            with pytest.raises(GenerationFailed, match=r"2 executor crashes.*out of memory"):
                 await ask(node, "poison")
             assert len(node.executors) == 2
             nursery.cancel_scope.cancel()
@@ -357,7 +357,7 @@ async def test_requests_that_cannot_be(clock: MockClock) -> None:
         with pytest.raises(NotReady, match="no plan yet"):
             await ask(node, "x")
         await cluster.ready(cluster.publish("a"))
-        with pytest.raises(UnknownModel, match="there is sums"):
+        with pytest.raises(UnknownModel, match="available: sums"):
             await node.ingress.generate("other", prompt("x"), Generation())
         with pytest.raises(InvalidRequest, match="context length is 512"):
             await ask(node, "x" * 512)
@@ -485,7 +485,7 @@ async def test_a_stopped_model_takes_no_new_requests(clock: MockClock) -> None:
         async with await node.ingress.generate(None, prompt("x"), generation) as answer:
             stopped = replace(model, state="stopped", pipelines=(), retiring=model.pipelines)
             node.take(replace(first, epoch=replace(first.epoch, version=9), models=(stopped,)))
-            with pytest.raises(DeadlineExceeded, match="waits for its next turn"):
+            with pytest.raises(DeadlineExceeded, match="is waiting for its next turn"):
                 await node.ingress.generate("sums", prompt("y"), Generation(timeout=1))
             assert sum([delta.tokens async for delta in answer]) > 0
             assert answer.recoveries == 0

@@ -93,6 +93,6 @@ def test_a_family_whose_images_it_cannot_take_is_refused_unless_vision_is_off(
 ) -> None:
     path = make_vision_model("mistral3", tmp_path)
     monkeypatch.setitem(FAMILIES, "mistral3", replace(FAMILIES["mistral3"], vision=VisionTraits()))
-    with pytest.raises(ModelRefused, match="mistral3 takes no images on SGLang"):
+    with pytest.raises(ModelRefused, match="mistral3 does not accept images on SGLang"):
         describe(path)
     assert describe(path, ModelVariant(vision=False)).splits

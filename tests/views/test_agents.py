@@ -57,15 +57,21 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
     [
         (
             {"agent_context_price": ContextPrice()},
-            "--context 64k` asks for that, at about the same",
+            "--context 64k` requests that, at about the same",
         ),
         (
             {"agent_context_price": ContextPrice(2.0, 7.5)},
             "2.0 times as long, and prompts 7.5 times",
         ),
-        ({"agent_context_price": ContextPrice(missing_bytes=3 << 30)}, "but 3.0 GiB of memory are"),
-        ({"max_context": 8192, "options": ModelOptions(context=8192)}, "That is its setting"),
-        ({"max_context": 40_960}, "The model's own is 40,960"),
+        (
+            {"agent_context_price": ContextPrice(missing_bytes=3 << 30)},
+            "but 3.0 GiB more memory is",
+        ),
+        (
+            {"max_context": 8192, "options": ModelOptions(context=8192)},
+            "That is its current setting",
+        ),
+        ({"max_context": 40_960}, "The model's maximum is 40,960"),
     ],
 )
 def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:

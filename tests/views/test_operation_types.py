@@ -16,13 +16,13 @@ def test_by_name_by_id_or_by_its_beginning(wanted: str) -> None:
 
 @pytest.mark.parametrize("wanted", ["ben", "12D3KooW", "1"])
 def test_what_may_be_several_nodes_is_asked_back(wanted: str) -> None:
-    with pytest.raises(LookupError, match=f"give the peer id of one.*{BEN}"):
+    with pytest.raises(LookupError, match=f"specify the peer id of one.*{BEN}"):
         resolve(wanted, KNOWN)
 
 
 @pytest.mark.parametrize("wanted", ["", "ann", "12D3KooWD", "ben "])
 def test_nobody(wanted: str) -> None:
-    with pytest.raises(LookupError, match="known here: anna, ben, ben"):
+    with pytest.raises(LookupError, match="known nodes: anna, ben, ben"):
         resolve(wanted, KNOWN)
 
 

@@ -118,8 +118,8 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
         "  h100               691 tokens/s (+100%, 2 pipelines)",
         "  another like carl  346 tokens/s (no more than now)",
         "",
-        "Nobody has measured this. The speeds are limits that follow from the machines'",
-        "specifications; real ones can be several times lower.",
+        "These speeds are upper bounds from the machines'",
+        "specifications, not measurements. Real speeds can be several times lower.",
     ]
 
 
@@ -133,7 +133,7 @@ def test_of_a_live_cluster_only_measured_speeds_are_shown() -> None:
         text = draw(replace(report, query=replace(report.query, measured=measured)), 80)
         assert re.findall(r"[\d.]+ (?:tokens/s|m?s\b)", text) == speeds
         assert "+100%, 2 pipelines" in text
-        assert "Nobody has measured these gains" in text
+        assert "These gains are estimates" in text
 
 
 def test_a_wide_screen_shows_machines_and_the_prompt_too() -> None:
@@ -145,7 +145,7 @@ def test_a_wide_screen_shows_machines_and_the_prompt_too() -> None:
 def test_a_shortage() -> None:
     assert draw(short(), 80).splitlines()[3:-3] == [
         "✗ no pipeline: the model needs 21.5 GiB of memory, the 3 nodes offer 1.0 GiB:",
-        "20.5 GiB are missing",
+        "20.5 GiB short",
         "",
         "  node    memory  holds at most, without KV",
         "  anna  24.0 GiB  ━━━────── 17 of 40 layers",

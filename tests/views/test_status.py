@@ -137,7 +137,7 @@ def test_trouble() -> None:
     assert "offline for 83 min" in text
     words = " ".join(text.split())
     assert "! carl demo 7–8, restarted 2 times, restarting: killed by signal 9" in words
-    assert "has not answered for 7 s" in text
+    assert "has not responded for 7 s" in text
     assert "disk full" in text
     assert "\x1b" not in text
     assert "anna~xxxxx" in text, "two nodes of one name must be told apart"
@@ -156,7 +156,7 @@ def test_what_an_executor_went_through() -> None:
 def test_a_node_behind_a_relay() -> None:
     nodes = [node("anna", relay=True), node("ben", path="relayed", through=PEERS["anna"])]
     status = msgspec.structs.replace(serving_status(), nodes=nodes)
-    assert "! ben is reached through anna only, which is slower" in draw(status)
+    assert "! ben is only reachable through anna, which is slower" in draw(status)
 
 
 def test_a_node_that_leaves() -> None:
@@ -164,7 +164,7 @@ def test_a_node_that_leaves() -> None:
     nodes = [msgspec.structs.replace(each, leaving=each.name == "anna") for each in status.nodes]
     status = msgspec.structs.replace(status, nodes=nodes, waits_for="others to load demo")
     assert "this node, leaving" in draw(status)
-    assert "! anna is about to leave and waits for others to load demo" in draw(status)
+    assert "! anna is stopping and waiting for others to load demo" in draw(status)
 
 
 def test_a_cluster_without_a_plan() -> None:
@@ -188,7 +188,7 @@ def test_every_state_is_said_in_words(width: int) -> None:
         "ready",
         "loading 45%",
         "restarting",
-        "no answer for 7 s",
+        "no response for 7 s",
         "offline for 83 min",
         "leader",
     ):

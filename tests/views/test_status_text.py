@@ -24,17 +24,17 @@ RECENT_S = 600.0
 _CLAUSES = {
     "loaded": r"(.*) (?:is|are) loaded",
     "loading": r"(.*) (?:is|are) loading",
-    "waits": r"(.*) waits? to be loaded",
+    "waits": r"(.*) (?:is|are) waiting to load",
     "unloading": r"(.*) (?:is|are) being unloaded",
     "interrupted": r"(.*) (?:is|are) interrupted",
     "no fit": r"(.*) do(?:es)? not fit",
     "failed": r"(.*) cannot be loaded",
     "offline": r"(.*) (?:is|are) offline",
-    "silent": r"(.*) do(?:es)? not answer",
-    "lost": r"(an|\d+) answers? (?:was|were) lost recently",
+    "silent": r"(.*) (?:is|are) not responding",
+    "lost": r"(a|\d+) requests? (?:was|were) lost recently",
     "stuck": r"(.*) cannot finish draining",
     "draining": r"(.*) (?:is|are) being drained",
-    "forming": r"(the cluster) is being formed",
+    "forming": r"(the cluster) is forming",
     "warnings": r"there (?:is|are) (\d+) warnings?",
 }
 
@@ -131,7 +131,7 @@ def check(history: History) -> dict[str, set[str]]:
     facts = {
         "offline": {name for name in machines if machines[name] == "dead"},
         "silent": {name for name in machines if machines[name] == "silent"},
-        "lost": {"an" if lost == 1 else str(lost)} if lost else set(),
+        "lost": {"a" if lost == 1 else str(lost)} if lost else set(),
     }
     said_draining = claims.get("stuck", set()) | claims.get("draining", set())
     assert said_draining <= draining

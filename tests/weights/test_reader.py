@@ -71,7 +71,7 @@ def test_a_part_of_the_wrong_shape_is_refused(form: Format) -> None:
     for part in parts[1:] if tensors[parts[1]].numel() == 1 else parts:
         for shape in ((7,), (3, 5), (0, 0), (2, 3, 5, 7, 2)):
             wrong = torch.zeros(shape, dtype=tensors[part].dtype)
-            with pytest.raises(ModelError, match=r"is not quantised as config\.json says"):
+            with pytest.raises(ModelError, match=r"is not quantized as config\.json says"):
                 find(tensors | {part: wrong}, form)
 
 
@@ -79,7 +79,7 @@ def test_fp8_needs_a_scale_but_the_zero_point_of_its_inputs_does_not() -> None:
     form = FORMATS["FP8, with a scale for all, for each row or for blocks"][0]
     tensors, other = quantize(form)[0], torch.zeros(1, 1, dtype=torch.float8_e4m3fn)
     assert [*find(tensors | {"m.input_zero_point": other}, form)] == ["m.weight"]
-    with pytest.raises(ModelError, match="gate_up_proj is not quantised"):
+    with pytest.raises(ModelError, match="gate_up_proj is not quantized"):
         find(tensors | {"experts.gate_up_proj": other}, form)
 
 
@@ -88,7 +88,7 @@ def test_a_g_idx_without_a_scale_is_refused(group: int) -> None:
     [form] = FORMATS["GPTQ with `desc_act`"]
     tensors, _ = quantize(form)
     tensors["m.g_idx"][5] = group
-    with pytest.raises(ModelError, match="g_idx is not quantised"):
+    with pytest.raises(ModelError, match="g_idx is not quantized"):
         find(tensors, form)
 
 

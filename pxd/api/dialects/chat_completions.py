@@ -180,9 +180,9 @@ def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     tools, must_call = _offered(request.tools or (), request.tool_choice)
     goes_on = request.messages[-1].role == "assistant"
     if (request.continue_final_message or request.add_generation_prompt is False) and not goes_on:
-        raise refused("continue_final_message", "only the assistant's message can go on")
+        raise refused("continue_final_message", "only an assistant message can be continued")
     if (request.continue_final_message is False or request.add_generation_prompt) and goes_on:
-        raise refused("continue_final_message", "the assistant's last message always goes on")
+        raise refused("continue_final_message", "a final assistant message is always continued")
     form, options = request.response_format, request.stream_options
     generation = request.generation(
         max_tokens=request.max_completion_tokens,
@@ -243,14 +243,14 @@ def _logprobs_wanted(request: ChatRequest) -> int | None:
         return request.top_logprobs or 0
     if request.top_logprobs:
         raise InvalidRequest(
-            "top_logprobs: it needs `logprobs` to be true as well", param="top_logprobs"
+            "top_logprobs: it requires `logprobs` to be true", param="top_logprobs"
         )
     return None
 
 
 def _message(message: ChatMessage, param: str) -> Message:
     if message.function_call is not None:
-        raise refused(f"{param}.function_call", "it is out of date; use `tool_calls`")
+        raise refused(f"{param}.function_call", "it is deprecated; use `tool_calls`")
     pieces = [*content_pieces(message.content, f"{param}.content"), message.refusal or ""]
     if message.audio:
         pieces.append(unsupported_part("audio", f"{param}.audio"))

@@ -50,7 +50,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     request = decode_body(body, CompletionRequest)
     echo, prompts = bool(request.echo), prompts_of(request.prompt, "prompt")
     if request.suffix and (echo or not all(isinstance(prompt, str) for prompt in prompts)):
-        raise refused("suffix", "it goes with neither `echo` nor a prompt of token ids")
+        raise refused("suffix", "it cannot be combined with `echo` or a prompt of token ids")
     # OpenAI's default of 16 would truncate outputs. With an echo nothing need be generated at all.
     limit = request.n_predict if request.max_tokens is None else request.max_tokens
     generation = request.generation(

@@ -169,7 +169,7 @@ def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OllamaGenerateRequest)
     if request.template and not _BARE_TEMPLATE.fullmatch(request.template):
-        why = "pxd takes only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
+        why = "pxd supports only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
         raise refused("template", why)
     raw = request.raw or request.template
     if request.images and (raw or request.suffix):
@@ -177,7 +177,7 @@ def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
         raise refused("images", why)
     if request.suffix:
         if raw or request.system:
-            raise refused("suffix", "it goes with none of `raw`, `template` and `system`")
+            raise refused("suffix", "it cannot be combined with `raw`, `template` or `system`")
         parsed = request.parsed(request.prompt or "", suffix=request.suffix)
         return parsed, OllamaFormatter(_text_part)
     if not request.prompt and not request.images:

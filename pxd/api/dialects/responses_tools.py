@@ -87,7 +87,7 @@ class ClientTools:
             elif self._origins.setdefault(name, origin) == origin:
                 self._functions[name] = function
             else:
-                raise refused("tools", f"the model would know two of them as {name!r}; rename one")
+                raise refused("tools", f"two of them would both be named {name!r}; rename one")
             if len(self._functions) > MAX_TOOLS:
                 raise InvalidRequest(f"tools: send {MAX_TOOLS} at most, in all namespaces", "tools")
         skip_server_tools(others, alone=not self._functions)

@@ -146,7 +146,9 @@ class ModelCheck:
                 return status
         except _FAILURES as error:
             if isinstance(error, DoesNotFit) and layout == SPLIT and not self._model.depth:
-                self._add(warning, f"{layout}: not checked, as no plan splits it here", str(error))
+                self._add(
+                    warning, f"{layout}: not checked, because it cannot be split here", str(error)
+                )
             else:
                 self._fail(layout, [check], error)
             return None
@@ -201,7 +203,7 @@ class ModelCheck:
             judged = {check: self._judge(each) for check, each in checks.items()}
             if wrong := [check for check, (_, is_right) in judged.items() if not is_right]:
                 lines = (f"{check}: {judged[check][0]}" for check in wrong)
-                why = f"pxd computes otherwise than {engine}"
+                why = f"pxd's output differs from {engine}"
                 self._fail(layout, wrong, why, *self._stages.get(layout, ()), *lines)
             elif checks:
                 self._passed(layout, checks)
@@ -231,7 +233,7 @@ class ModelCheck:
             is_slow |= speeds[0] < SLOW * speeds[1]
         if KILLED in checks:
             pause = max(b - a for a, b in pairwise(self._completions[layout, KILLED][0].times))
-            lines.append(f"goes on {seconds(pause)} after its last stage is killed")
+            lines.append(f"resumes {seconds(pause)} after its last stage is killed")
         self._add(ok, f"{layout}: {text}", *self._stages.get(layout, ()), *lines)
         if is_slow and layout == WHOLE and not self._model.depth:
             self._add(warning, f"it has less than {SLOW:.0%} of the speed of the engine alone")
@@ -274,6 +276,6 @@ class ModelCheck:
         start = end - depths.step
         place = f"layer {end}" if depths.step == 1 else f"layers {layer_range(start, end)}"
         if start:
-            self._add(problem, f"the fault shows from {place} on: cut off before that, it passes")
+            self._add(problem, f"the fault first appears in {place}: the layers before that pass")
         elif self._completions:
-            self._add(problem, f"the fault is in {place}, or in what all layers need")
+            self._add(problem, f"the fault is in {place}, or in code that all layers share")

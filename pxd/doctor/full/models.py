@@ -161,4 +161,4 @@ def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
             return CheckedModel(name, path)
     if copy := ModelStore(files.cache / "models").find(name):
         return CheckedModel(name, copy)
-    raise ModelError(f"{asked} is not on this machine; `pxd pull {asked}` fetches it")
+    raise ModelError(f"{asked} is not on this machine; `pxd pull {asked}` downloads it")

@@ -74,7 +74,7 @@ class PrivateNode:
             if time.monotonic() > deadline:
                 raise CheckFailed(f"it was not ready after {TIMEOUT_S / 60:.0f} minutes")
             time.sleep(POLL_S)
-        raise CheckFailed(f"the node ended: {last_line(self._output.read_text(errors='replace'))}")
+        raise CheckFailed(f"the node exited: {last_line(self._output.read_text(errors='replace'))}")
 
     def call(self, path: str, body: object = None) -> Any:
         response = self.http.request("GET" if body is None else "POST", path, json=body)

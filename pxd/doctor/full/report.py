@@ -64,7 +64,7 @@ def _check(
             for each in [model] if model else tiny:
                 ModelCheck(each, kind, root, findings, show).run()
     except Exception as error:  # noqa: BLE001 - A report is needed most where nothing works.
-        findings.append(problem(kind, f"the check could not go on: {error!r}"))
+        findings.append(problem(kind, f"the check could not continue: {error!r}"))
 
 
 def _has_memory(kind: str, findings: list[Finding]) -> bool:
@@ -90,7 +90,8 @@ def _setup() -> list[Finding]:
     machine = f"{device(hardware.device_name())}, {cores}, {memory}, {system}"
     terms = (
         "error: the difference of log probabilities, at the median token",
-        f"gap: the most by which the engine prefers another token (limit {model_check.MAX_GAP:g})",
+        "gap: the largest margin by which the engine prefers another token (limit "
+        f"{model_check.MAX_GAP:g})",
     )
     return [note("machine", machine, "", tuple(versions)), note("terms", "in nats", "", terms)]
 

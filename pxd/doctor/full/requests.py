@@ -64,7 +64,7 @@ class Requests:
                     completion.times.append(time.monotonic() - began)
                     on_token()
         if len(completion.tokens) != body["max_tokens"]:
-            raise CheckFailed(f"{len(completion.tokens)} of {body['max_tokens']} tokens came")
+            raise CheckFailed(f"{len(completion.tokens)} of {body['max_tokens']} tokens arrived")
         return completion
 
     def known(self) -> list[float]:

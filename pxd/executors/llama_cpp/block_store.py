@@ -43,7 +43,7 @@ class BlockStore:
             return bytearray(held)
         data = bytearray(self._block_bytes)
         if os.preadv(self._descriptor, [data], held * len(data)) != len(data):
-            raise OSError("the file of KV blocks has been cut short")
+            raise OSError("the file of KV blocks is truncated")
         return data
 
     def write(self, block: int, data: Buffer) -> None:

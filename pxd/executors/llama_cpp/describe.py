@@ -57,7 +57,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         mtp_bytes=mtp_bytes(header, sizes),
         why_no_images=why_no_images(path)[:MAX_REASON] if vision_to_run(path, variant) else "",
         sharding=Sharding(
-            refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as its "
-            "makers' safetensors for others"
+            refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as the "
+            "original safetensors for others"
         ),
     )

@@ -163,7 +163,7 @@ _AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
 @_AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
     """The process ends after this, and its last output says why. ggml would start a debugger."""
-    log.error("llama.cpp aborts: %s", message.decode(errors="replace").rpartition("/src/")[2])
+    log.error("llama.cpp aborted: %s", message.decode(errors="replace").rpartition("/src/")[2])
     faulthandler.disable()
 
 

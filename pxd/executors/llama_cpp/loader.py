@@ -52,7 +52,7 @@ SEQUENCES, SEQUENCES_WITH_STATE = 8, 2
 def _with_fast_paths(options: ContextOptions) -> ContextOptions:
     """Raises `ExecutorError`."""
     if options.kv_bits == 8 and not is_allowed("flash-attention"):
-        raise ExecutorError("--kv-bits 8 needs flash-attention, which --disable names")
+        raise ExecutorError("--kv-bits 8 needs flash-attention, which --disable turns off")
     if b"CUDA" in llama.llama_print_system_info() and not use_fast_path("cuda-graphs"):
         os.environ["GGML_CUDA_DISABLE_GRAPHS"] = "1"
     return options._replace(
@@ -66,7 +66,7 @@ def _with_fast_paths(options: ContextOptions) -> ContextOptions:
 def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     """Raises `ExecutorError`."""
     if not find_gpus():
-        refuse_cpu("this build of llama.cpp finds no GPU")
+        refuse_cpu("this build of llama.cpp found no GPU")
     path, files = Path(spec.path), read_files(spec)
     header, layers, last = read_model(path), range(spec.start, spec.end), spec.end == files.layers
     projector = Projector(path) if vision_to_run(path, spec.variant) else None

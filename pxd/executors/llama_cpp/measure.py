@@ -65,7 +65,7 @@ def measure() -> Device:
     # Mesa emulates a Vulkan device on the CPU.
     gpus = [each for each in find_gpus() if b"llvmpipe" not in _properties(each).description]
     if not gpus:
-        refuse_cpu("llama.cpp finds no GPU")
+        refuse_cpu("llama.cpp found no GPU")
     device = gpus[0] if gpus else ggml.ggml_backend_dev_by_type(_CPU)
     before, host = _properties(device), int(psutil.virtual_memory().total)
     kind = _KINDS.get(before.name.decode().rstrip("0123456789")) if gpus else "cpu"

@@ -151,7 +151,7 @@ class Embedding:
             os.pread(descriptor, size, tensor.offset + t * size) for t in tokens.tolist()
         )
         if len(data) != len(tokens) * size:
-            raise OSError(f"{tensor.path} has been cut short")
+            raise OSError(f"{tensor.path} is truncated")
         if to_float := ggml.ggml_get_type_traits(tensor.type)[0].to_float:
             values = np.empty(len(tokens) * self.width, np.float32)
             to_float(data, values.ctypes.data, values.size)

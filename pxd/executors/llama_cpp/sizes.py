@@ -63,7 +63,7 @@ def _cache_bytes(
             raise refuse_kv_bits(str(error)) from error
         raise ModelRefused(f"llama.cpp cannot run it: {error}") from error
     if not context.memory:
-        raise ModelRefused("it is no model that generates text")
+        raise ModelRefused("it is not a text generation model")
     tensors = sorted(
         (int(name[1]), name[0], ggml.ggml_nrows(tensor), ggml.ggml_nbytes(tensor))
         for tensor in viewed_tensors(context.pointer)

@@ -47,7 +47,8 @@ def check_ignored(model: nn.Module, config: Config) -> None:
     experts = text.get("num_experts") or text.get("moe_num_experts") or 0
     if text.get("model_type") in _CHOOSE_EXPERTS_OTHERWISE and experts > 1:
         raise ExecutorError(
-            f"mlx-lm's {text['model_type']} does not weight experts as the model's makers do"
+            f"mlx-lm's {text['model_type']} does not weight experts as the reference "
+            "implementation does"
         )
     if text.get("model_type") not in CONFIG_MAPPING:
         return

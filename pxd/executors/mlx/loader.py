@@ -188,8 +188,8 @@ def _advice() -> str:
     if not limit:
         return ADVICE
     return (
-        f"macOS lets the GPU use {limit / (1 << 30):.1f} GiB, which "
-        f"`sudo sysctl iogpu.wired_limit_mb=…` raises; else {ADVICE}"
+        f"macOS lets the GPU use {limit / (1 << 30):.1f} GiB, which `sudo sysctl "
+        f"iogpu.wired_limit_mb=…` raises; otherwise {ADVICE}"
     )
 
 
@@ -432,8 +432,8 @@ def _warm_up(stage: MlxStage, loading: _Loading) -> None:
         if "GatherMM" not in str(error):
             raise
         raise ExecutorError(
-            "MLX runs mixtures of experts on a CPU only in float32 or quantised; "
-            "quantise the model, for example with `pxd pull --quantize 4`"
+            "MLX runs mixtures of experts on a CPU only in float32 or quantized; quantize the "
+            "model, for example with `pxd pull --quantize 4`"
         ) from error
     if loading.absent and not mx.isfinite(output).all().item():
         raise ExecutorError(f"the checkpoint lacks {listed(loading.absent)}")

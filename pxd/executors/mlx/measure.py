@@ -17,7 +17,7 @@ def check_device() -> None:
     if not mx.metal.is_available():
         mx.set_default_device(mx.cpu)
     if mx.default_device() != mx.gpu:
-        refuse_cpu("MLX finds no GPU")
+        refuse_cpu("MLX found no GPU")
 
 
 def measure() -> Device:

@@ -99,7 +99,7 @@ def _prepare(source: Path, target: Path, bits: int) -> tuple[list[Weights], int]
     _cast(model, config)
     model, config = quantize_model(model, config, None, bits)
     if not any(hasattr(module, "bits") for module in model.modules()):
-        raise ModelError(f"no matrix of {source} can be quantised: MLX needs rows in groups of 64")
+        raise ModelError(f"no matrix of {source} can be quantized: MLX needs rows in groups of 64")
     head = _mtp_weights(source, model_files, model, bits) if model_files.mtp_tensors else {}
     make_empty(target)
     has_vision = bool(vision) or "vision_tower" in getattr(model, "model", {})

@@ -71,7 +71,7 @@ def convert(
         for group, part in zip(packed, parts or (), strict=False):
             group[name] = part
     if requantized:
-        log.info("%d weights have no kernel in MLX and are requantised to 8 bits", requantized)
+        log.info("%d weights have no kernel in MLX and are requantized to 8 bits", requantized)
     # Code that renames, stacks and cuts rows does the same to each part of a quantised weight.
     made, codes, scales, biases = (sanitize({**plain, **each}) for each in ({}, *packed))
     for name, value in list(made.items()):

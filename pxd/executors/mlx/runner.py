@@ -167,7 +167,7 @@ class MlxRunner:
         if batch.images is None:
             return nullcontext()
         if self._images is None:
-            raise ValueError("this stage takes no images")
+            raise ValueError("this stage does not accept images")
         return self._images.applied(batch.images, chunks)
 
     def _grouped(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:

@@ -82,7 +82,7 @@ def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Conf
         log.exception("the dry run of shard() failed")
         return Sharding(refusal=f"mlx-lm cannot shard this variant of {model_files.architecture}")
     if (units := math.gcd(*counts)) < 2:
-        columns = "groups of quantised weights" if group_sizes else "MLP columns"
+        columns = "groups of quantized weights" if group_sizes else "MLP columns"
         return Sharding(refusal=f"its KV heads and its {columns} have no common divisor")
     layers = zip(before, skeleton.layers, model_files.layer_bytes, strict=True)
     return Sharding(

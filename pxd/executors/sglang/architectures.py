@@ -38,7 +38,7 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
         raise ModelRefused("its weights are in float32, for which SGLang has no kernels")
     whole = read_json(source / "config.json")
     if isinstance(whole.get("quantization"), dict):
-        raise ModelRefused("it is quantised in MLX's format, which SGLang cannot read")
+        raise ModelRefused("it is quantized in MLX's format, which SGLang cannot read")
     config = _language_model(whole, model_files.tied)
     kind = str(config.get("model_type"))
     if kind not in ARCHITECTURES:
@@ -50,7 +50,7 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
         raise ModelRefused("SGLang reads only the tensors of a model that generates text")
     if isinstance(quantization := config.get("quantization_config"), dict):
         if (method := quantization.get("quant_method")) not in QUANT_METHODS:
-            raise ModelRefused(f"it is quantised with {method}, which pxd does not load on SGLang")
+            raise ModelRefused(f"it is quantized with {method}, which pxd does not load on SGLang")
         if method == "gptq" and not (
             quantization.get("sym") and quantization.get("bits") in (4, 8)
         ):

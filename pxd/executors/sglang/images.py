@@ -21,7 +21,7 @@ def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant
     if (vision := vision_to_run(source, variant)) is None:
         return None
     if not vision.traits.on_sglang:
-        raise ModelRefused(f"{vision.architecture} takes no images on SGLang")
+        raise ModelRefused(f"{vision.architecture} does not accept images on SGLang")
     if why := why_no_vision_encoder(source, model_files):
         raise ModelRefused(why)
     return vision

@@ -16,8 +16,8 @@ def choose_device() -> torch.device:
         try:
             torch.cuda.init()  # Unlike `is_available`, it says why.
         except (RuntimeError, AssertionError) as error:
-            refuse_cpu(f"PyTorch finds no GPU: {error}")
-        refuse_cpu("PyTorch finds no GPU")
+            refuse_cpu(f"PyTorch found no GPU: {error}")
+        refuse_cpu("PyTorch found no GPU")
     return torch.device("cpu")
 
 

@@ -147,7 +147,7 @@ def load_stage(
     made: Any = stage_class(model_class(config), plan, start, end, layout)
     needed = stage_bytes(model_files, start, end)
     if quantization is not None:
-        log.info("quantised weights are dequantised to %s", tensors.dtype)
+        log.info("quantized weights are dequantized to %s", tensors.dtype)
     if quantization is not None or layout:
         with torch.device("meta"):
             model = made._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)

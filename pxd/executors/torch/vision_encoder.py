@@ -78,7 +78,7 @@ class TorchVisionEncoder:
         check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
         # `check_tensors` would take them for tensors that the language model leaves out.
         if unused := [name for name in found["unexpected_keys"] if "inv_freq" not in name]:
-            raise ModelRefused(f"transformers' vision encoder has no use for {listed(unused)}")
+            raise ModelRefused(f"transformers' vision encoder does not use {listed(unused)}")
         self.model.requires_grad_(False).eval().to(device)
 
         [self._token_embedding] = (

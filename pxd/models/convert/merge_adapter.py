@@ -111,8 +111,8 @@ def merge(
     config, model_files = read_json(adapter / CONFIG), describe_files(model)
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
-            "the model's weights are quantised, which would blur the adapter: use the original "
-            "model; on MLX, `--quantize` makes the result small"
+            "the model's weights are quantized, which would degrade the adapter: use the "
+            "original model; on MLX, `--quantize` makes the result small"
         )
     peft = "peft_type" in config
     changes = (_read_peft if peft else _read_mlx)(config, adapter)
@@ -185,7 +185,7 @@ def _read_peft(raw: Config, adapter: Path) -> Deltas:
     if config.init_lora_weights not in _PLAIN_INITS:
         raise ModelError(
             f"`init_lora_weights` {config.init_lora_weights!r} changed the model's own weights "
-            "before the training: save the adapter with `path_initial_model_for_weight_conversion`"
+            "before training: save the adapter with `path_initial_model_for_weight_conversion`"
         )
     changes: Deltas = {}
     parts: defaultdict[str, dict[str, StoredArray]] = defaultdict(dict)
@@ -246,7 +246,7 @@ def _read_tensors(path: Path) -> dict[str, StoredArray]:
         raise ModelError(f"it has no {path.name}; pxd reads no pickle files, which can run code")
     found = map_tensors(path)
     if odd := read_header(path).keys() - found.keys():
-        raise ModelError(f"these of its tensors are not plain floats: {_listed(odd)}")
+        raise ModelError(f"these tensors are not plain floats: {_listed(odd)}")
     return found
 
 
@@ -296,7 +296,7 @@ def _fitted(
     if odd or not fitted:
         made_for = config.get("base_model_name_or_path") or config.get("model")
         hint = f"; it was trained for {made_for}" if isinstance(made_for, str) else ""
-        raise ModelError(f"it does not fit the model: {_listed(odd) or 'it is empty'}{hint}")
+        raise ModelError(f"it does not match the model: {_listed(odd) or 'it is empty'}{hint}")
     return fitted
 
 

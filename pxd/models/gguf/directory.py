@@ -43,4 +43,4 @@ def typed(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
     try:
         return msgspec.convert(header.metadata[key], kind)
     except msgspec.ValidationError as error:
-        raise ModelError(f"its {key[:100]!r} cannot be right: {error}") from error
+        raise ModelError(f"its {key[:100]!r} is invalid: {error}") from error

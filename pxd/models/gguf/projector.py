@@ -87,7 +87,7 @@ class Projector:
         self._longest = self._size("preproc_image_size") or (4 * self.tile if self.tiled else 0)
         longest = self._longest or self.tile
         if not 0 < self.side <= self.tile <= longest <= min(128 * self.side, 4096):
-            raise ModelError("its mmproj file has impossible sizes; fetch it again")
+            raise ModelError("its mmproj file has impossible sizes; pull it again")
         pixels = typed(self._header, "clip.vision.image_min_pixels", int, 0) * self.mrope
         self._min_tokens = min(max(pixels // self.side**2, kind.tokens[0]), MAX_IMAGE_TOKENS // 4)
 

@@ -132,14 +132,14 @@ function warnOfImages() {
   const applies = textOnly.includes(models.value) && (tray.images.length || inHistory)
   const remedy = other
     ? make('button', { type: 'button', onclick: () => { useModel(other); prompt.focus() } }, `Use ${other}`)
-    : make('a', { href: OTHERS }, 'Add a model that can')
+    : make('a', { href: OTHERS }, 'Pull a vision model')
   const fresh = make('p', {}, ...(applies ? [cannotSee(), ' ', remedy] : []))
   if (fresh.textContent !== notice.textContent) notice.replaceChildren(...fresh.childNodes)
 }
 
 function refuses(images) {
   if (!images.length || !textOnly.includes(models.value)) return false
-  toast(`Not sent: ${cannotSee()} Remove them, or choose ${withVision[0] ?? 'a model that can'}.`)
+  toast(`Not sent: ${cannotSee()} Remove them, or choose ${withVision[0] ?? 'a vision model'}.`)
   return true
 }
 
@@ -245,7 +245,7 @@ function remarks(turn) {
   if (turn.error) found.push(make('strong', {}, turn.error))
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
-  if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this reply. Generation resumed where it had stopped.' }, '↷ moved to other machines and resumed'))
+  if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this response. Generation resumed where it had stopped.' }, '↷ moved to other machines and resumed'))
   if (turn.model && turn.end) found.push(turn.model.split('/').pop())
   if (turn.speed) found.push(`${turn.speed >= 10 ? turn.speed.toFixed(0) : turn.speed.toFixed(1)} tokens/s`)
   if (turn.tokens) found.push(`${turn.tokens} token${turn.tokens === 1 ? '' : 's'}`)

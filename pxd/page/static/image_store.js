@@ -48,7 +48,7 @@ export async function keepImages(images) {
       const stored = { type: blob.type, bytes: await blob.arrayBuffer() }
       await transact('readwrite', store => store.put(stored, image.id))
     } catch {
-      toast(`The browser has no room for ${image.name}: it is lost when you leave, but the text stays. Deleting conversations makes room.`)
+      toast(`The browser has no room for ${image.name}: it will be lost when you leave, but the text is kept. Delete conversations to free space.`)
     }
   }
 }

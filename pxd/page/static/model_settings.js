@@ -35,7 +35,7 @@ async function save(form) {
     remove_aliases: old.filter(name => !wanted.includes(name)),
   })).json()
   dialog.close()
-  const moved = Object.entries(result.moved).map(([alias, model]) => `${alias} no longer means ${model}.`)
+  const moved = Object.entries(result.moved).map(([alias, model]) => `${alias} no longer refers to ${model}.`)
   const late = result.confirmations.unconfirmed.map(node => `${node.name} gets them when it reconnects.`)
   toast([`The settings of ${result.model} are saved.`, ...moved, ...late].join(' '))
 }

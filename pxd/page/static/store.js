@@ -34,7 +34,7 @@ export function keep(chat) {
     localStorage.setItem(PREFIX + chat.id, JSON.stringify(chat))
     keepImages(imagesOf(chat))
   } catch {
-    toast('Browser storage is full: delete some conversations, or this one is lost when you leave.')
+    toast('Browser storage is full: delete some conversations, or this one will be lost when you leave.')
   }
 }
 

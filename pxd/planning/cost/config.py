@@ -173,5 +173,5 @@ def _assumed_sharding(fields: ConfigFields) -> Sharding:
     heads, is_latent = fields.maybe("num_attention_heads") or 0, bool(fields.maybe("kv_lora_rank"))
     units = heads if is_latent else fields.maybe("num_key_value_heads") or heads
     if not 2 <= units <= 1024:
-        return Sharding(refusal="it has no KV heads to share out")
+        return Sharding(refusal="it has no KV heads to shard")
     return Sharding(units=units, replicated_kv=is_latent)

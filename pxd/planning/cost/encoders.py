@@ -85,5 +85,5 @@ def _hidden(config: Mapping[str, Any]) -> int:
 def _count(config: Mapping[str, Any], *names: str, default: int | None = None) -> int:
     value = next((config[name] for name in names if config.get(name) is not None), default)
     if type(value) is not int or not 0 < value < 1 << 26:
-        raise ValueError(f"{names[0]} is {value!r:.40}; that cannot be right")
+        raise ValueError(f"{names[0]} is {value!r:.40}; that is invalid")
     return value

@@ -99,7 +99,7 @@ class ConfigFields:
         if value is None:
             value = default
         if value is None:
-            raise ValueError(f"config.json does not say {name}")
+            raise ValueError(f"config.json does not specify {name}")
         if value < 1:
             raise _wrong(self._find(name)[0], value)
         return value
@@ -110,13 +110,13 @@ class ConfigFields:
 
     def names(self, name: str) -> tuple[str, ...]:
         """A list of strings; empty where there is none."""
-        value = self._typed(name, list | tuple, "which is no list of names, one per layer") or ()
+        value = self._typed(name, list | tuple, "which is not a list of names, one per layer") or ()
         if not all(isinstance(item, str) for item in value):
-            raise _wrong(name, value, "which is no list of names, one per layer")
+            raise _wrong(name, value, "which is not a list of names, one per layer")
         return tuple(value)
 
     def mapping(self, name: str) -> Mapping[str, Any]:
-        return self._typed(name, Mapping, "which is no object") or {}
+        return self._typed(name, Mapping, "which is not an object") or {}
 
     def _typed(self, name: str, kind: Any, otherwise: str) -> Any:
         found, value = self._find(name)
@@ -151,13 +151,13 @@ def _count(name: str, value: Any, limit: int) -> int:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if not isinstance(value, int) or isinstance(value, bool):
-        raise _wrong(name, value, "which is no whole number")
+        raise _wrong(name, value, "which is not a whole number")
     if not 0 <= value <= limit:
         raise _wrong(name, value)
     return value
 
 
-def _wrong(name: str, value: Any, why: str = "which cannot be right") -> ValueError:
+def _wrong(name: str, value: Any, why: str = "which is invalid") -> ValueError:
     return ValueError(f"config.json says {name} = {_short(value)}, {why}")
 
 

@@ -68,7 +68,7 @@ class WeightSizes:
     def _read_groups(self, config: Mapping[str, Any]) -> None:
         groups = config["config_groups"]
         if not isinstance(groups, Mapping):
-            raise ValueError("config.json says config_groups, which is no object")
+            raise ValueError("config.json says config_groups, which is not an object")
         for group in groups.values():
             weights = group.get("weights") if isinstance(group, Mapping) else None
             if isinstance(weights, Mapping):
@@ -112,7 +112,7 @@ def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 
     group = config.get("group_size")
     group = usual if group is None else group
     if not isinstance(group, int) or not -1 <= group <= _MAX_GROUP:
-        raise ValueError("config.json says a quantisation group_size that cannot be right")
+        raise ValueError("config.json says a quantization group_size that is invalid")
     if config.get("type") == "float" and bits == 4:
         scale = 1.0
     return WeightSize(bits, scale / group) if group > 0 else WeightSize(bits)
@@ -121,5 +121,5 @@ def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 
 def _bits(config: Mapping[str, Any], name: str) -> float:
     bits = config.get(name)
     if isinstance(bits, bool) or not isinstance(bits, int | float) or not 1 <= bits <= 16:
-        raise ValueError(f"config.json says a quantisation {name} that cannot be right")
+        raise ValueError(f"config.json says a quantization {name} that is invalid")
     return float(bits)

@@ -39,7 +39,7 @@ async def adapted(
 
     try:
         source = await trio.to_thread.run_sync(_digest, fingerprint, adapter)
-        instead = "; or use it beside the old one, with another `--name`"
+        instead = "; or keep both by choosing another `--name`"
         return await ensure_copy(store, name, source, adapter, make, instead=instead)
     except OSError as error:
         raise disk_error(name, error) from error

@@ -36,7 +36,7 @@ class CheckResults:
         try:
             await trio.to_thread.run_sync(self._write, key, result)
         except OSError as error:
-            log.info("a check runs again at the next load: %s", error)
+            log.info("a check will run again at the next load: %s", error)
 
     def _file(self, key: str) -> Path:
         return self._directory / f"{key}.json"

@@ -64,7 +64,7 @@ class Converter:
     ) -> None:
         """Write a quantised copy of the model in `source`. Raises like `run`."""
         job = CopyJob("quantize", str(source), str(target), bits=bits)
-        await self.run(job, "quantising it", progress)
+        await self.run(job, "quantizing it", progress)
 
     async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
         """Raises `ConversionError`, `DiskFull` and `OSError`, and may leave files."""
@@ -136,7 +136,7 @@ class Converter:
                         progress(done)
                     case Failed(reason):
                         raise ConversionError(reason)
-        raise ConversionError(f"nothing happened for {STALL_TIMEOUT_S:g} s")
+        raise ConversionError(f"no progress for {STALL_TIMEOUT_S:g} s")
 
     async def _threads(self, resident: int, more: int) -> int:
         """How many threads fit beside what a process has, and `more` bytes."""
@@ -160,7 +160,7 @@ class Converter:
                 await cluster.changed.event.wait()
             await self._shrunk()
             return
-        raise ConversionError("running requests still use the memory that it needs: ask again")
+        raise ConversionError("running requests are using the memory it needs: try again later")
 
     def _free(self, *, whole_cache: bool) -> int:
         """The bytes that the plan in force leaves; see `reservations_of`."""

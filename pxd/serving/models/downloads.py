@@ -101,7 +101,7 @@ class Downloads:
                 current = self._cluster.model_settings.revision_of(name)
                 if current.commit and revision.commit and revision != current:
                     notes.append(
-                        f"The hub has a newer revision of {name}, which replaces this one."
+                        f"Hugging Face has a newer revision of {name}, which replaces this one."
                     )
                     self._pulling[name] = revision
                 else:
@@ -140,7 +140,7 @@ class Downloads:
         while (view := self._views.get(name)) and view.state == "fetching":
             await self._shown.event.wait()
         if view is None or view.state == "failed":
-            reason = view.reason if view else "it was removed meanwhile"
+            reason = view.reason if view else "it has since been removed"
             raise ChoiceError("bad_model", f"{name} is not available: {reason}")
 
     def refuse_in_use(self, name: str) -> None:
@@ -151,7 +151,7 @@ class Downloads:
         for copy, recipe in self._recipes.items():
             # The next try would download the model again.
             if recipe.source == name and copy in self._views and self._views[copy].state != "here":
-                message = f"{copy} is being made from it; wait, or `pxd rm {copy}` first"
+                message = f"{copy} is being created from it; wait, or `pxd rm {copy}` first"
                 raise ChoiceError("in_use", message)
 
     async def remove(self, name: str) -> Deleted:
@@ -184,7 +184,7 @@ class Downloads:
                 added=tuple(sorted(names)), quantized=recipes, local_sources=sources
             )
         except OSError as error:
-            raise ChoiceError("storage", f"this node cannot save that: {error}") from error
+            raise ChoiceError("storage", f"this node cannot save the change: {error}") from error
         self._recipes = recipes
 
     async def _download(self, name: str) -> None:
@@ -211,7 +211,7 @@ class Downloads:
             else:
                 await self._fetch_revision(name, progress)
         except (ModelError, OSError) as error:
-            log.error("%s cannot be fetched: %s", name, error)
+            log.error("%s cannot be downloaded: %s", name, error)
             self._show(name, state="failed", reason=str(error))
             if isinstance(error, ChecksumError):
                 return math.inf  # Each try would read all of it, and only its user can repair it.

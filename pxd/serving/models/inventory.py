@@ -171,8 +171,8 @@ class Inventory:
         problem = ""
         if omitted := [model.name for model in models[fitting:] if model.name != DEMO]:
             problem = (
-                f"it has more models than it can list, so {len(omitted)} cannot be loaded, such as "
-                f"{omitted[0]}; `pxd rm` those that you do not need"
+                f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
+                f"as {omitted[0]}; `pxd rm` the ones you do not need"
             )
         if problem != self._cluster.problem_of("inventory"):
             self._cluster.report_problem("inventory", problem)

@@ -54,8 +54,8 @@ async def ensure_copy(
     label = read_label(copy) if copy else None
     if label is None or label.source != source:
         raise ModelError(
-            f"this node's copy of {name} was made from something else than {original} is now: "
-            f"`pxd rm {name}`, then ask again{instead}"
+            f"this node's copy of {name} was created from a different version of {original}: "
+            f"`pxd rm {name}`, then try again{instead}"
         )
     return label.files_digest
 

@@ -27,7 +27,7 @@ _ELSEWHERE = "hf_quant_config.json"
 """Some tools store the quantisation here instead of in config.json."""
 _GGUF_TYPES = {2: "Q2_K", 3: "Q3_K_M", 4: "Q4_K_M", 5: "Q5_K_M", 6: "Q6_K", 8: "Q8_0"}
 _NOT_FOR_GGUF = (
-    "--quantize does not take a GGUF model: pull another of its files with `pxd pull "
+    "--quantize does not work on GGUF models: pull another of its files with `pxd pull "
     "OWNER/REPO-GGUF:TYPE`, or make one with llama.cpp's `llama-quantize`"
 )
 
@@ -42,9 +42,10 @@ def check_wanted(cluster: Cluster, asked: str, bits: int) -> None:
             kind = _GGUF_TYPES[bits]
             known = _gguf_of(asked, bits)
             raise ModelError(
-                f"--quantize makes weights for MLX, which {node.name} does not run. Take a GGUF "
-                f"file instead: `pxd pull {known or f'OWNER/REPO-GGUF:{kind}'}`, or make one with "
-                f"llama.cpp's `convert_hf_to_gguf.py` and `llama-quantize IN.gguf OUT.gguf {kind}`"
+                f"--quantize creates weights for MLX, which {node.name} does not run. Use a GGUF "
+                f"file instead: `pxd pull {known or f'OWNER/REPO-GGUF:{kind}'}`, or make one "
+                "with llama.cpp's `convert_hf_to_gguf.py` and `llama-quantize IN.gguf OUT.gguf "
+                f"{kind}`"
             )
 
 
@@ -76,7 +77,7 @@ def check_unquantized(name: str, directory: Path) -> None:
         bits = (quantization or {}).get("bits")
         how = f" to {bits} bits" if isinstance(bits, int) else ""
         raise ModelError(
-            f"{name} is already quantised{how}: serve it as it is, or quantise the original model"
+            f"{name} is already quantized{how}: serve it as it is, or quantize the original model"
         )
 
 
@@ -126,7 +127,7 @@ class Quantizer:
         source = await self._models.verified(recipe.source, "", 0, None, progress)
         await trio.to_thread.run_sync(check_unquantized, recipe.source, source)
         made_of = (await trio.to_thread.run_sync(describe_files, source)).fingerprint
-        text = f"quantising to {recipe.bits} bits"
+        text = f"quantizing to {recipe.bits} bits"
         progress(0.0, text)
         store = self._library.store
         try:
@@ -134,7 +135,7 @@ class Quantizer:
                 await self._quantize(source, target, recipe.bits, lambda done: progress(done, text))
         except OSError as error:
             raise disk_error(recipe.name, error) from error
-        log.info("%s is quantised", recipe.name)
+        log.info("%s is quantized", recipe.name)
 
     def _check_source(self, recipe: QuantRecipe) -> None:
         """Raises `ModelError` if the source's weights have changed since the copy was made."""
@@ -144,8 +145,8 @@ class Quantizer:
             return
         if label.source != describe_files(source).fingerprint:
             raise ModelError(
-                f"{recipe.name} was made from other weights than {recipe.source} has now: "
-                f"`pxd rm {recipe.name}`, then ask again"
+                f"{recipe.name} was created from a different version of {recipe.source}: `pxd rm "
+                f"{recipe.name}`, then try again"
             )
 
     async def _is_here(self, name: str) -> bool:
@@ -159,6 +160,6 @@ class Quantizer:
         try:
             await self._models.directory(name, "", 0, None, progress)
         except ModelError as error:
-            log.warning("%s is quantised here, because no node has all of it: %s", name, error)
+            log.warning("%s is quantized here, because no node has all of it: %s", name, error)
             return False
         return True

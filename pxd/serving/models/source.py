@@ -56,7 +56,7 @@ log = logging.getLogger("pxd.serving.models")
 ResultT = TypeVar("ResultT")
 
 MAX_REPAIRS = 2
-NOBODY = "no other node offers it (`pxd pull` on a node that has it makes it offer it)"
+NOBODY = "no other node offers it (run `pxd pull` on a node that has it)"
 
 
 class ModelSource:
@@ -140,7 +140,7 @@ class ModelSource:
         try:
             commit = await in_thread(hugging_face.latest_commit, repository)
         except ModelError as error:
-            log.warning("%s stays as it is, as the hub cannot be asked: %s", name, error)
+            log.warning("%s was not updated because Hugging Face is unreachable: %s", name, error)
             return current
         if commit == current.commit:
             return current
@@ -164,8 +164,8 @@ class ModelSource:
             [source, *_] = self._cluster.sources_of(name)
             changed = source if is_gguf_source(source) else path
             raise ModelError(
-                f"{changed} has other files than were last pulled or chosen, and no online machine "
-                f"has those; `pxd pull {source}` takes these"
+                f"{changed} has changed since it was last pulled or pinned, and no online "
+                f"machine has the old files; `pxd pull {source}` switches to the new ones"
             )
         return path, found
 
@@ -200,7 +200,7 @@ class ModelSource:
                 raise ModelError(f"{note}; {unknown_model_advice(asked, ())}")
             log.warning("%s", note)
             if notes is not None:
-                notes.append(f"{note}. pxd takes the hub's model instead.")
+                notes.append(f"{note}. Using the model from Hugging Face instead.")
         if entry := entry_called(asked):
             return await self._chosen_for(entry, [] if notes is None else notes)
         return str(await self._fetch_gguf(asked) or asked) if may_be_gguf(asked) else asked
@@ -221,10 +221,14 @@ class ModelSource:
             await in_thread(hugging_face.find_gguf, repository.id)
         except ModelError as error:
             other = (await in_thread(entry.safetensors_for, nodes)).id
-            notes.append(f"pxd takes {other}, as {repository.id} cannot be had: {error}.")
+            notes.append(f"Using {other} because {repository.id} is unavailable: {error}.")
             return other
-        why = "" if repository == entry.gguf[0] else ", as more bits do not fit these machines"
-        notes.append(f"pxd takes {repository.id}{why}.")
+        why = (
+            ""
+            if repository == entry.gguf[0]
+            else " because a larger quantization does not fit these machines"
+        )
+        notes.append(f"Using {repository.id}{why}.")
         return str(await self._fetch_gguf(repository.id))
 
     async def _why_unusable(self, source: str, *, asks_executor: bool) -> str:
@@ -268,7 +272,7 @@ class ModelSource:
             except (ModelError, ExecutorError) as error:
                 if await in_thread(store.find, name) is None:
                     raise
-                log.warning("%s is used as it was made: %s", name, error)
+                log.warning("using the existing copy of %s: %s", name, error)
                 return None
 
             def report(done: float, text: str = "") -> None:
@@ -360,8 +364,8 @@ class ModelSource:
         source = await in_thread(self._library.source, name)
         if not hub and hugging_face.is_hub_id(source):
             raise ModelError(
-                f"files of it are missing, and a request downloads nothing; `pxd pull "
-                f"{source}` does"
+                "some of its files are missing, and requests do not start downloads; run `pxd "
+                f"pull {source}`"
             )
         return source
 
@@ -379,7 +383,7 @@ class ModelSource:
             try:
                 await in_thread(hugging_face.fetch_files, source, METADATA, commit)
             except ModelError as error:
-                log.warning("%s may have small files that are not here: %s", name, error)
+                log.warning("%s may be missing some small files: %s", name, error)
         self._completed.add(directory)
 
     async def _instead_of(self, name: str, error: ModelError) -> str:
@@ -425,8 +429,8 @@ class ModelSource:
         if is_file or (own is not None and await in_thread(_is_whole, own)):
             changed = source if is_file else own
             raise ModelError(
-                f"{changed} has other weights than were last pulled or chosen, and {from_peers}; "
-                f"`pxd pull {changed}` takes these"
+                f"{changed} has changed since it was last pulled or pinned, and {from_peers}; "
+                f"`pxd pull {changed}` switches to the new files"
             )
         try:
             return await self._elsewhere(
@@ -473,7 +477,7 @@ class ModelSource:
                 library.repaired(name)
                 return found
             library.damaged(name, damaged)
-        raise ModelError(f"{damaged} is damaged again and again: test this node's disk and memory")
+        raise ModelError(f"{damaged} keeps getting corrupted: test this node's disk and memory")
 
     async def weight_stamps(self, directory: Path) -> WeightStamps:
         """Those of a directory, as they are now."""
@@ -489,7 +493,7 @@ class ModelSource:
         progress: FetchProgress,
     ) -> Path:
         """Fetch the layers from the hub, or from local files."""
-        text = "fetching from the hub" if hugging_face.is_hub_id(source) else ""
+        text = "downloading from Hugging Face" if hugging_face.is_hub_id(source) else ""
         with _from_threads(name, progress, text) as report:
             fetch, vision = hugging_face.fetch_layers, self._needs_vision(name, end)
             return await in_thread(fetch, source, start, end, report, revision, vision)
@@ -505,7 +509,7 @@ def _from_threads(
 
     def report(done: float) -> None:
         if not wanted:
-            raise ModelError(f"{name} is no longer wanted")
+            raise ModelError(f"{name} is no longer needed")
         trio.from_thread.run_sync(progress, done, text, trio_token=token)
 
     try:

@@ -110,7 +110,7 @@ class ModelSpecs:
         vision = await in_thread(read_vision, path)
         description = await self._describe(path, _as_text(DEFAULT_VARIANT, vision))
         if left_out := (await in_thread(ModelConfig.read, path)).left_out:
-            log.warning("%s has settings that pxd leaves out: %s", name, ", ".join(left_out))
+            log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
         cost = merged_cost(description, await in_thread(_read_cost, path))
         return DescribedModel(path, revision, description, cost, vision)
 
@@ -170,5 +170,5 @@ def _read_cost(path: Path) -> ModelCost | None:
     try:
         return read_cost(path)
     except ModelError as error:
-        log.info("plans for %s go by sizes alone: %s", path, error)
+        log.info("plans for %s are based on file sizes only: %s", path, error)
         return None

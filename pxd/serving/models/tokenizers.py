@@ -123,9 +123,9 @@ class Tokenizers:
             if not is_code or allowed:
                 raise
             raise CodeRefused(
-                f"the tokenizer of {name} is code of its makers, which can do anything on this "
-                "machine; if you trust it, allow it on this node: "
-                f"`pxd pin {self._cluster.sources_of(name)[0]} --trust-remote-code`"
+                f"the tokenizer of {name} runs custom code, which can do anything on this "
+                "machine; if you trust it, allow it on this node: `pxd pin "
+                f"{self._cluster.sources_of(name)[0]} --trust-remote-code`"
             ) from error
         return process
 

@@ -127,7 +127,7 @@ class AccessControl:
         """
         if not 0 <= grace <= MAX_GRACE_S:
             limit = f"{MAX_GRACE_S / 86400:.0f} days"
-            raise AccessError("bad_grace", f"a grace period is between 0 and {limit}")
+            raise AccessError("bad_grace", f"the grace period must be between 0 and {limit}")
         async with self._acting:
             return await self._rotate(grace)
 
@@ -197,7 +197,7 @@ class AccessControl:
         async with self._changing:
             await self._use_settings(change(self._cluster.model_settings))
         confirmations = await self._publish()
-        self._check_stored("the model's settings are changed")
+        self._check_stored("the model's settings were changed")
         return confirmations
 
     async def set_revision(
@@ -244,7 +244,7 @@ class AccessControl:
                 state = await self._network.call(peer, PULL, None, timeout=PUSH_TIMEOUT_S)
                 whole = await self._take(peer, state)
             except (NetworkError, OSError) as error:
-                log.log(level, "could not take keys and bans from %s yet: %s", peer, error)
+                log.log(level, "could not get keys and bans from %s yet: %s", peer, error)
                 whole = False
             if whole:
                 # If they still differ, the peer lacks something and will ask for it.
@@ -419,7 +419,7 @@ class AccessControl:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):
                 if merged_keys != self.api_keys:
-                    log.info("%s has changed the API keys", source)
+                    log.info("%s changed the API keys", source)
                 before, self.bans, self.api_keys = self.bans.banned, merged, merged_keys
                 await self._store()
                 self._log_change(before, source)
@@ -510,7 +510,7 @@ def write_bans(path: Path, bans: BanTable) -> None:
 def read_api_keys(path: Path) -> ApiKeyTable:
     """Read the stored API keys. Raises `IdentityError` if damaged, rather than forget that some
     were revoked."""
-    return ApiKeyTable().merge(_read(path, ApiKeyList, "API keys count"))
+    return ApiKeyTable().merge(_read(path, ApiKeyList, "API keys are valid"))
 
 
 def write_api_keys(path: Path, keys: ApiKeyTable) -> None:
@@ -534,6 +534,6 @@ def _read(path: Path, kind: Any, which: str) -> Any:
         return ()
     except DECODE_ERRORS as error:
         raise IdentityError(
-            f"{path} is damaged ({error}); delete it, and the other members will tell this node "
-            f"again which {which}"
+            f"{path} is damaged ({error}); delete it, and this node will learn from the other "
+            f"nodes which {which}"
         ) from error

@@ -95,10 +95,10 @@ class ApiKeys:
         now, table = self._cluster.now(), self._access.api_keys
         if any(key.name == name for key in table.valid(now)):
             raise AccessError(
-                "exists", f"there is a key {name!r}; revoke it, or choose another name"
+                "exists", f"a key named {name!r} already exists; revoke it, or choose another name"
             )
         if last := table.ends_with_next(now):
-            message = f"the cluster keeps {MAX_API_KEYS} keys, and the next would end the oldest"
+            message = f"the cluster is at its limit of {MAX_API_KEYS} keys"
             raise AccessError("full", f"{message}: revoke {last.name!r} first")
         secret = f"pxd-{secrets.token_urlsafe(32)}"
         key = ApiKey(
@@ -133,7 +133,7 @@ class ApiKeys:
                 made = await self.create(name, None, (), 0, shares_cache=True)
                 await trio.to_thread.run_sync(write_private, path, made.key.encode())
             except OSError as error:
-                message = f"cannot keep a key in {path}: {error.strerror or error}"
+                message = f"cannot save a key in {path}: {error.strerror or error}"
                 raise AccessError("storage", message) from error
             return made.key
 
@@ -144,7 +144,9 @@ class ApiKeys:
         found = [key for key in valid if key.name == name]
         if not found:
             names = ", ".join(key.name for key in valid[:16]) or "none"
-            raise AccessError("unknown_key", f"there is no API key {name!r}; there is: {names}")
+            raise AccessError(
+                "unknown_key", f"there is no API key {name!r}; existing keys: {names}"
+            )
         revoked = (msgspec.structs.replace(key, revoked=True) for key in found)
         return RevokedApiKey(name=name, confirmations=await self._access.change_api_keys(*revoked))
 

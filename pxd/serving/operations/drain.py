@@ -71,7 +71,7 @@ class Drains:
         except NetworkError as error:
             member = cluster.members.get(node.id)
             is_live = member is not None and member.live
-            why = f"did not do it: {error}" if is_live else "is offline"
+            why = f"refused: {error}" if is_live else "is offline"
             message = f"{node.name or node.id} {why}"
             disk = isinstance(error, CallFailed) and error.code == "storage"
             raise NodeCallError("storage" if disk else "unreachable", message) from error
@@ -90,7 +90,7 @@ class Drains:
         while True:
             async with self._changing:
                 if 0 < self._cluster.record.drained_until <= self._cluster.now():
-                    log.info("this node is back in service, as its drain is over")
+                    log.info("this node is back in service: its drain has expired")
                     await self._apply(drained=False, force=False, until=0.0)
                     # If this fails, the record says so, and the stored drain is over, too.
                     with suppress(OSError):
@@ -108,7 +108,9 @@ class Drains:
             changed = before != (drained, force, until) or (not drained and gave_up)
             if changed:
                 if not self._allowance.take(trio.current_time()):
-                    raise CallFailed("too-often", "it was drained and resumed too often just now")
+                    raise CallFailed(
+                        "too-often", "too many drain and resume requests; try again shortly"
+                    )
                 word = (
                     "drained by force" if force else "drained" if drained else "no longer drained"
                 )

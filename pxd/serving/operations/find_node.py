@@ -40,9 +40,9 @@ def resolve(wanted: str, known: dict[str, str], *, known_only: bool = False) -> 
     if found:
         listed = ", ".join(f"{known[peer] or '-'} ({peer})" for peer in sorted(found)[:8])
         raise LookupError(
-            f"{wanted!r} may be {len(found)} nodes; give the peer id of one: {listed}"
+            f"{wanted!r} matches {len(found)} nodes; specify the peer id of one: {listed}"
         )
     if _PEER_ID.fullmatch(wanted) and not known_only:
         return NodeRef(id=wanted, name="")
     names = ", ".join(sorted(name or peer for peer, name in known.items())[:16]) or "none"
-    raise LookupError(f"there is no such node: {wanted!r}; known here: {names}")
+    raise LookupError(f"there is no such node: {wanted!r}; known nodes: {names}")

@@ -49,7 +49,7 @@ class FormerMembers:
             try:
                 await self._save()
             except OSError as error:
-                log.error("cannot remember which machines are offline: %s", error)
+                log.error("cannot save which machines are offline: %s", error)
                 await trio.sleep(SAVE_AGAIN_S)
                 continue
             with trio.move_on_at(due if self._awaited else float("inf")):

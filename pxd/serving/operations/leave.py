@@ -61,7 +61,7 @@ class ActiveRequests:
 
 
 def _gone() -> NotReady:
-    return NotReady("this node is leaving the cluster; ask another one", RETRY_AFTER_S)
+    return NotReady("this node is leaving the cluster; use another node", RETRY_AFTER_S)
 
 
 class GracefulShutdown:
@@ -134,9 +134,9 @@ def _of_model(me: str, model: ModelPlan, members: Members) -> str:
         # The others cannot serve it without this node.
         return ""
     if is_replaced(model, members):
-        return f"requests for {model.name} to end or to move"
+        return f"requests for {model.name} to finish or move"
     if model.state == "outgoing":
-        return f"what replaces {model.name}"
+        return f"the replacement for {model.name}"
     return f"others to load {model.name}"
 
 
@@ -164,4 +164,4 @@ def _offloading(record: NodeRecord) -> str:
 def _requests(count: int) -> str:
     if not count:
         return ""
-    return f"{'a request' if count == 1 else f'{count} requests'} of its own clients to end"
+    return f"{'a request' if count == 1 else f'{count} requests'} from its own clients to finish"

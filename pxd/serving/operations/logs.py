@@ -34,7 +34,7 @@ class NodeLogs:
         try:
             return await self._network.call(node.id, READ_LOG, query, timeout=ASK_TIMEOUT_S)
         except CallFailed as error:
-            message = f"{node.name} does not send its log: {error.message}"
+            message = f"{node.name} did not send its log: {error.message}"
             raise NodeCallError("unreachable", message) from error
         except NetworkError as error:
             message = (
@@ -44,7 +44,7 @@ class NodeLogs:
 
     async def _serve(self, _peer: str, query: LogQuery) -> LogChunk:
         if not self._allowance.take(trio.current_time()):
-            raise CallFailed("too-often", "it was asked too often just now")
+            raise CallFailed("too-often", "too many requests; try again shortly")
         try:
             return await trio.to_thread.run_sync(
                 read_log, self._path, query, limiter=self._one_thread

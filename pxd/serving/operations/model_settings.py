@@ -97,7 +97,9 @@ class SettingsManager:
         try:
             return await self._access.change_model_settings(change)
         except ValueError as error:
-            raise ChoiceError("full", f"{error}; `pxd set MODEL --unset all` makes room") from error
+            raise ChoiceError(
+                "full", f"{error}; `pxd set MODEL --unset all` frees space"
+            ) from error
 
     def _named(self, asked: str) -> str:
         """A model that is gone keeps its settings and aliases, so it can still be named."""
@@ -113,7 +115,7 @@ class SettingsManager:
         alias = self.table.alias_called(asked)
         if alias is None or self.table.targets[alias] != name:
             own = ", ".join(self.table.aliases_of(name)) or "none"
-            raise ChoiceError("bad_alias", f"{asked!r} is no alias of {name}, which has {own}")
+            raise ChoiceError("bad_alias", f"{asked!r} is not an alias of {name}, which has {own}")
         return alias
 
     def _free_alias(self, alias: str) -> str:
@@ -126,7 +128,7 @@ class SettingsManager:
         known = known_sources(self._cluster) | {each.name: each.name for each in catalogue()}
         if real := asked_for(alias, known):
             raise ChoiceError(
-                "bad_alias", f"{alias} already names the model {real}; choose another"
+                "bad_alias", f"{alias} already refers to the model {real}; choose another"
             )
         return alias
 

@@ -82,7 +82,7 @@ class ModelRemover:
         nothing is deleted."""
         cluster, name = self._cluster, self._name_of(asked)
         if name == DEMO_MODEL:
-            raise ChoiceError("bad_model", f"{name} comes with pxd, and takes 2 MiB")
+            raise ChoiceError("bad_model", f"{name} is built in and takes only 2 MiB")
         self._refuse_chosen(name)
         await self._unload(name)
         removal = Removal(name)
@@ -131,7 +131,7 @@ class ModelRemover:
             if (model := resolve_alias(cluster, asked)) != asked:
                 remedy = f"`pxd set {model} --unalias {asked}` removes the alias"
                 raise ChoiceError("bad_alias", f"{asked} is an alias of {model}; {remedy}")
-            message = f"no machine stores a model {asked!r}; {others(asked, known)}"
+            message = f"no machine has a model named {asked!r}; {others(asked, known)}"
             raise ChoiceError("unknown_model", message)
         return name
 
@@ -146,7 +146,7 @@ class ModelRemover:
     def _copy(self, peer: str, answer: _Deleted | NetworkError) -> RemovedCopy:
         name = self._cluster.name_of(peer)
         if isinstance(answer, NetworkError):
-            return RemovedCopy(node=peer, name=name, error=str(answer) or "it does not answer")
+            return RemovedCopy(node=peer, name=name, error=str(answer) or "it is not responding")
         return RemovedCopy(node=peer, name=name, freed=answer.freed, left=list(answer.left))
 
     def _refuse_chosen(self, name: str) -> None:
@@ -166,13 +166,15 @@ class ModelRemover:
         if model and model.on_demand:
             await self._ask_to_unload(name)
         elif model and model.state != "stopped" and name in cluster.choice.outgoing:
-            message = f"{name} stays until its successor is loaded; `pxd stop {name}` first"
+            message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             while is_loaded():
                 await cluster.changed.event.wait()
             return
-        message = f"{name} is still in use, so nothing is deleted; try again when its answers end"
+        message = (
+            f"{name} is still in use, so nothing was deleted; try again when its requests finish"
+        )
         raise ChoiceError("in_use", message)
 
     async def _ask_all(
@@ -201,13 +203,13 @@ class ModelRemover:
 
     async def _delete(self, peer: str, removal: Removal) -> _Deleted:
         if not self._allowance.take(trio.current_time()):
-            raise CallFailed("too-often", "it was asked too often just now")
+            raise CallFailed("too-often", "too many requests; try again shortly")
         try:
             freed, left = await self._delete_here(removal.model)
         except ChoiceError as error:
             raise CallFailed(error.code, str(error)) from error
         if freed:
-            log.warning("%s has removed %s here", self._cluster.name_of(peer), removal.model)
+            log.warning("%s removed %s from this node", self._cluster.name_of(peer), removal.model)
         return _Deleted(freed, tuple(path[:512] for path in left[:MAX_LEFT]))
 
     async def _delete_here(self, name: str) -> Deleted:

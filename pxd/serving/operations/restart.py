@@ -49,7 +49,7 @@ class Restarter:
                 node.id, RESTART, Restart(now), timeout=CHECK_TIMEOUT_S + 10
             )
         except CallFailed as error:
-            message = f"{node.name} does not restart: {error.message}"
+            message = f"{node.name} did not restart: {error.message}"
             raise NodeCallError("not_restarted", message) from error
         except NetworkError as error:
             message = f"{node.name} cannot be reached; run `pxd restart` on that machine"
@@ -61,7 +61,7 @@ class Restarter:
         within = self._leave(request.now)
         if within is None:
             raise CallFailed("stopping", "it is stopping; `pxd start` starts it afterwards")
-        log.info("restarting, as asked on %s", peer)
+        log.info("restarting (requested by %s)", peer)
         record = self._cluster.record
         node = NodeRef(id=record.id, name=record.name)
         return Restarting(node=node, started=record.started, within=within, overridden=overridden)
@@ -70,7 +70,7 @@ class Restarter:
 async def _check() -> list[str]:
     """Try the command that the restart will run. Raises `CallFailed`."""
     environment = {**os.environ, self_restart.PURPOSE: self_restart.CHECK}
-    why = f"pxd did not answer within {CHECK_TIMEOUT_S:g} s"
+    why = f"pxd did not respond within {CHECK_TIMEOUT_S:g} s"
     with trio.move_on_after(CHECK_TIMEOUT_S):
         try:
             done = await trio.run_process(
@@ -83,4 +83,6 @@ async def _check() -> list[str]:
             why = str(error)
         else:
             return done.stdout.decode(errors="replace").rstrip("\n").rpartition("\n")[2].split()
-    raise CallFailed("cannot-start", f"it keeps running, as it could not start again: {why}")
+    raise CallFailed(
+        "cannot-start", f"it is still running, because it would fail to start again: {why}"
+    )

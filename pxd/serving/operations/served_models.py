@@ -153,7 +153,7 @@ class ServedModels:
     async def _trust(self, source: str, *, trust: bool) -> None:
         # A name can mean something else tomorrow, and other nodes have a say in that.
         if "/" not in source:
-            raise ModelError("name the hub id or the directory whose code you trust")
+            raise ModelError("specify the Hugging Face ID or directory whose code you trust")
         trusted = {*self._cluster.state.trusted} - {source} | ({source} if trust else set())
         try:
             await self._cluster.save(trusted=tuple(sorted(trusted)))
@@ -201,7 +201,7 @@ class ServedModels:
         disk."""
         changed, names = choice != self._cluster.choice, ", ".join(choice.names) or "no model"
         if changed:
-            log.info("the cluster is to serve %s", names)
+            log.info("pinned: %s", names)
             self._cluster.update(choice=choice)
         try:
             await self._save()
@@ -274,7 +274,7 @@ class ServedModels:
                 try:
                     await self._save()
                 except OSError as error:
-                    log.error("cannot remember the chosen models: %s", error)
+                    log.error("cannot save the pinned models: %s", error)
                     # Do not retry at the next change: there can be several a second.
                     await trio.sleep(SAVE_AGAIN_S)
                     continue

@@ -46,14 +46,14 @@ class CrashLoopBackoff:
         pause = PAUSES_S[min(history.pauses, len(PAUSES_S) - 1)]
         history.pauses += 1
         history.until = now + pause
-        history.reason = f"it keeps failing: {why[:200]}; it tries again in {pause / 60:g} min"
+        history.reason = f"it keeps failing: {why[:200]}; retrying in {pause / 60:g} min"
         history.failures.clear()
 
     def refused(self, model: ModelPlan, now: float, why: str) -> None:
         """Note that the executor refuses a model's files, which gets the longest pause at once."""
         history = self._histories[model.name] = _History()
         history.until, history.refused_files = now + PAUSES_S[-1], model.spec.files_digest
-        history.reason = f"its executor refuses it: {why[:200]}"
+        history.reason = f"its executor rejects it: {why[:200]}"
 
     def advise(self, model: str, advice: str) -> None:
         """Set what the reason of a model's quarantine ends with, after a failure."""

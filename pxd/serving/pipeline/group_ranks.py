@@ -137,7 +137,7 @@ class _Rank(Stage, ABC):
         super().__init__(host, assignment)
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
-        self._break("the plan has changed")
+        self._break("the plan changed")
         super().bind(model, pipeline)
 
     @property
@@ -252,7 +252,7 @@ class _Rank(Stage, ABC):
             except ExecutorDied:
                 pass  # The supervisor notices it too.
         elif not executor.has_ended:
-            self.supervisor.reload(f"as its group broke: {self._cause.why}")
+            self.supervisor.reload(f"because its group broke: {self._cause.why}")
         await trio.sleep_forever()
 
     async def _watch_sockets(self, link: OpenLink) -> None:
@@ -277,7 +277,7 @@ class _Rank(Stage, ABC):
             }
             suspected = suspected + 1 if silent else 0
             if any(silent.values()) or suspected >= SUSPECTED_POLLS:
-                self._break(f"{', '.join(map(cluster.name_of, silent))} does not answer")
+                self._break(f"{', '.join(map(cluster.name_of, silent))} is not responding")
             elif not silent and not self._others_are_ready():
                 self._break("another rank is no longer ready")
 
@@ -440,7 +440,7 @@ class OtherRank(_Rank):
         """Have it open a link, in place of any other. Raises `CallFailed`."""
         if self.supervisor.executor is None:
             raise CallFailed("not-ready", "its executor has not loaded yet")
-        self._break("rank 0 has begun a new link")
+        self._break("rank 0 is reconnecting")
         self._invitation = link_id
         self._invited.notify()
 

@@ -320,10 +320,8 @@ class Head:
         if now >= scheduler.next_deadline:
             queued = set(scheduler.queued)
             for number in scheduler.expire(now):
-                state = "waiting for its turn" if number in queued else "being worked on"
-                self._fail(
-                    number, Failure.of("deadline", f"its time was over while it was {state}")
-                )
+                state = "queued" if number in queued else "running"
+                self._fail(number, Failure.of("deadline", f"it timed out while {state}"))
         copy = scheduler.kv_cache.offload.oldest
         if copy is None or copy != self._oldest_copy[0]:
             self._oldest_copy = copy, now
@@ -348,18 +346,18 @@ class Head:
         if submission.images and not (self._state and self._state.capabilities.takes_images):
             raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
         if (ingress, submission.request) in self._numbers:
-            raise CallFailed("duplicate", "the head already has a request of this name")
+            raise CallFailed("duplicate", "the head already has a request with this ID")
         if submission.suspect and self._suspect in self._clients:
             raise CallFailed(
                 ONE_AT_A_TIME, "another request that may have crashed an executor goes first"
             )
         prompt = len(submission.tokens)
         if prompt + submission.max_new <= len(scored_tokens(submission.task)):
-            raise CallFailed("never-fits", "it scores more tokens than it may have")
+            raise CallFailed("never-fits", "it asks for too many prompt logprobs")
         number, now = self._next_request, trio.current_time()
         client = _Client(ingress, submission, now)
         if not self._quota.acquire(client.source, client.tokens):
-            raise CallFailed("overloaded", "this pipeline holds too many requests already")
+            raise CallFailed("overloaded", "this pipeline has too many requests")
         request = EngineRequest(
             number=number,
             tokens=submission.tokens,
@@ -441,7 +439,7 @@ class Head:
     def connection_lost(self, peer: str) -> None:
         """Close the session if frames may have been lost on the way to or from `peer`."""
         if self._scheduler is not None and any(s.node == peer for s in self.pipeline.stages):
-            self.close_session(Failure.of("unreachable", "the connection to a machine broke"))
+            self.close_session(Failure.of("unreachable", "the connection to a machine was lost"))
 
     def _open_session(self, state: PipelineStatus) -> None:
         config = SchedulerConfig(
@@ -479,12 +477,12 @@ class Head:
         self._oldest_copy = None, 0.0
         if self._clients:
             log.warning(
-                "pipeline %s gives up %d requests: %s",
+                "pipeline %s aborted %d requests: %s",
                 self.pipeline.id,
                 len(self._clients),
                 failure.message,
             )
-        not_started = Failure("not-started", f"not begun: {failure.message}"[:MAX_REASON])
+        not_started = Failure("not-started", f"not started: {failure.message}"[:MAX_REASON])
         for number in list(self._clients):
             self._fail(number, not_started if number in queued else failure)
 

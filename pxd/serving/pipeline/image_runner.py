@@ -78,7 +78,7 @@ class ImageRunner:
         if inputs.tokens != tuple(job.request.tokens[span.start : span.end]):
             other = self._stages.cluster.name_of(ingress)
             raise ModelError(
-                f"its processor makes other tokens of it than that of {other}; install the same "
-                "version of pxd on both"
+                f"its image processor produces different tokens than the one on {other}; install "
+                "the same version of pxd on both"
             )
         return inputs

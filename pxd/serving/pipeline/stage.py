@@ -159,7 +159,7 @@ class Stage:
         receivers = pipeline.head, self._next.node if self._next else None
         if peer in receivers and step is not None and step.pipeline == pipeline.id:
             name = self._host.cluster.name_of(peer)
-            await self._nack(step, "frames-lost", f"the connection to {name} broke")
+            await self._nack(step, "frames-lost", f"the connection to {name} was lost")
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:

@@ -91,7 +91,7 @@ class StageHost(StageContext):
         """Load the stages of a model again, as their weights may be wrong."""
         for stage in self._stages.values():
             if stage.assignment.model.name == model and stage.supervisor.executor is not None:
-                stage.supervisor.reload("as its files were damaged", corrupt=True)
+                stage.supervisor.reload("because its files were damaged", corrupt=True)
         await self.delete_offloaded(model)
 
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
@@ -140,7 +140,7 @@ class StageHost(StageContext):
         self.fallbacks.reset()
         for stage in self._stages.values():
             stage.reporter.set(breaks=0)
-            stage.supervisor.follow_fallbacks("with all that it had left out")
+            stage.supervisor.follow_fallbacks("with all fast paths enabled again")
         self.report_changed()
         self.cluster.faults.clear()
         self._slowdown = Slowdown()
@@ -222,7 +222,7 @@ class StageHost(StageContext):
             for stage in self._stages.values():
                 await stage.supervisor.within_budget.wait()
         if scope.cancelled_caught:
-            log.warning("a KV cache has not shrunk in %g s; going on regardless", SHRINK_TIMEOUT_S)
+            log.warning("a KV cache has not shrunk in %g s; continuing anyway", SHRINK_TIMEOUT_S)
 
     def expects(self, peer: str, frame: Frame) -> bool:
         """Whether to read the frame's body, which may be large and must come from the previous

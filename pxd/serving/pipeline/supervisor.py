@@ -198,7 +198,7 @@ class Supervisor:
             failure = ExecutorFailure("steps", attempt.failed_step, attempt.in_use)
             attempt.failed_step = ""
             if self._fall_back(attempt, failure) != "retry":
-                self.follow_fallbacks("as its steps keep failing")
+                self.follow_fallbacks("because its steps keep failing")
 
     async def run(self, workload: Workload) -> None:
         """Load, serve and restart, until cancelled."""
@@ -229,7 +229,7 @@ class Supervisor:
                 continue
             deaths = 1 if trio.current_time() - began > STABLE_AFTER_S else deaths + 1
             pause = BACKOFF_S[min(deaths, len(BACKOFF_S)) - 1] if died else RETRY_FAILED_S
-            log.error("stage %s: %s; it starts again in %g s", self.assignment, what, pause)
+            log.error("stage %s: %s; restarting in %g s", self.assignment, what, pause)
             self._reporter.set(
                 state="restarting" if died else "failed",
                 progress=0.0,
@@ -299,7 +299,9 @@ class Supervisor:
         outcome = self._host.fallbacks.failed(model, attempt.selection, failure, now)
         if outcome == "fall-back":
             without = ", ".join(failure.suspects) or attempt.selection.executor
-            log.warning("stage %s goes on without %s: %s", self.assignment, without, failure.detail)
+            log.warning(
+                "stage %s continues without %s: %s", self.assignment, without, failure.detail
+            )
         return outcome
 
     @property
@@ -331,7 +333,7 @@ class Supervisor:
         finally:
             self.within_budget.set()
         self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
-        why = f"it loads again, {self._must_reload}"
+        why = f"it is reloading {self._must_reload}"
         await workload.abort_steps("not-ready", why, corrupt=self._is_suspect)
         if self._is_suspect:
             await self._host.delete_offloaded(self.assignment.model.name)
@@ -414,12 +416,12 @@ class Supervisor:
             raise ModelError(f"the files of {model.name} were replaced while they were loaded")
         expected = self._host.baselines.get((self.assignment.loaded, selection.code))
         if not agrees(info.findings.baseline, expected):
-            self.fault = "a known computation gives another result than before its restart"
+            self.fault = "a test computation gives a different result than before the restart"
             raise ExecutorDied(FAILED_CHECK + self.fault)
         if not agrees(info.findings.baseline, earlier.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
-            log.warning("stage %s computes other values than at its last load", self.assignment)
-            self.reload("with all checks, as its results have changed", corrupt=True)
+            log.warning("stage %s computes different values than at its last load", self.assignment)
+            self.reload("with all checks, because its results changed", corrupt=True)
             return None
         if info.findings.outcomes != earlier.outcomes or earlier == Findings():
             await results.put(key, info.findings)
@@ -487,7 +489,7 @@ class Supervisor:
             except ExecutorDied:
                 return  # `_serve` notices it too.
             except ExecutorError as error:
-                log.warning("stage %s loads again: %s", self.assignment, error)
+                log.warning("stage %s is reloading: %s", self.assignment, error)
                 self.reload("with a smaller KV cache")
                 return
             self.replied_at = trio.current_time()
@@ -507,7 +509,7 @@ class Supervisor:
             await self._in_use.wait()
             if await in_thread(weights.were_overwritten):
                 log.warning("the files of stage %s were changed while it ran", self.assignment)
-                self.reload("as its files were changed", corrupt=True)
+                self.reload("because its files were changed", corrupt=True)
             await trio.sleep(WATCH_FILES_S)
 
     async def _watch_memory(self, executor: WorkerExecutor) -> None:

@@ -82,9 +82,9 @@ class RequestAttempt:
             if output.finish is not None or output.failure is not None:
                 self.on_end()
         else:
-            log.warning("request %s ends: its client reads too slowly", self.name)
+            log.warning("request %s aborted: its client reads too slowly", self.name)
             self._forget()
-            self.fail(Failure.of("too-slow", "the client reads its answer too slowly"))
+            self.fail(Failure.of("too-slow", "the client reads the response too slowly"))
 
     def fail(self, failure: Failure) -> None:
         """End the attempt with an error, after the outputs that are already queued."""

@@ -46,4 +46,4 @@ class RequestContext:
         return self.deadline if self.has_timeout else math.inf
 
     def exceeded(self, reason: str) -> DeadlineExceeded:
-        return DeadlineExceeded(f"the request was not done within {self._seconds:g} s: {reason}")
+        return DeadlineExceeded(f"the request did not finish within {self._seconds:g} s: {reason}")

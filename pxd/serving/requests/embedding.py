@@ -14,13 +14,13 @@ from pxd.serving.requests.generation import Generation, InvalidRequest, Prompt, 
 from pxd.wire import Embed, EncoderPass, Task
 
 _USES: dict[EncoderTask, str] = {
-    "": "writes text",
+    "": "generates text",
     "embedding": "is an embedding model, for /v1/embeddings and /api/embed",
     "rerank": "is a reranker, for /v1/rerank",
 }
 _CANNOT: dict[EncoderTask, str] = {
-    "": "It cannot chat or write text",
-    "embedding": "It gives no embeddings",
+    "": "It cannot chat or generate text",
+    "embedding": "It does not support embeddings",
     "rerank": "pxd reranks only with encoders, such as BAAI/bge-reranker-v2-m3",
 }
 
@@ -49,7 +49,9 @@ def check_capability(model: str, capabilities: Collection[str], asked: str) -> N
 def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generation) -> None:
     """Raises `InvalidRequest` for embeddings that cannot be had."""
     if embedding.flaw:
-        raise InvalidRequest(f"{model} gives no embeddings here: {embedding.flaw}", param="model")
+        raise InvalidRequest(
+            f"{model} does not support embeddings: {embedding.flaw}", param="model"
+        )
     if generation.prompt_name and generation.prompt_name not in embedding.prompts:
         known = ", ".join(filter(None, embedding.prompts))[:200] or "none"
         raise InvalidRequest(f"prompt_name: the prompts of {model}: {known}", param="prompt_name")
@@ -108,9 +110,9 @@ def _check_own_ids(ids: list[int], opening: list[int], closing: list[int]) -> No
     if not opening and not closing:
         why = "this model has no special tokens by which pxd could recognise its token ids"
     elif ids[: len(opening)] != opening:
-        why = f"this model's token ids begin with {opening}, so these are not its own"
+        why = f"this model's token ids begin with {opening}, so these come from another tokenizer"
     elif ids[len(ids) - len(closing) :] != closing:
-        why = f"this model's token ids end with {closing}, so these are not its own"
+        why = f"this model's token ids end with {closing}, so these come from another tokenizer"
     else:
         return
     raise InvalidRequest(

@@ -16,7 +16,7 @@ def find_model(
     """The full name of the model that a client calls `asked`, or of the default one with that
     `capability`. Raises `UnknownModel`, `CannotLoad`, and `NotReady` if it cannot know yet."""
     if cluster.plan is None:
-        raise NotReady("the cluster has no plan yet; it is still being formed")
+        raise NotReady("the cluster has no plan yet; it is still forming")
     if asked is None:
         if default := default_model(cluster, capability, may_load=may_load):
             return default
@@ -36,30 +36,31 @@ def find_model(
     if name is not None and name in on_disk:
         if sources := rival_sources(name, records):
             raise UnknownModel(
-                f"{name} means different models on different machines: {' and '.join(sources)}. "
-                f"`pxd rm {name}` frees the name; then pull those that you want"
+                f"{name} refers to different models on different machines: "
+                f"{' and '.join(sources)}. `pxd rm {name}` frees the name; then pull the one you "
+                "want"
             )
         return name
     if not wanted and _is_preparing(cluster):
         raise _preparing()
     for outdated in (model for model in stored if model.name == name and model.is_outdated):
         raise CannotLoad(
-            f"no machine that is online has {name} as it was last pulled or chosen, only other "
-            f"files by that name. Start the machine that has it, or take the files that are there "
-            f"now: `pxd pull {partly[outdated.name]}`"
+            f"no online machine has the version of {name} that was last pulled or pinned. Start "
+            "the machine that has it, or switch to the available files: `pxd pull "
+            f"{partly[outdated.name]}`"
         )
     pulled = (each for each in cluster.model_settings.revisions if each.revision.files_digest)
     is_away = cluster.record.former_members or len(records) < len(cluster.members)
     if is_away and (away := asked_for(asked, {each.model: each.model for each in pulled})):
         raise NotReady(
-            f"no machine that is online has all of {away}; start the one that has it, or fetch it "
+            f"no online machine has all of {away}; start the one that has it, or download it "
             "again with `pxd pull`",
             retry_after=10,
         )
     if name is not None and name in partly:
         raise UnknownModel(
-            f"the machines that are online have only a part of {name}, and a request downloads "
-            f"nothing; `pxd pull {partly[name]}` fetches the rest"
+            f"the online machines have only part of {name}, and requests do not start downloads; "
+            f"`pxd pull {partly[name]}` downloads the rest"
         )
     raise not_served(asked, [*(wanted | on_disk)])
 
@@ -114,8 +115,8 @@ def _is_preparing(cluster: Cluster) -> bool:
 
 
 def _preparing() -> NotReady:
-    return NotReady("the cluster's model is still being prepared; `pxd status` shows how far it is")
+    return NotReady("the cluster's model is still being prepared; `pxd status` shows its progress")
 
 
 def _no_default(capability: str) -> UnknownModel:
-    return UnknownModel(f"the request names no model, and there is none for {capability} here")
+    return UnknownModel(f"the request specifies no model, and no model here supports {capability}")

@@ -136,7 +136,7 @@ class ChatIngress:
             with trio.move_on_at(request.deadline):
                 planned = await self._planned(hold, request.notice, request.own_deadline)
                 return await self._begin(planned, hold, prompt, generation, request)
-            raise request.exceeded(request.notice.text or "no pipeline had taken it")
+            raise request.exceeded(request.notice.text or "no pipeline accepted it")
         except BaseException:
             hold.release()
             raise

@@ -197,7 +197,7 @@ class ModelLoader:
                     obstacle = error
                 await changed.wait()
         if deadline < math.inf:
-            raise DeadlineExceeded(f"the request's time was over: {obstacle}")
+            raise DeadlineExceeded(f"the request timed out: {obstacle}")
         raise obstacle
 
     def hold(self, name: str) -> ModelHold:
@@ -231,9 +231,9 @@ class ModelLoader:
             if obstacle.text != seen or obstacle.is_turn:
                 seen, stalled_at = obstacle.text, now + STALL_TIMEOUT_S
             if now >= deadline:
-                raise DeadlineExceeded(f"the request's time was over: {obstacle.text}")
+                raise DeadlineExceeded(f"the request timed out: {obstacle.text}")
             if now >= stalled_at:
-                raise NotReady(f"{obstacle.text}, but makes no progress; see `pxd status`")
+                raise NotReady(f"{obstacle.text}, but is not making progress; see `pxd status`")
             progress = None if obstacle.is_turn else self.progress.of(name)
             say(obstacle.text, progress)
             hold.set("waiting", tokens)

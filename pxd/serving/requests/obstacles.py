@@ -77,16 +77,16 @@ class Obstacles:
         model, status = cluster.planned(name), cluster.status(name)
         revision = cluster.model_settings.revision_of(name)
         if model and status.ready and not (has_begun or revision.matches(model.spec.revision)):
-            return _waiting(f"{name} is being replaced by its new files", is_turn=False)
+            return _waiting(f"{name} is being updated", is_turn=False)
         if model and status.ready and (status.state == "serving" or has_begun):
             if not tokens:
                 return None
             limits = context_limits(model, cluster.members)
             if not limits.available < tokens <= limits.advertised:
                 return None
-            return _waiting(f"{name} is getting the memory for {tokens:,} tokens", is_turn=True)
+            return _waiting(f"{name} is waiting for memory for {tokens:,} tokens", is_turn=True)
         if status.state == "stopping":
-            return _waiting(f"{name} waits for its next turn", is_turn=True)
+            return _waiting(f"{name} is waiting for its next turn", is_turn=True)
         why = explain(status.cause, name, cluster.members)
         if status.is_coming:
             is_turn = status.cause is not None and status.cause.code in ("turn", "unload")

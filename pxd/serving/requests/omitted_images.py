@@ -60,7 +60,7 @@ def omit_oldest(chat: Chat) -> Chat:
     images, new = images_of(chat), {image.field for image in new_images(chat)}
     if (excess := len(images) - MAX_IMAGES) <= 0:
         return chat
-    reason = f"a request has {MAX_IMAGES} images at most"
+    reason = f"a request can have at most {MAX_IMAGES} images"
     if len(new) > MAX_IMAGES:
         raise _refused(new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
     old = [image.field for image in images if image.field not in new]

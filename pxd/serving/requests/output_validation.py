@@ -37,6 +37,6 @@ class Validation:
             await self._chat.validate(schema, text, tenant=self._tenant)
         except ModelError as error:
             raise GenerationFailed(
-                f"the model's {what} does not fit its schema ({error}); ask again, or state this "
-                "rule in the prompt"
+                f"the model's {what} does not match its schema ({error}); try again, or state "
+                "this rule in the prompt"
             ) from error

@@ -80,7 +80,7 @@ MAX_MOVES = 3
 FAILED_GRAMMAR_S = 0.25
 """About how long a step has waited for a grammar that turned out to be too expensive."""
 
-INTERRUPTED = "the answer was interrupted"
+INTERRUPTED = "the response was interrupted"
 REPLAYING = f"{INTERRUPTED}, and resumes once the conversation has been read again"
 
 
@@ -222,7 +222,7 @@ class RequestStream:
         if failed and self._failed.is_interrupted:
             self._dispatch.lost_answers.add(f"{self.model}: {error}", self._request.notice)
         elif gave_up and self._failed.is_interrupted:
-            reason = f"{self.model}: its client left while it waited for a recovery"
+            reason = f"{self.model}: the client disconnected during recovery"
             self._dispatch.lost_answers.add(reason, self._request.notice)
         if self._held:
             self._dispatch.unread.release(self._holder, self._held)
@@ -287,7 +287,9 @@ class RequestStream:
         model = cluster.planned(self.model)
         assert model is not None, "it has a ready pipeline"
         if model.spec.fingerprint != self._prepared.model.spec.fingerprint:
-            raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
+            raise GenerationFailed(
+                f"{self.model} was replaced by different weights with the same name"
+            )
         hints = RoutingHints(
             session=self._request.session,
             has_images=bool(self._prepared.images),
@@ -349,7 +351,7 @@ class RequestStream:
             raise
         if not taken:
             self._drop_attempt(cancel=True)
-            raise NotReady("the head of the pipeline did not answer")
+            raise NotReady("the head of the pipeline did not respond")
 
     def _refused(self, attempt: RequestAttempt, error: CallFailed) -> RequestError:
         """Convert a head's refusal to the error for the client."""
@@ -393,7 +395,7 @@ class RequestStream:
             pause = RETRY_S[min(self._failed.attempts, len(RETRY_S)) - 1]
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
-        log.warning("request %s goes on after a failure (%s)", self.id, reason)
+        log.warning("request %s resumed after a failure (%s)", self.id, reason)
         self._request.notice.set(f"{INTERRUPTED}: {reason}")
         await trio.sleep(pause)
         await self._resume(reason)
@@ -422,7 +424,7 @@ class RequestStream:
             self._failed.deaths.add((attempt.pipeline, attempt.incarnations))
         if len(self._failed.deaths) >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(
-                f"gave up after {len(self._failed.deaths)} executor deaths: {reason}"
+                f"gave up after {len(self._failed.deaths)} executor crashes: {reason}"
             )
         self._failed.attempts += 1
         if self._failed.attempts > MAX_ATTEMPTS_WITHOUT_PROGRESS:
@@ -477,7 +479,7 @@ class RequestStream:
                 elif output.finish is not None:
                     await self._resume("the KV cache of its pipeline is full")
             elif self._generated < self._limit:
-                gap = Failure("output-lost", "tokens were lost on the way")
+                gap = Failure("output-lost", "tokens were lost in transit")
                 await self._recover(attempt, output.failure or gap)
             else:
                 # All tokens are here; only the message that the last one was the end got lost.

@@ -64,9 +64,9 @@ class Failover:
                 continue
             who = members[first].record.name if first in members else "an executor"
             if not attempt.stays and self._has_healthy_pipeline(attempt, now):
-                attempt.fail(Failure.of("silence", f"{who} does not answer"))
+                attempt.fail(Failure.of("silence", f"{who} is not responding"))
             else:
-                attempt.report_silence(f"{who} does not answer")
+                attempt.report_silence(f"{who} is not responding")
         return again
 
     def _stalled(self) -> set[str]:

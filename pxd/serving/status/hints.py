@@ -56,7 +56,7 @@ def hints(
         )
     if expects_peers and uptime >= SETTLING_S:
         found.append(
-            "no connection with another node of the cluster; `pxd doctor` can find out why"
+            "no connection with another node of the cluster; `pxd doctor` can diagnose this"
         )
     return found
 

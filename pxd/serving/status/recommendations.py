@@ -41,8 +41,9 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
         for held in (each for each in (*entry.gguf, *entry.repositories) if names[each.id]):
             if (better := entry.better_than(held, nodes)) and not names[better.id]:
                 yield (
-                    f"{names[held.id]} does not suit these machines best: `pxd pull {better.id}` "
-                    f"gets the files that do, and `pxd rm {names[held.id]}` deletes the old ones"
+                    f"{names[held.id]} is not the best format for these machines: `pxd pull "
+                    f"{better.id}` downloads a better one, and `pxd rm {names[held.id]}` deletes "
+                    "the old ones"
                 )
                 break
 

@@ -34,7 +34,7 @@ def search_models(words: str, limit: int, members: Members) -> SearchResult:
     try:
         return SearchResult(found + [_with_fit(each, members) for each in search_hub(words, limit)])
     except ModelError as error:
-        return SearchResult(found, f"the hub cannot be searched: {error}")
+        return SearchResult(found, f"cannot search Hugging Face: {error}")
 
 
 def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:

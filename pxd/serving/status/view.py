@@ -140,14 +140,14 @@ def node_views(
 def _problems(record: NodeRecord) -> list[str]:
     """Say what keeps a node from doing its part, and what to do about it."""
     found = [
-        f"it does not serve {each.model} for a while: {each.reason}. `pxd resume {record.name}` "
-        f"tries again at once; `pxd logs {record.name}` says more"
+        f"it has temporarily stopped serving {each.model}: {each.reason}. `pxd resume "
+        f"{record.name}` retries now; `pxd logs {record.name}` has details"
         for each in record.quarantined
     ]
     # A stage says this itself.
     held = {report.model for report in record.stages}
     found += [
-        f"plans for {each.model} do without {each.reason}. `pxd resume {record.name}` tries again"
+        f"plans for {each.model} avoid {each.reason}. `pxd resume {record.name}` tries again"
         for each in record.downgrades
         if each.model not in held
     ]
@@ -160,7 +160,7 @@ def _problems(record: NodeRecord) -> list[str]:
 
 def _faults(record: NodeRecord) -> list[str]:
     return [
-        f"{each.model}{f', {each.count} times lately' if each.count > 1 else ''}: {each.reason}"
+        f"{each.model}{f', {each.count} times recently' if each.count > 1 else ''}: {each.reason}"
         for each in record.faults
     ]
 
@@ -284,7 +284,7 @@ def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:
     why = why_no_images(model, members)
     if not why or not model.spec.has_vision_encoder:
         return []
-    found = [f"it takes no images: {why}"]
+    found = [f"it does not accept images: {why}"]
     present = nodes_by_software(members) if model.spec.cost_with_vision else {}
     return found + [
         f"{', '.join(node.name for node in present[each.software])} cannot run it with images: "
@@ -349,8 +349,8 @@ def _failed_backends(model: ModelPlan) -> list[str]:
         placement_of(tuple(group for group in groups if group.collective == "tls"))
     )
     return [
-        f"its group uses TLS for some hours, as {COLLECTIVE_NAMES[each.collective]} failed: "
-        f"{each.detail}"
+        f"its group uses TLS for the next few hours because {COLLECTIVE_NAMES[each.collective]} "
+        f"failed: {each.detail}"
         for each in (model.grouping.failures if model.grouping else ())
         if each.collective != "tls" and not over_tls.isdisjoint(each.devices)
     ]
@@ -370,7 +370,7 @@ def _speculation(model: ModelPlan, members: Members) -> SpeculationView | None:
 def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
     return [
         f"{members[stage.node].record.name} runs the experts of {stage.host_layers} of its "
-        f"{stage.end - stage.start} layers on its CPU, as they do not fit its GPU"
+        f"{stage.end - stage.start} layers on its CPU because they do not fit on its GPU"
         for pipeline in model.pipelines
         for stage in pipeline.stages
         if stage.host_layers and stage.node in members

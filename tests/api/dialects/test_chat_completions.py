@@ -270,7 +270,7 @@ def test_too_many_requests(server: LiveServer, client: openai.OpenAI, stream: bo
 def test_the_client_does_not_try_again_when_the_time_is_over(
     server: LiveServer, stream: bool
 ) -> None:
-    server.daemon.ingress.refusals.append(DeadlineExceeded("not done within 5 s"))
+    server.daemon.ingress.refusals.append(DeadlineExceeded("did not finish within 5 s"))
     with (
         openai.OpenAI(base_url=f"{server.url}/v1", api_key="none", max_retries=2) as client,
         pytest.raises(openai.InternalServerError) as caught,

@@ -62,7 +62,7 @@ def test_a_device_that_computes_wrongly_or_fails(
     fail("CUDA out of memory")
     assert not check.run().fault
     monkeypatch.setattr(module, "from_wire", wrong)
-    assert "another result" in check.run().fault
+    assert "a different result" in check.run().fault
     fail("unspecified launch failure")
     assert "unspecified launch failure" in other.run().fault
     with pytest.raises(ExecutorError, match="cannot compute"):

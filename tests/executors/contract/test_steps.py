@@ -439,7 +439,7 @@ def test_a_stage_loads_with_only_its_own_files(kind: str, sharded: Path, tmp_pat
         assert describe_files(part).fingerprint == checkpoint.fingerprint
         engines.append(load(kind, part, start, end, fingerprint=checkpoint.fingerprint))
     assert Pipeline(engines).generate(PROMPT, 4) == wanted
-    with pytest.raises(ExecutorError, match=r"lacks model-0000.*fetch the model again"):
+    with pytest.raises(ExecutorError, match=r"lacks model-0000.*pull the model again"):
         load(kind, tmp_path / "0" / "snapshots" / "c0ffee", 2, 4)
 
 

@@ -39,7 +39,7 @@ def renamed(old: str, new: str) -> Editor:
             r"lacks \S*up_proj.*has \S*upper_proj",
         ),
         (renamed("model.norm.weight", "model.last.weight"), r"model\.last\.weight"),
-        (lambda weights: {**weights, UP + "_scale_inv": mx.ones(1)}, r"no use for .*_scale_inv"),
+        (lambda weights: {**weights, UP + "_scale_inv": mx.ones(1)}, r"not use .*_scale_inv"),
         (lambda weights: {**weights, "lm_head.bias": mx.ones(288)}, r"lm_head\.bias"),
         pytest.param(
             lambda weights: {**weights, UP: weights[UP].T},

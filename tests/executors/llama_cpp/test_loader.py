@@ -65,7 +65,7 @@ def test_only_the_routed_experts_of_a_stages_first_layers_go_to_the_host(
     ("settings", "fault"),
     [
         ({"feed_forward_length": 64}, "ffn_gate.weight' has wrong shape"),
-        ({"expert_count": 2, "expert_used_count": 3}, "llama.cpp aborts: .*n_expert_used"),
+        ({"expert_count": 2, "expert_used_count": 3}, "llama.cpp aborted: .*n_expert_used"),
     ],
     ids=["refused", "aborted"],
 )

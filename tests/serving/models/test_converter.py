@@ -80,7 +80,7 @@ async def test_nothing_starts_before_the_caches_have_shrunk(
         claimed.append(cluster.record.copy_bytes)
         await trio.sleep_forever()
 
-    with pytest.raises(ConversionError, match="running requests still use the memory"):
+    with pytest.raises(ConversionError, match="running requests are using the memory"):
         await threads(Converter(cluster, shrunk, limited=True))
     assert claimed == [300 * MIB]
 

@@ -134,7 +134,7 @@ async def test_what_was_here_is_looked_for_again_when_it_is_added_again(
     node = Node(tmp_path, "acme/other")
     await nursery.start(node.added.run)
     await trio.sleep(2)
-    node.models.refuses = {"other": "the hub cannot be reached"}
+    node.models.refuses = {"other": "Hugging Face cannot be reached"}
     async with trio.open_nursery() as both:
         for name in ("other", "acme/other"):
             both.start_soon(node.added.add, name)
@@ -215,7 +215,7 @@ async def test_a_quantised_copy_is_made_kept_and_remembered(
     assert (await node.added.add(str(node.source), 4)).name == COPY
     await trio.sleep(1.5)
     [view] = node.added.views()
-    assert (view.state, view.progress, view.reason) == ("fetching", 0.5, "quantising to 4 bits")
+    assert (view.state, view.progress, view.reason) == ("fetching", 0.5, "quantizing to 4 bits")
     await node.added.completed(COPY)
     assert node.states() == {COPY: "here"}
     assert node.made == [(node.source, 4)]
@@ -244,7 +244,7 @@ async def test_a_copy_of_weights_that_were_replaced_is_refused(
     await trio.sleep(1)
     [view] = node.added.views()
     assert (view.state, len(node.made)) == ("failed", 1)
-    assert "was made from other weights than source has now" in view.reason
+    assert "was created from a different version of source" in view.reason
 
 
 async def test_after_a_restart_a_copy_is_still_made(
@@ -336,7 +336,7 @@ async def test_what_cannot_be_quantised(clock: MockClock, tmp_path: Path) -> Non
     whole = config.read_text()
     quantized = json.loads(whole) | {"quantization": {"bits": 8, "group_size": 64}}
     config.write_text(json.dumps(quantized))
-    with pytest.raises(ChoiceError, match="is already quantised to 8 bits: serve it as it is"):
+    with pytest.raises(ChoiceError, match="is already quantized to 8 bits: serve it as it is"):
         await node.added.add(str(node.source), 4)
     config.write_text(whole)
     node.view.local_sources[COPY] = str(write_random(tmp_path / "another", layers=1))
@@ -351,8 +351,8 @@ async def test_what_cannot_be_quantised(clock: MockClock, tmp_path: Path) -> Non
         ("Qwen/Qwen3-8B", 4, r"which a does not run.*`pxd pull \S+/Qwen3-8B-GGUF:\S*Q4_"),
         ("qwen3:8b", 8, r"`pxd pull \S+/Qwen3-8B-GGUF:Q8_0`"),
         ("acme/other", 3, "OWNER/REPO-GGUF:Q3_K_M.*llama-quantize"),
-        ("acme/other-GGUF:Q8_0", 4, "--quantize does not take a GGUF model"),
-        ("/models/other.gguf", 4, "--quantize does not take a GGUF model"),
+        ("acme/other-GGUF:Q8_0", 4, "--quantize does not work on GGUF models"),
+        ("/models/other.gguf", 4, "--quantize does not work on GGUF models"),
     ],
 )
 async def test_without_mlx_a_gguf_file_is_advised(

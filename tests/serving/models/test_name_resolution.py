@@ -59,7 +59,7 @@ async def test_other_files_and_other_owners_get_other_names(
     assert await name_of(ben, other) == "ben/tiny"
     anna.update(choice=None, models=())
     ben.update(choice=None)
-    with pytest.raises(ModelError, match="it may be ben/tiny or acme/tiny"):
+    with pytest.raises(ModelError, match="closest match: ben/tiny or acme/tiny"):
         await name_of(ben, "tiny")
 
 

@@ -181,9 +181,9 @@ async def test_the_hub_is_not_asked_for_a_model_on_demand(
 ) -> None:
     source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.plan = Plan(Epoch(1, "a", 2), (ModelPlan(name=HUB, on_demand=True),))
-    with pytest.raises(ModelError, match="a request downloads nothing"):
+    with pytest.raises(ModelError, match="requests do not start downloads"):
         await source.specs.describe(HUB)
-    with pytest.raises(ModelError, match="a request downloads nothing"):
+    with pytest.raises(ModelError, match="requests do not start downloads"):
         await source.models.verified(HUB, "f", 1, 3, lambda done, words="": None, hub=False)
     assert hub.asked == []
     await source.models.choose(HUB)
@@ -479,7 +479,7 @@ async def test_a_directory_with_other_weights_than_are_served_is_refused(
     own = write_random(tmp_path / "own", seed=1)
     served = describe_files(there).fingerprint
     source = Source(nursery, tmp_path, FakeFetcher(None))
-    with pytest.raises(ModelError, match="own has other weights than were last pulled"):
+    with pytest.raises(ModelError, match="own has changed since it was last pulled"):
         await source.models.directory(str(own), served, 0, 2, lambda done, words="": None)
 
 

@@ -412,7 +412,7 @@ async def test_the_log_of_one_change_is_short(
     [
         ("anna", "own_node", "pxd stop"),
         ("a", "own_node", "pxd stop"),
-        ("nobody", "unknown_node", "known here: anna, ben, carl"),
+        ("nobody", "unknown_node", "known nodes: anna, ben, carl"),
         ("", "unknown_node", "no such node"),
     ],
 )

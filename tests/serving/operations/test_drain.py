@@ -131,6 +131,6 @@ async def test_a_member_cannot_keep_a_disk_busy(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
         for number in range(int(CHANGES_AT_ONCE)):
             await a.network.call("b", DRAIN, Drain(number % 2 == 0), timeout=5)
-        with pytest.raises(CallFailed, match="too often"):
+        with pytest.raises(CallFailed, match="too many"):
             await a.network.call("b", DRAIN, Drain(True), timeout=5)
         assert b.disk.saves == CHANGES_AT_ONCE

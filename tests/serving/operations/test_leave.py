@@ -90,7 +90,7 @@ async def test_it_goes_once_others_serve_and_its_requests_have_ended(clock: Mock
     )
     assert said == [
         ("others to load sums", [["c"]], [["b"]]),
-        ("requests for sums to end or to move", [["c"]], [["b"]]),
+        ("requests for sums to finish or move", [["c"]], [["b"]]),
     ]
     assert 10 <= took < 13
     assert nodes(leader.model().all_pipelines) == [["c"]]

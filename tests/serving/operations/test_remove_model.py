@@ -93,8 +93,8 @@ async def test_all_nodes_delete_their_copies_once_even_those_that_were_offline(
         ("ben", size + 4096),
     ]
     assert removal_sentences(removed)[2:] == [
-        f"On anna, {nodes.own} stays: pxd did not put it there.",
-        "carl is offline, and deletes any copy when it returns.",
+        f"On anna, {nodes.own} was kept: pxd did not put it there.",
+        "carl is offline and will delete its copy when it returns.",
     ]
     assert (nodes.files("ben"), sorted(nodes.own.iterdir())) == ([], before)
     assert nodes.files("carl")
@@ -133,7 +133,7 @@ async def test_nothing_is_deleted_while_the_model_is_in_use(
     nodes = Nodes(tmp_path, nursery)
     remove, carl = nodes.removers["ben"].remove, nodes.views["carl"]
     await trio.sleep(RESCAN_S + 1)
-    with pytest.raises(ChoiceError, match="'tinny'; it may be tiny"):
+    with pytest.raises(ChoiceError, match="'tinny'; closest match: tiny"):
         await remove("tinny")
     carl.update(choice=ModelChoice(1, "carl", ("tiny",)))
     with pytest.raises(ChoiceError, match="`pxd stop tiny` first"):

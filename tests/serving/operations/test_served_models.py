@@ -60,7 +60,7 @@ def test_models_beside_each_other_and_in_place_of_each_other() -> None:
     assert (left.names, left.outgoing) == (("three", "demo"), ())
     none = stop(stop(left, "a", "three"), "a", "demo")
     assert (none.stamp, none.names) == (both.stamp + 5, ())
-    with pytest.raises(ChoiceError, match="there is no other model"):
+    with pytest.raises(ChoiceError, match="available: none"):
         stop(none, "a", "demo")
 
 
@@ -274,7 +274,7 @@ async def test_a_model_is_checked_with_its_settings() -> None:
 
 async def test_code_is_trusted_by_its_source() -> None:
     node = Node()
-    with pytest.raises(ChoiceError, match="name the hub id"):
+    with pytest.raises(ChoiceError, match="specify the Hugging Face ID"):
         await node.served_models.use("real", trust_code=True)
     await node.served_models.use("acme/real", trust_code=True)
     assert (await node.served_models.use("tiny:8b", trust_code=True)).model == "tiny:8b"

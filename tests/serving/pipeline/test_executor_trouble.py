@@ -214,7 +214,7 @@ async def test_loads_that_keep_failing_are_quarantined_until_reset(
 
 class Refuses(ArithmeticExecutor):
     async def load(self, spec: object, progress: object) -> None:  # type: ignore[override]
-        raise ModelRefused("it has no use for a tensor")
+        raise ModelRefused("it does not use a tensor")
 
 
 async def test_a_refused_model_is_quarantined_at_once_until_its_files_change(
@@ -299,7 +299,7 @@ def test_status_says_what_keeps_a_node_from_its_part_and_what_to_do() -> None:
     record = NodeRecord(
         id="b",
         name="ben",
-        quarantined=(Quarantine("sums", "it dies; it tries again in 1 min"),),
+        quarantined=(Quarantine("sums", "it dies; retrying in 1 min"),),
         slow=4.0,
     )
     slow_now = StageReport(model="m", pipeline="p", start=0, end=1, state="ready", slow=4.0)
@@ -314,7 +314,7 @@ def test_status_says_what_keeps_a_node_from_its_part_and_what_to_do() -> None:
         for each in (record, replace(record, stages=(slow_now,), quarantined=()))
     ]
     assert views[0].quarantined == ["sums"]
-    assert "it does not serve sums for a while" in views[0].problem
+    assert "it has temporarily stopped serving sums" in views[0].problem
     assert "`pxd resume ben`" in views[0].problem
     assert "4 times slower than usual" in views[0].problem
     assert (views[1].problem, views[1].slow, views[1].stages[0].slow) == ("", 4.0, 4.0)

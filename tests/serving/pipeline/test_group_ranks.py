@@ -152,7 +152,7 @@ async def test_a_group_dies_as_one_and_its_answers_go_on(
         # A silent daemon breaks the group, and the ranks' offloaded blocks outlive that.
         cluster.members["b"].state = "suspect"
         await cluster.until(lambda: cluster.report("a").state != "ready")
-        assert cluster.report("a").reason == "its group broke: b does not answer"
+        assert cluster.report("a").reason == "its group broke: b is not responding"
         assert cluster.report("a").state == "relinking", "no request is to blame for that"
         cluster.members["b"].state = "alive"
         cluster.on_change()
@@ -195,7 +195,7 @@ async def test_a_later_stage_on_two_devices_with_a_collective_that_hangs(
         await check_answer(cluster.nodes["a"], "cut", 30, lambda: other._break("it was cut"))
         assert (codes[0], codes[-1]) == ("executor-died", "session-closed")
         reported.assert_any_call(
-            load_step="load", progress=1.0, reason="again, as its group broke: it was cut"
+            load_step="load", progress=1.0, reason="again, because its group broke: it was cut"
         )
 
 

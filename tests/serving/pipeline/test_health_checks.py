@@ -55,7 +55,7 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
             assert not member.record.quarantined
             await ask(cluster.nodes["a"], "hello")
             session = cluster.nodes["c"].executors[0]._session
-            node.executors[-1].fault = "another result"
+            node.executors[-1].fault = "a different result"
             await trio.sleep(CHECK_EVERY_S + 5)
             assert len(node.executors) == count + 1
             assert cluster.nodes["c"].executors[0]._session != session
@@ -67,7 +67,7 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
         await trio.sleep(SHOWN_S / 2)
         members = {"b": Member(member.record, "alive", 0.0, 1)}
         [view] = node_views(members, 0, own_id="a", routes={}, refused="")
-        assert "2 times lately: its executor failed a health check: another" in view.problem
+        assert "2 times recently: its executor failed a health check: a different" in view.problem
         await trio.sleep(SHOWN_S / 2)
         assert not member.record.faults
 
@@ -80,9 +80,9 @@ async def test_a_new_process_must_compute_what_the_first_one_did(clock: MockCloc
         await cluster.ready(plan)
         await ask(node, "hello")
         node.baseline = ProbeResult(struct.pack("<2f", 1, 2))
-        node.executors[0].fault = "another result"
+        node.executors[0].fault = "a different result"
         await cluster.until(lambda: member.record.quarantined)
-        assert "than before its restart" in member.record.stages[0].reason
+        assert "than before the restart" in member.record.stages[0].reason
         node.stages.reset_failures()
         await cluster.ready(plan)
 

@@ -140,7 +140,7 @@ async def test_an_answer_survives_a_death(victim: str, when: str, clock: MockClo
     [
         (ModelError("it is truncated"), InvalidRequest, "image 2: it is truncated"),
         (ExecutorError("no memory"), GenerationFailed, "a cannot encode image 2: no memory"),
-        (None, GenerationFailed, "makes other tokens of it than that of b"),
+        (None, GenerationFailed, "produces different tokens than the one on b"),
     ],
 )
 async def test_an_image_that_fails_ends_only_its_request(

@@ -26,8 +26,8 @@ async def test_before_the_first_piece_it_is_an_http_error(stream: bool) -> None:
         assert response.headers["x-should-retry"] == "false"
         error = response.json()["error"]
         assert (error["type"], error["code"]) == ("server_error", "deadline_exceeded")
-        assert "not done within 1 s" in error["message"]
-        assert "its time was over while it was being worked on" in error["message"]
+        assert "not finish within 1 s" in error["message"]
+        assert "it timed out while running" in error["message"]
         assert client.node.running == 0
         client.node.gate.set()
         assert (await client.answer(stream=stream)).text == "abc"
@@ -95,7 +95,7 @@ async def test_waiting_for_its_turn(clock: MockClock) -> None:
             await cluster.until(lambda: head.running + head.waiting == 20)
             waiting = head.waiting
             assert waiting > 0
-            with pytest.raises(DeadlineExceeded, match=r"within 5 s.*waiting for its turn"):
+            with pytest.raises(DeadlineExceeded, match=r"within 5 s.*queued"):
                 await ask(node, "second" * 50, 20, timeout=5)
             assert head.waiting == waiting
             head.gate.set()
@@ -134,7 +134,7 @@ async def test_a_recovery_ends_with_the_deadline(clock: MockClock) -> None:
             deltas = aiter(answer)
             await anext(deltas)
             await cluster.kill("b")
-            with pytest.raises(DeadlineExceeded, match=r"time was over: .*b is offline"):
+            with pytest.raises(DeadlineExceeded, match=r"timed out: .*b is offline"):
                 await anext(deltas)
         assert trio.current_time() - began <= 30 + 1
 
@@ -187,7 +187,7 @@ async def test_no_pipeline_in_time(clock: MockClock) -> None:
         node.refuse_load = "the disk is gone"
         node.executors[-1].die("killed by signal 9")
         await cluster.until(lambda: cluster.members["a"].record.stages[0].state != "ready")
-        with pytest.raises(DeadlineExceeded, match=r"(not done within|time was over).*"):
+        with pytest.raises(DeadlineExceeded, match=r"(not finish within|timed out).*"):
             await ask(node, "x", timeout=10)
         await trio.sleep(300)
         with pytest.raises(NotReady, match="the disk is gone"):
@@ -199,7 +199,7 @@ async def test_who_says_how_long_it_can_wait_waits_for_a_pipeline(clock: MockClo
         node = cluster.nodes["b"]
         with pytest.raises(NotReady, match="no plan yet"):
             await ask(node, "x")
-        with pytest.raises(DeadlineExceeded, match=r"time was over: .*no plan yet"):
+        with pytest.raises(DeadlineExceeded, match=r"timed out: .*no plan yet"):
             await ask(node, "x", timeout=3)
         answers: list[str] = []
 
@@ -219,7 +219,8 @@ async def test_who_says_how_long_it_can_wait_waits_for_a_pipeline(clock: MockClo
             each.take(replace(plan, models=(nowhere,)))
         nursery.start_soon(wait)
         with pytest.raises(
-            DeadlineExceeded, match=r"(not done within|time was over).*.*too little memory"
+            DeadlineExceeded,
+            match=r"(not finish within|timed out).*.*too little memory",
         ):
             await ask(node, "x", timeout=20)
         assert answers == []
@@ -252,7 +253,7 @@ async def test_every_request_of_a_pipeline_may_end_at_once(clock: MockClock) -> 
 
         async def one(number: int) -> None:
             nonlocal over
-            with pytest.raises(DeadlineExceeded, match="its time was over while"):
+            with pytest.raises(DeadlineExceeded, match="it timed out while"):
                 await ask(node, f"{number}", 400, timeout=50)
             over += 1
 

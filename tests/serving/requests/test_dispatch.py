@@ -42,7 +42,7 @@ def test_a_client_gets_no_other_model_than_it_asks_for() -> None:
     known = ("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")
     assert found(model, "Mini:latest", *known) == found(model, "acme/mini", known[0]) == "mini"
     for asked in ("tuned/mini", "acme/mini", "/home/ben/tuned/mini"):
-        with pytest.raises(UnknownModel, match="it may be mini; "):
+        with pytest.raises(UnknownModel, match="closest match: mini; "):
             found(model, asked, *known)
 
 
@@ -332,7 +332,7 @@ async def test_a_poisonous_request_takes_nobody_with_it(clock: MockClock) -> Non
             texts[text] = (await ask(cluster.nodes[name], text, 60))[0]
 
         async def poisonous() -> None:
-            with pytest.raises(GenerationFailed, match=r"2 executor deaths.*segmentation"):
+            with pytest.raises(GenerationFailed, match=r"2 executor crashes.*segmentation"):
                 await ask(cluster.nodes["b"], POISON, 60)
 
         victim = cluster.nodes["a"]

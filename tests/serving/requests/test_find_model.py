@@ -18,7 +18,7 @@ async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
     with pytest.raises(UnknownModel):
         find_model(cluster, "red")
     members["b"].state = "dead"
-    with pytest.raises(NotReady, match="no machine that is online has all of red"):
+    with pytest.raises(NotReady, match="no online machine has all of red"):
         find_model(cluster, "red")
     with pytest.raises(UnknownModel):
         find_model(cluster, "blue")

@@ -192,7 +192,7 @@ async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
         async with await node.ingress.generate("sums", prompt("slow"), generation) as slow:
             await cluster.until(lambda: slow._attempt.lost)
             assert (await ask(node, "quick", 100))[0] == expected("quick", 100, 1)
-            with pytest.raises(GenerationFailed, match="reads its answer too slowly"):
+            with pytest.raises(GenerationFailed, match="reads the response too slowly"):
                 async for _ in slow:
                     pass
         await cluster.until(lambda: node.running == 0)

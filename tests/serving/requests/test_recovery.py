@@ -330,7 +330,7 @@ async def test_lost_answers_are_published_for_a_while(clock: MockClock) -> None:
         with trio.move_on_after(60):
             await begun(cluster, 5)
         lost = cluster.members["c"].record.lost_answers
-        assert lost == LostAnswers(1, "sums: its client left while it waited for a recovery")
+        assert lost == LostAnswers(1, "sums: the client disconnected during recovery")
         await trio.sleep(SHOWN_S + 1)
         assert cluster.members["c"].record.lost_answers is None
 

@@ -74,10 +74,10 @@ def test_a_day_in_a_cluster() -> None:
     assert anna.sees(node("ben", "suspect"), model("anna", "ben")) == []
     assert anna.sees(BEN, model(state="loading")) == anna.sees(BEN, model("anna", "ben")) == []
     assert anna.sees(dead, model(state="loading")) == ["ben went offline"]
-    assert anna.sees(dead, model(state="loading", reason="why")) == ["m stopped answering: why"]
+    assert anna.sees(dead, model(state="loading", reason="why")) == ["m stopped responding: why"]
     assert anna.sees(model(state="failed", reason="NaN")) == ["m cannot be loaded: NaN"]
     assert anna.sees(BEN, model(state="loading")) == ["ben is online again after 15 s"]
-    assert anna.sees(BEN, model("ben")) == ["m is loaded on ben, after 20 s without answers"]
+    assert anna.sees(BEN, model("ben")) == ["m is loaded on ben, after 20 s of downtime"]
     assert anna.sees(node("ben", drained=True), model("anna")) == [
         "ben is drained",
         "m now runs on anna",
@@ -110,12 +110,12 @@ def test_answers_are_counted_once() -> None:
     anna = Anna()
     anna.sees(BEN)
     assert anna.sees(node("ben", resumed_answers=1)) == [
-        "an answer requested at ben was interrupted and resumed"
+        "a request sent to ben was interrupted and resumed"
     ]
     anna.sees(node("ben", resumed_answers=3))
     assert [each.count for each in anna.state.history.events[2:]] == [3]
     lost = node("ben", resumed_answers=3, lost_answers=LostAnswers(2, "why"))
-    assert anna.sees(lost) == ["2 answers requested at ben were lost: why"]
+    assert anna.sees(lost) == ["2 requests sent to ben were lost: why"]
     assert anna.sees(lost) == anna.sees(node("ben", resumed_answers=3)) == []
     anna.restart(5)
     assert anna.sees(lost) == anna.sees(lost) == [], "that may have been long ago"
@@ -127,7 +127,7 @@ def test_a_restart_invents_nothing(crashed: bool) -> None:
     anna.sees(BEN, node("carl", drained=True), node("dora"), model("ben"))
     anna.sees(BEN, node("carl", drained=True), dora, model("ben"))
     assert anna.restart(7200, crashed=crashed) == [
-        "anna ended without being stopped, at about this time" if crashed else "anna was stopped",
+        "anna exited unexpectedly around this time" if crashed else "anna was stopped",
         "anna started; it was down for 2 h",
     ]
     # The plan comes before the records of its nodes.
@@ -143,9 +143,9 @@ def test_what_changed_meanwhile_gets_no_false_time() -> None:
     anna.restart(60)
     anna.sees(BEN, after=1)
     assert anna.sees(BEN, node("dora"), model("anna")) == [
-        "carl is offline; this node did not see it go",
+        "carl is offline; this node did not see it disconnect",
         "ben is online again",
-        "first contact with dora",
+        "discovered dora",
         "m is loaded on anna",
     ]
 
@@ -154,7 +154,7 @@ def test_those_who_were_there_first_have_not_joined_however_late_they_are_found(
     anna = Anna(joins=True)
     assert anna.sees(after=50, plan=False) == ["anna started"]
     assert anna.sees(BEN) == []
-    assert anna.sees(BEN, model("ben")) == ["first contact with ben"]
+    assert anna.sees(BEN, model("ben")) == ["discovered ben"]
     assert anna.sees(BEN, CARL, model("ben")) == ["carl joined"]
 
 

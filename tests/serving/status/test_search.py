@@ -61,7 +61,7 @@ def test_without_the_hub_the_catalogue_answers(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://user:secret@127.0.0.1:1")
     result = search.search_models("Qwen3 coder", 5, MEMBERS)
     assert {each.name for each in result.models} == {"qwen3-coder:30b", "qwen3-coder:480b"}
-    assert result.error.startswith("the hub cannot be searched: ")
+    assert result.error.startswith("cannot search Hugging Face: ")
     assert "secret" not in result.error
     found = search.search_models("coder", 5, MEMBERS).models
     assert found == result.models, "and no cross-encoder"

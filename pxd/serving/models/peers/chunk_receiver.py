@@ -69,5 +69,7 @@ class ChunkReceiver:
         finally:
             del self._slots[number]
         if not slot.filled.is_set():
-            raise CallTimeout(f"{size} bytes did not come from {peer} in {READ_TIMEOUT_S:g} s")
+            raise CallTimeout(
+                f"{size} bytes did not arrive from {peer} within {READ_TIMEOUT_S:g} s"
+            )
         return memoryview(slot.body), busy

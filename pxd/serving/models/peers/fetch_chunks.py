@@ -114,8 +114,8 @@ class ChunkTransfer:
             f"; {self._cluster.name_of(p)} {why}" for p, why in self._excluded.items()
         )
         return (
-            f"no reachable node sends {tensor} and perhaps more of {self._label.name}, "
-            f"of which {size / (1 << 20):.1f} MiB are still missing{excluded}"
+            f"no reachable node can send {tensor} of {self._label.name}; {size / (1 << 20):.1f} "
+            f"MiB are still missing{excluded}"
         )
 
     async def _find_sources(self, nursery: trio.Nursery) -> None:
@@ -209,7 +209,9 @@ class ChunkTransfer:
             for chunk, one, other in zip(run, responses[peer], agreed, strict=True):
                 if one != other:
                     tensor = self._files[file].tensor_of(chunk.number)
-                    self._exclude(peer, f"has other bytes in {tensor} than other nodes")
+                    self._exclude(
+                        peer, f"has a copy of {tensor} that differs from the other nodes'"
+                    )
                     break
         return dict(zip(run, agreed, strict=False))
 
@@ -219,7 +221,7 @@ class ChunkTransfer:
     def _exclude(self, peer: str, why: str) -> None:
         """Exclude a source from this transfer."""
         name = self._cluster.name_of(peer)
-        log.error("%s %s; nothing of %s is fetched from it", name, why, self._label.name)
+        log.error("%s %s; not downloading %s from it", name, why, self._label.name)
         self._excluded[peer] = why
         self._sources.pop(peer, None)
 

@@ -134,7 +134,7 @@ class PeerFetcher:
                 return directory
             # These members announced other files than they sent.
             found = {peer: each for peer, each in found.items() if peer not in sources}
-        raise ModelError(f"no node that can be reached has {name}")
+        raise ModelError(f"no reachable node has {name}")
 
     async def _fetch_metadata(self, name: str, sources: Mapping[str, Manifest]) -> Path | None:
         """Return None if the files that arrived differ from those announced."""
@@ -162,7 +162,7 @@ class PeerFetcher:
     ) -> bytes:
         """Fetch a small file, or the header of weights, from the first source whose data has the
         right digest. Raises `ModelError`."""
-        why = "nobody has it"
+        why = "no node has it"
         for peer, manifest in sources.items():
             if all(file.digest != each.digest for each in manifest.everything):
                 continue
@@ -199,7 +199,7 @@ class PeerFetcher:
             directory = await self._metadata(name, known)
             model_files = await _in_thread(describe_files, directory)
             if lacking := _lacking(model_files, start, end, vision):
-                raise ModelError(f"no node that can be reached has {min(lacking)} of {name}")
+                raise ModelError(f"no reachable node has {min(lacking)} of {name}")
         assert directory is not None
         tensors = model_files.tensors_for(start, end, vision=vision)
         await self._fill(name, directory, tensors, progress)
@@ -229,7 +229,7 @@ class PeerFetcher:
         run = ChunkTransfer(self._network, self._cluster, self.receiver, label, files, find, report)
         with reserve_disk(name, directory, size) as written:
             await run.fetch(wanted)
-        log.info("fetched %d bytes of %s; %d came", size, name, run.received)
+        log.info("fetched %d bytes of %s; %d transferred", size, name, run.received)
 
 
 def _lacking(model_files: ModelFiles, start: int, end: int | None, vision: bool) -> set[str]:
@@ -258,7 +258,7 @@ def _describe(directory: Path) -> ModelFiles | None:
     try:
         return describe_files(directory)
     except ModelError as error:
-        log.warning("files of a model are damaged here and are fetched again: %s", error)
+        log.warning("downloading damaged model files again: %s", error)
         return None
 
 

@@ -88,7 +88,7 @@ class FileServer:
         if files is None or files.manifest.identity != (ref.fingerprint, ref.files_digest):
             files = await self._files(ref.model)
         if files.manifest.identity != (ref.fingerprint, ref.files_digest):
-            raise CallFailed("not-here", "this node has another revision of that model")
+            raise CallFailed("not-here", "this node has a different revision of that model")
         return files
 
     async def _on_digests(self, _peer: str, request: DigestsRequest) -> DigestsResponse:

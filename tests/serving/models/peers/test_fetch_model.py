@@ -184,7 +184,7 @@ async def test_a_flipped_byte_is_noticed_and_another_source_is_used(
                 # The faster source may have given everything.
                 if any(record.levelno >= logging.ERROR for record in caplog.records):
                     break
-    assert "nothing of /models/tiny is fetched from it" in caplog.text
+    assert "not downloading /models/tiny from it" in caplog.text
     assert damaged in caplog.text
     assert "model.layers.1" in caplog.text
 
@@ -201,7 +201,7 @@ async def test_most_sources_are_right_even_against_the_leader(
         cluster.give(name, source)
     async with cluster.running():
         check(await cluster.nodes["dora"].fetch(0, LAYERS), source, 0, LAYERS)
-    assert "anna has other bytes in" in caplog.text
+    assert "anna has a copy of" in caplog.text
 
 
 async def test_damage_without_another_source_is_an_error_and_is_not_kept(
@@ -540,7 +540,7 @@ async def test_a_manifest_of_another_model_than_its_files_is_found_out(
     await lie("another revision", network, source, tmp_path / "scratch")
     async with cluster.running() as nursery:
         await nursery.start(network.run)
-        with pytest.raises(ModelError, match="no node that can be reached has"):
+        with pytest.raises(ModelError, match="no reachable node has"):
             await cluster.nodes["carl"].fetch(0, LAYERS)
     assert cluster.nodes["carl"].library.find(MODEL) is None
     assert "the fetched files are not those that liar announced" in caplog.text
