@@ -1,4 +1,4 @@
-"""Runs the daemon until it is stopped. Its executor starts while the daemon is still imported."""
+"""Runs the daemon until it is stopped. Its executor starts during the daemon's imports."""
 
 import logging
 import os

@@ -1,7 +1,7 @@
-"""Follows what the members' records say about the requests for each model.
+"""Tracks the demand for each model, from the members' records.
 
-Clocks of nodes differ, so records hold no times. Each node notes by its own clock when a record
-changes. Times are in seconds.
+Nodes' clocks differ, so records have no timestamps. Each node times changes by its own clock. Times
+are in seconds.
 """
 
 import math
@@ -15,7 +15,8 @@ MAX_REMEMBERED = 4 * MAX_DEMANDS
 
 
 class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
-    """The requests for a model at all nodes together. The default is a model that never had any."""
+    """The requests for a model, summed over all nodes. The default is a model that never had
+    any."""
 
     waiting_since: float | None = None
     """Since when requests wait for it to be loaded, or for more context; None if none do."""

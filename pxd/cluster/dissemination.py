@@ -107,7 +107,7 @@ def _take(
 
 
 class OwnUpdates:
-    """Limits how often this node spreads changes and contradicts reports that it is gone."""
+    """Limits how often this node spreads changes and refutes reports that it is gone."""
 
     def __init__(self) -> None:
         self._unpublished: set[str] = set()

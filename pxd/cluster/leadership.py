@@ -1,15 +1,15 @@
 """Derives the leader from the membership view, without an election.
 
 Every node computes the same leader from the same view. Candidates are live members that have
-settled and are not about to leave. The greatest priority wins, then any node over a mere endpoint,
+settled and are not about to leave. The greatest priority wins, then any node over an API-only node,
 which cannot describe models, then the leader of the latest term, then the smallest seniority (the
 position in join order), then the smallest id. A former leader that comes back does not take over
 again, so leadership does not flap.
 
 A silent leader gets some time to answer, and more if other members are silent too or leaders have
-just changed: the network may be at fault, and with it the members' views. A node that hears nobody
-waits longest, since it is probably cut off itself. Two leaders for a moment are harmless: a plan
-carries its term, and only the derived leader keeps taking greater terms.
+just changed: the network may be at fault, and with it the members' views. A node that hears from no
+one waits longest, since it is probably cut off itself. Two leaders for a moment are harmless: a
+plan carries its term, and only the derived leader keeps taking greater terms.
 """
 
 import math

@@ -1,8 +1,8 @@
 """Holds the member table: merges records and claims about nodes into one view.
 
 Records are ordered by (incarnation, version) and claims by incarnation. A claim holds until the
-node shows a greater incarnation, which only the node itself can do. Tables that have heard the same
-updates therefore agree, whatever the order.
+node shows a greater incarnation, which only the node itself can do. Tables that have received the
+same updates therefore agree, whatever the order.
 """
 
 import math
@@ -33,7 +33,7 @@ class MemberEvent(msgspec.Struct, frozen=True):
     """A change of one node, as this node sees it.
 
     Every `joined` is followed by one `died` or `left` before the next, and by `dropped` if the node
-    stays away. `refuted` means that this node was reported missing and has contradicted; its new
+    stays away. `refuted` means that this node was reported missing and has refuted that; its new
     incarnation must be persisted. The only other kinds about this node are `updated` and `left`.
     """
 

@@ -4,13 +4,13 @@ It follows "SWIM: Scalable Weakly-consistent Infection-style Process Group Membe
 (Das, Gupta, Motivala 2002) and HashiCorp's memberlist, with three differences. Messages travel on
 ordered streams and may be large. Full synchronisation exchanges digests first. A node declares
 another one dead only on its own evidence: if a member reports a death, the node only suspects it,
-so that a healed partition does not bury members that can still contradict.
+so that a healed partition does not kill members that can still refute it.
 
-A node that was killed needs no time to contradict. It is dead as soon as its connection has closed,
+A node that was killed needs no time to refute. It is dead as soon as its connection has closed,
 its port refuses a new one, and a probe with the help of other members has failed.
 
-Each node signs its records and its goodbye. A malicious member can therefore claim wrongly that
-another one does not answer, but it can forge nothing else.
+Each node signs its records and its goodbye. A malicious member can therefore falsely claim that
+another one is unresponsive, but it can forge nothing else.
 """
 
 import math
@@ -59,10 +59,11 @@ _Evidence = Literal["refused", "silent"]
 
 
 class Membership:
-    """One node's view of the cluster. Time is any steadily growing number of seconds.
+    """One node's view of the cluster. Time is in seconds, on any monotonic clock.
 
     After every call the driver sends the messages of `take_outbox`, handles the events of
-    `take_events`, and calls `tick` at `next_wakeup`. Messages may be lost, doubled and reordered.
+    `take_events`, and calls `tick` at `next_wakeup`. Messages may be lost, duplicated and
+    reordered.
     """
 
     def __init__(self, record: NodeRecord, seed: int, signer: Signer) -> None:

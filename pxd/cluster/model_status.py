@@ -1,4 +1,4 @@
-"""Says whether a model serves, and why not. The leader, requests and the status all ask here."""
+"""Determines whether a model is serving, or why not: for the leader, requests and the status."""
 
 from collections.abc import Mapping
 from typing import Literal

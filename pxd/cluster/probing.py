@@ -34,7 +34,7 @@ def sample(rng: np.random.Generator, items: Sequence[T], count: int) -> list[T]:
 
 
 class Probe(msgspec.Struct, eq=False):
-    """A running check whether `target` is alive."""
+    """A pending check of whether `target` is alive."""
 
     target: str
     sent: float

@@ -1,4 +1,4 @@
-"""Says which models fit together, and with how much context, by planning them."""
+"""Determines which models fit together, and with how much context, by planning them."""
 
 from collections.abc import Mapping
 from functools import cached_property

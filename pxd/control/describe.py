@@ -1,4 +1,4 @@
-"""Makes one `ModelSpec` of what the nodes say: which of them run a model, and where all can cut it.
+"""Merges the nodes' reports into a `ModelSpec`: which of them run a model, and where it can split.
 
 Nodes whose records name the same `software` give the same answer, so one of each kind is asked.
 """
@@ -21,7 +21,7 @@ from pxd.wire import ModelOptions
 
 
 class Description(msgspec.Struct, frozen=True):
-    """A model's `spec` for these `options`, or the `cause` of having none."""
+    """A model's `spec` for these `options`, or the `cause` if there is none."""
 
     options: ModelOptions
     queries: list[SpecQuery]

@@ -1,9 +1,10 @@
-"""Decides which models are loaded on demand beside the pinned ones, and who gets context.
+"""Decides which models are loaded on demand alongside the pinned ones, and how much context each
+gets.
 
-These are rules 3 to 5 of README.md. Models that do not fit together take turns. A model serves all
-who waited for it; while requests keep coming, it then stays for a multiple of the time that it took
-to load. This is a polling system with setup times and time-limited service: loading takes a bounded
-share of the time, and nobody starves.
+These are rules 3 to 5 of README.md. Models that do not fit together take turns. A model serves
+every request that waited for it; while requests keep coming, it then stays for a multiple of the
+time that it took to load. This is a polling system with setup times and time-limited service:
+loading takes a bounded share of the time, and no model starves.
 """
 
 import math

@@ -1,11 +1,11 @@
 """Keeps replaced pipelines serving until the new ones are loaded.
 
 Pipelines that the new plan does not need *retire*: they stay in the plan and take requests until
-another pipeline is ready. Requests that still run may then finish there. They go at once if their
-nodes lack memory for both, or if the new pipelines can start with their stages.
+another pipeline is ready. Running requests may then finish there. Such pipelines are dropped at
+once if their nodes lack memory for both, or if the new pipelines can start with their stages.
 
-Stages that are no longer needed stay loaded as *spares* while nothing else needs their memory. A
-node that is away for a moment thus comes back to neighbours that still hold their layers.
+Stages that are no longer needed stay loaded as *spares* while nothing else needs their memory.
+After a brief outage, a node therefore finds its neighbors' layers still loaded.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Manages the KV cache of a pipeline: block tables, prefix caching, rollback and offloading.
 
 The head does the bookkeeping for all stages, which mirror its block numbers. A sequence goes
-through `allocate`, then `append_slot`, `rollback` and `commit` with each step, and at last `free`.
+through `allocate`, then `append_slot`, `rollback` and `commit` with each step, and finally `free`.
 
 If the model has state, a sequence can start only from a checkpoint (`state_checkpoints.py`). These
 are blocks of the same pool with hashes of their own, so they are evicted and offloaded like KV.

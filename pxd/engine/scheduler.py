@@ -4,7 +4,7 @@ Each step takes an even share of the running requests' decodes and fills up with
 (Sarathi-Serve, Agrawal et al. 2024), so that every pipeline stage stays busy.
 
 A request is admitted once its prompt fits in the KV cache. When blocks run out, the lowest-ranked
-request is preempted and recomputed later. A prefill stops before an image until that is encoded.
+request is preempted and recomputed later. A prefill pauses at an image until the image is encoded.
 The scheduler is a state machine without I/O or a clock.
 """
 
@@ -41,9 +41,9 @@ class NeverFits(Exception):
 
 class Scheduler:
     """Every added request ends exactly once: by a `Generated` with a finish or a failure, by
-    `cancel` returning True, or by being listed by `expire`, `resize` or `step_failed`. To give up
-    all requests at once, discard the scheduler; a new one starts a new session, which makes every
-    stage drop its requests and KV cache."""
+    `cancel` returning True, or by being listed by `expire`, `resize` or `step_failed`. To abort all
+    requests at once, discard the scheduler; a new one starts a new session, which makes every stage
+    drop its requests and KV cache."""
 
     def __init__(
         self, config: SchedulerConfig, proposer: Callable[[], Proposer] = PromptLookup

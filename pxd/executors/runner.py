@@ -215,9 +215,9 @@ class KVCache(Protocol):
 class StatefulKVCache(KVCache, Protocol):
     """A `KVCache` that also has state for each request, which every token overwrites.
 
-    A request's state is empty after `open`, and goes with `free`, `discard` and `clear`. `scratch`
-    must hide it, too. `truncate` only concerns KV. The engine does the rest with the methods below
-    (`state_checkpoints.py`), and never runs a row on a state of another position.
+    A request's state is empty after `open`, and is dropped by `free`, `discard` and `clear`.
+    `scratch` must hide it, too. `truncate` only concerns KV. The engine does the rest with the
+    methods below (`state_checkpoints.py`), and never runs a row on a state of another position.
     """
 
     def read_state(self, request: int) -> Buffer:

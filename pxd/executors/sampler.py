@@ -3,7 +3,7 @@
 `pxd.engine.sampling` defines what is computed, and has the reference implementation. Here, logits
 never leave the device, and the vocabulary is never sorted. `Sampler.start` queues the work without
 waiting, and `Sampler.finish` waits for the device once. Only log probabilities, and the rare rows
-that a first attempt leaves unsettled, take further waits.
+that a first attempt leaves undecided, need further waits.
 """
 
 import math

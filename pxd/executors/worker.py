@@ -2,9 +2,9 @@
 
 The main thread reads commands from the socket FD, runs them on the engine and replies in order.
 Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Other
-threads report the copies of KV offloading, and encode images. A refusal advises the kind OTHER if
-that runs the model.
-The process lives exactly as long as the daemon holds the other end of the socket.
+threads report the copies of KV offloading, and encode images. If it rejects a model that the kind
+OTHER can run, the error suggests that one. The process lives exactly as long as the daemon holds
+the other end of the socket.
 """
 
 import logging
@@ -165,7 +165,7 @@ def _try_chat(path: Path) -> None:
 
 
 class Worker:
-    """Runs commands on one backend; the engine is made at the first `Load`."""
+    """Runs commands on one backend; the engine is created at the first `Load`."""
 
     def __init__(
         self, frames: FrameSocket[Command], backend: Backend, other: Backend | None

@@ -1,4 +1,4 @@
-"""Cuts weights files into chunks, which travel between nodes and are verified separately."""
+"""Splits weight files into chunks, which are transferred and verified separately."""
 
 import errno
 import hashlib

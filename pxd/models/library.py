@@ -26,22 +26,22 @@ CANCEL_TIMEOUT_S = 5.0
 
 
 class FilesOnDisk(NamedTuple):
-    """The files of a model that pxd put on this machine, and those that others did."""
+    """The files of a model that pxd put on this machine, and those that came from elsewhere."""
 
     own: set[Path]
     external: set[Path]
 
 
 class Deleted(NamedTuple):
-    """The bytes that removing a model has freed, and where files of others stay."""
+    """The bytes that removing a model has freed, and where external files remain."""
 
     freed: int
     left: list[str]
 
 
 class ModelLibrary:
-    """Finds models in the user's directories, in the hub's cache, and below `root`, where those
-    from other nodes are."""
+    """Finds models in the user's directories, in the Hugging Face cache, and under `root`, which
+    holds those from other nodes."""
 
     def __init__(
         self,

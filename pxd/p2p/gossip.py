@@ -44,7 +44,7 @@ PERSIST_AGAIN_S = (1.0, 2.0, 5.0, 15.0, 60.0)
 
 
 class Gossip:
-    """Takes part in the cluster for this node. Nothing works unless `run` runs.
+    """This node's membership in the cluster. It works only while `run` is running.
 
     `members`, `record`, `leader` and `term` are always current. Everything runs in one trio task
     tree, so nothing changes between two checkpoints of a reader.

@@ -1,6 +1,6 @@
-"""Gets the leader the descriptions of models that `reconcile` asks for, while it goes on planning.
+"""Fetches the model descriptions that `reconcile` asks for, while the leader keeps planning.
 
-That takes an executor, for which the KV caches may have to lend memory by a new plan.
+This needs an executor, so a new plan may have to shrink the KV caches to free memory for it.
 """
 
 from collections.abc import Collection
@@ -41,7 +41,7 @@ DESCRIBE: Method[_Describe, ModelSpec] = Method("model.describe", _Describe, Mod
 
 
 class Describer:
-    """Answers the leader's queries and, on the leader, asks them. `specs` are the answers."""
+    """Answers the leader's queries and, on the leader, sends them. `specs` are the answers."""
 
     def __init__(self, network: Network, cluster: Cluster, models: ModelSpecs) -> None:
         self._network, self._cluster, self._models = network, cluster, models

@@ -29,7 +29,7 @@ same cause. Without a suspect, the new plan is made at once."""
 
 
 class Leader:
-    """The loop around `pxd.control`. Every node has one, which rests while another node leads."""
+    """The loop around `pxd.control`. Every node has one, which is idle while another node leads."""
 
     def __init__(
         self, network: Network, cluster: Cluster, models: ModelSpecs, sync: PlanSync

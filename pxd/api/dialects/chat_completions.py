@@ -1,6 +1,6 @@
 """Serves POST /v1/chat/completions: OpenAI's chat API, plus vLLM's extra parameters.
 
-`timeout` is LiteLLM's: the response must be complete within so many seconds.
+`timeout` is LiteLLM's: the response must be complete within that many seconds.
 """
 
 import time
@@ -132,7 +132,7 @@ class ToolChoice(msgspec.Struct):
 
 
 class OpenRouterReasoning(msgspec.Struct):
-    """OpenRouter's way to say how much to think."""
+    """OpenRouter's parameter for reasoning effort."""
 
     effort: str | None = None
     enabled: bool | None = None
@@ -140,7 +140,7 @@ class OpenRouterReasoning(msgspec.Struct):
 
 
 class DeepSeekThinking(msgspec.Struct):
-    """DeepSeek's and GLM's way to say whether to think. LiteLLM adds Anthropic's budget."""
+    """DeepSeek's and GLM's switch for reasoning. LiteLLM adds Anthropic's budget."""
 
     type: str
     budget_tokens: TokenCount | None = None

@@ -197,7 +197,7 @@ def _refusals(failures: list[DialFailed]) -> list[DialFailed]:
 
 
 class Backoff:
-    """Increases the delay between attempts, with jitter, so that nodes do not try in step."""
+    """Increases the delay between attempts, with jitter, so that nodes do not retry in lockstep."""
 
     def __init__(self, first: float, maximum: float, rng: random.Random) -> None:
         self._first = first

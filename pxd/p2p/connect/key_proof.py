@@ -4,7 +4,7 @@ The dialer opens a stream and sends a nonce. The listener answers with its own n
 nothing about the key. The dialer sends an HMAC-SHA256 over the whole exchange for each key that it
 holds. Only if one of them is right does the listener send its own, made with that key. The MACs
 cover both peer ids and the Noise session, so a proof works neither for a third party nor in another
-connection. They also cover the role, so a proof cannot be sent back.
+connection. They also cover the role, so a proof cannot be reflected.
 """
 
 import contextlib

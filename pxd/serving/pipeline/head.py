@@ -2,7 +2,7 @@
 
 A *session* is one incarnation of a pipeline's scheduler. It begins when all stages are ready and
 ends when one no longer is. Every request then goes back to its ingress, which submits it again. The
-stages forget a session when they see the next one. It goes on when their KV caches change size.
+stages forget a session when they see the next one. Resizing their KV caches does not end it.
 """
 
 import logging
@@ -73,7 +73,7 @@ MIN_TOKENS = 1 << 10
 
 
 class _Client:
-    """Where a request's tokens go, and what it counts for in the head's quota."""
+    """Where a request's tokens go, and how much of the head's quota it uses."""
 
     __slots__ = (
         "index",

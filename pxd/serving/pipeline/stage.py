@@ -1,4 +1,4 @@
-"""Passes steps through the executor of one stage, and their results on."""
+"""Runs steps in the executor of one stage, and forwards their results."""
 
 import contextlib
 import logging

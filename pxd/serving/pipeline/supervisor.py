@@ -1,5 +1,5 @@
 """Keeps the executor process of one stage loaded: fetches the files, loads them, resizes the KV
-cache, runs health checks, and restarts the process when it fails, if need be with a fallback."""
+cache, runs health checks, and restarts the process when it fails, with a fallback if needed."""
 
 import contextlib
 import logging
@@ -88,8 +88,8 @@ class _Attempt(msgspec.Struct):
 
 
 class Supervisor:
-    """Nothing that happens in the executor process ends `run`. The process restarts after a pause
-    that grows."""
+    """Nothing that happens in the executor process ends `run`. The process restarts with increasing
+    backoff."""
 
     def __init__(self, host: StageContext, assignment: Assignment, reporter: StageReporter) -> None:
         self._host, self._reporter = host, reporter

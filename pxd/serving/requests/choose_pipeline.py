@@ -1,8 +1,8 @@
 """The router: chooses a pipeline of the model for each request.
 
-It takes the pipelines that are in the best state. Among these it prefers the session's own, then
-the one with the longest prefix of the prompt in its cache, then the least loaded. Sessions and
-prefixes leave a pipeline that is clearly more loaded than another one, as in SGLang's cache-aware
+It considers only the healthiest pipelines. Among these it prefers the session's own, then the one
+with the longest prefix of the prompt in its cache, then the least loaded. Session and prefix
+affinity are dropped if a pipeline is clearly busier than another, as in SGLang's cache-aware
 router. It reads no clock: callers pass the times, in seconds.
 """
 
@@ -57,7 +57,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
-    """What the router knows of a request. `failures` counts its failures on each pipeline."""
+    """What the router knows about a request. `failures` counts its failures on each pipeline."""
 
     session: str = ""
     has_images: bool = False

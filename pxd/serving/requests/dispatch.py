@@ -29,8 +29,8 @@ MAX_UNREAD = 64 << 20
 class Dispatch:
     """Sends requests to pipelines and keeps track of them.
 
-    An attempt gets outputs only from its own head. A head that works on a request that no attempt
-    waits for is asked to cancel it.
+    An attempt gets outputs only from its own head. If no attempt is waiting for a request, its head
+    is asked to cancel it.
     """
 
     def __init__(

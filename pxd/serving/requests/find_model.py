@@ -1,4 +1,4 @@
-"""Finds the model that a request means, among those that are loaded and those that are on disk."""
+"""Resolves a request's model name, among the loaded models and those on disk."""
 
 from collections.abc import Collection
 

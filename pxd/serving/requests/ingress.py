@@ -74,7 +74,7 @@ class ChatIngress:
     """Accepts the requests of this node's clients.
 
     `generate` either raises a `RequestError`, or returns a stream that a head has accepted. A
-    prompt is never truncated unasked, and a constraint is enforced or refused.
+    prompt is truncated only on request, and a constraint is either enforced or rejected.
     """
 
     def __init__(

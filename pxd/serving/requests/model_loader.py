@@ -1,6 +1,6 @@
-"""Has the models of this node's requests loaded, and keeps them loaded while these run.
+"""Gets models loaded for this node's requests, and keeps them loaded while the requests run.
 
-The node only says in its record what it needs. The leader decides: see `pxd.control.residency`.
+The node only publishes its demand in its record. The leader decides: see `pxd.control.residency`.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Turns output tokens into the text that its client sees, up to a stop string."""
+"""Turns output tokens into the text that the client sees, up to a stop string."""
 
 from collections import deque
 from collections.abc import Sequence

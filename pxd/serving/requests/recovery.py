@@ -4,9 +4,9 @@ The ingress keeps the prompt and the generated token ids. If a stage or the head
 changes, it submits both again and the client's stream continues.
 
 A recovery always gives a valid continuation: no token is lost, repeated or changed once it is sent,
-and penalties and grammars still apply. Sampling noise depends only on seed and position, so the
-later tokens are also those of an undisturbed run, unless rounding decides: the replay prefills what
-was decoded before, and prefill and decode round differently.
+and penalties and grammars still apply. Sampling noise depends only on seed and position, so later
+tokens also match an uninterrupted run, except where rounding tips a choice: the replay prefills
+what was decoded before, and prefill and decode round differently.
 """
 
 import contextlib
@@ -85,7 +85,7 @@ REPLAYING = f"{INTERRUPTED}, and resumes once the conversation has been read aga
 
 
 class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A checked and tokenised request: all that is the same in each attempt."""
+    """A validated, tokenized request: everything that stays the same across attempts."""
 
     model: ModelPlan
     vocabulary: Vocabulary

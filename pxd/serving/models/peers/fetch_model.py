@@ -41,8 +41,8 @@ ResultT = TypeVar("ResultT")
 
 
 class PeerFetcher:
-    """Fetches models from members. If equally many members have different files with the same time
-    of change, the leader's count. Requests on this node take priority."""
+    """Fetches models from members. If members' files differ and tie on count and modification time,
+    the leader's win. Requests on this node take priority."""
 
     def __init__(
         self,
