@@ -263,9 +263,8 @@ def lock_data_dir(path: Path) -> BinaryIO:
     except BlockingIOError as error:
         file.close()
         raise IdentityError(
-            f"a pxd daemon already runs with the data directory {path.parent}; "
-            "see `pxd status`, stop it with `pxd stop`, "
-            "or start a second node with its own --data-dir DIR"
+            f"a node is already running with the data directory {path.parent}; see `pxd status`, "
+            "stop it with `pxd stop`, or start a second node with its own --data-dir DIR"
         ) from error
     return file
 
@@ -364,7 +363,7 @@ def read_state(path: Path) -> NodeState:
     except FileNotFoundError:
         return NodeState()
     except DECODE_ERRORS as error:
-        raise IdentityError(f"{path} is damaged ({error}); delete it to start afresh") from error
+        raise IdentityError(f"{path} is damaged ({error}); delete it to start over") from error
 
 
 def write_state(path: Path, state: NodeState) -> None:

@@ -89,8 +89,8 @@ def memory_offer(settings: Settings, device: Device) -> int:
         return offer
     if device.kind == "metal":
         log.info(
-            "macOS lets the GPU use %.1f GiB, so no more is offered to models; "
-            "`sudo sysctl iogpu.wired_limit_mb=…` raises that until the next start of the machine",
+            "macOS lets the GPU use %.1f GiB, so no more is offered to models; `sudo sysctl "
+            "iogpu.wired_limit_mb=…` raises that until the next reboot",
             limit / (1 << 30),
         )
     return limit

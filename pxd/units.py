@@ -50,7 +50,7 @@ def parse_duration(text: str) -> float:
     part = rf"({_NUMBER}) ?([a-zµ]+) ?"
     parts = re.findall(part, written) if re.fullmatch(f"(?:{part}){{1,8}}", written) else []
     if not parts or any(unit not in _SECONDS for _, unit in parts):
-        raise ValueError(f"{text!r} is not a length of time such as 90s, 30m, 1h30m or 7d")
+        raise ValueError(f"{text!r} is not a duration such as 90s, 30m, 1h30m or 7d")
     return sum(float(count) * _SECONDS[unit] for count, unit in parts)
 
 

@@ -170,7 +170,7 @@ def test_one_daemon_per_data_directory(tmp_path: Path) -> None:
     with identity.lock_data_dir(path):
         second = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
         assert second.returncode == 1
-        assert "already runs" in second.stderr
+        assert "already running" in second.stderr
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
 
 

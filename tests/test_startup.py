@@ -69,7 +69,10 @@ def test_a_directory_that_became_read_only_is_still_locked(
         return real(path, flags, *more, **options)
 
     monkeypatch.setattr(os, "open", read_only)
-    with identity.lock_data_dir(path), pytest.raises(identity.IdentityError, match="already runs"):
+    with (
+        identity.lock_data_dir(path),
+        pytest.raises(identity.IdentityError, match="already running"),
+    ):
         identity.lock_data_dir(path)
     with pytest.raises(identity.IdentityError, match=r"Read-only file system; .*--data-dir"):
         identity.lock_data_dir(tmp_path / "new.lock")

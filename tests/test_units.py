@@ -18,7 +18,7 @@ def test_durations_mean_what_they_mean_to_go() -> None:
     times = {"0": 0, "90": 90, "1h30m": 5400, "1.5h": 5400, "250ms": 0.25, "2 days 1 min": 172860}
     assert {text: parse_duration(text) for text in times} == times
     for text in ("", "h", "-1m", "1h30", "2y", "nan", "9" * 400):
-        with pytest.raises(ValueError, match="not a length of time"):
+        with pytest.raises(ValueError, match="not a duration"):
             parse_duration(text)
 
 

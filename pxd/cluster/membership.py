@@ -4,7 +4,7 @@ It follows "SWIM: Scalable Weakly-consistent Infection-style Process Group Membe
 (Das, Gupta, Motivala 2002) and HashiCorp's memberlist, with three differences. Messages travel on
 ordered streams and may be large. Full synchronisation exchanges digests first. A node declares
 another one dead only on its own evidence: if a member reports a death, the node only suspects it,
-so that a healed partition does not kill members that can still refute it.
+so that a healed partition does not declare members dead that can still refute it.
 
 A node that was killed needs no time to refute. It is dead as soon as its connection has closed,
 its port refuses a new one, and a probe with the help of other members has failed.

@@ -324,7 +324,7 @@ def _log_event(event: GossipEvent) -> None:
 
 
 _IGNORED = {
-    "forged": "ignored an update from %s about %s with a false signature; later ones go unlogged",
+    "forged": "ignored an update from %s about %s with a bad signature; later ones are not logged",
     "full": "the cluster is at its size limit; ignored an update from %s about %s",
     "flood": "%s sends too many updates; ignored some about %s",
 }

@@ -86,7 +86,7 @@ async def _read_body(
     try:
         return decoder.decode(await stream.read(size))
     except DECODE_ERRORS as error:
-        raise StreamClosed(f"a message that makes no sense: {error}") from error
+        raise StreamClosed(f"an invalid message: {error}") from error
 
 
 def encode_message(value: object) -> bytes:

@@ -90,4 +90,4 @@ def _read_state(name: str, size: int, tensors: UnclaimedTensors) -> _State:
     try:
         return msgspec.json.decode(text, type=_State)
     except msgspec.DecodeError as error:
-        raise ModelError(f"{name} has unreadable quantisation metadata: {error}") from error
+        raise ModelError(f"{name} has unreadable quantization metadata: {error}") from error

@@ -195,7 +195,7 @@ def _offsets(tensors: Iterable[GgufTensor], alignment: int) -> list[int]:
 
 
 def _damaged(path: Path, why: str) -> ModelError:
-    return ModelError(f"{path} is damaged or incomplete ({why}); fetch it again")
+    return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
 
 
 @lru_cache(maxsize=8)
@@ -228,7 +228,7 @@ def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
         raise ValueError("it has a key or a tensor twice")
     alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
     if type(alignment) is not int or not 0 < alignment <= 1 << 20 or alignment.bit_count() != 1:
-        raise ValueError("its alignment is no power of two")
+        raise ValueError("its alignment is not a power of two")
     start, tensors = reader.position + -reader.position % alignment, {}
     offsets = _offsets(table.values(), alignment)
     for (name, tensor), offset in zip(table.items(), offsets, strict=False):

@@ -37,7 +37,7 @@ def _packing(settings: Mapping[str, Any]) -> tuple[str, int, int]:
     bits, group = FLOAT_MODES.get(mode, (settings.get("bits", 0), settings.get("group_size", 0)))
     affine = mode == "affine" and bits in MLX_BITS and group in MLX_GROUP_SIZES
     if not affine and mode not in FLOAT_MODES:
-        raise ModelError(f"MLX has no {mode} quantisation of {bits} bits in groups of {group}")
+        raise ModelError(f"MLX has no {mode} quantization of {bits} bits in groups of {group}")
     return mode, int(bits), int(group)
 
 
@@ -50,7 +50,7 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
     """Read transformers' `quantization_config`. Raises `ModelError` for what pxd cannot read."""
     method = method_of(settings)
     if method not in (*METHODS, "mxfp4"):
-        raise ModelError(f"it is quantised with {method}, which pxd cannot read")
+        raise ModelError(f"it is quantized with {method}, which pxd cannot read")
     if settings.get("transform_config"):
         raise ModelError("its weights are rotated, which needs code that pxd lacks")
     if method not in ("gptq", "awq"):
@@ -59,11 +59,15 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
     layout = settings.get("version", "gemm") if awq else settings.get("checkpoint_format", "gptq")
     layout = str(layout).lower()
     if layout not in (("gemm",) if awq else ("gptq", "gptq_v2")):
-        raise ModelError(f"it is quantised with {method} in the format {layout}, which pxd lacks")
+        raise ModelError(
+            f"it is quantized with {method} in the format {layout}, which pxd does not support"
+        )
     bits, group = settings.get("bits", settings.get("w_bit")), settings.get("group_size", 128)
     valid_group = isinstance(group, int) and (group > 0 or group == -1)
     if bits not in ((4,) if awq else GPTQ_BITS) or not valid_group:
-        raise ModelError(f"it is quantised to {bits} bits in groups of {group}, which pxd lacks")
+        raise ModelError(
+            f"it is quantized to {bits} bits in groups of {group}, which pxd does not support"
+        )
     return QuantConfig(method, group, zero_offset=int(layout == "gptq"))
 
 
@@ -79,4 +83,4 @@ def _block(settings: Mapping[str, Any]) -> tuple[int, int] | None:
             return None
         case [int(rows), int(columns)] if rows > 0 and columns > 0:
             return rows, columns
-    raise ModelError("config.json gives an invalid block size for quantised weights")
+    raise ModelError("config.json gives an invalid block size for quantized weights")

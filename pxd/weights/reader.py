@@ -20,7 +20,7 @@ def find_quantized(
         try:
             stored = _read(name, tensors, config)
         except (ValueError, IndexError, ArithmeticError) as error:  # wrong rank, or empty
-            raise ModelError(f"{name} is not quantised as config.json says") from error
+            raise ModelError(f"{name} is not quantized as config.json says") from error
         if stored is not None:
             plain = name.removesuffix("_packed").removesuffix("_blocks")
             found[plain.replace(".qweight", ".weight")] = stored

@@ -83,7 +83,7 @@ def data_offset(header: Mapping[str, TensorInfo], file_size: int) -> int:
 
 
 def _damaged(path: Path, why: str) -> ModelError:
-    return ModelError(f"{path} is damaged or incomplete ({why}); fetch it again")
+    return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
 
 
 def _decode(path: Path, data: bytes) -> dict[str, TensorInfo]:

@@ -61,4 +61,4 @@ class UnclaimedTensors(dict[str, Header]):
 def check(matches: bool, name: str) -> None:
     """Raises `ModelError` unless a tensor `matches` its format."""
     if not matches:
-        raise ModelError(f"{name} is not quantised as config.json says")
+        raise ModelError(f"{name} is not quantized as config.json says")

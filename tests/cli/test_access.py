@@ -47,7 +47,7 @@ def test_rotation_refused() -> None:
 def test_what_is_no_length_of_time() -> None:
     result = pxd("cluster-key", "rotate", "--grace=-1h")
     assert result.exit_code == 2
-    assert "--grace: '-1h' is not a length of time" in result.stderr
+    assert "--grace: '-1h' is not a duration" in result.stderr
 
 
 def test_kick_list_and_undo(server: LiveServer) -> None:

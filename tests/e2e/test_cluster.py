@@ -112,7 +112,7 @@ def test_seeded_sampling_is_the_same_everywhere(three: list[Daemon]) -> None:
 def test_a_second_daemon_on_the_same_data_directory_is_refused(three: list[Daemon]) -> None:
     second = three[0].pxd("start", "--no-mdns")
     assert second.returncode == 1
-    assert "already runs" in second.stderr
+    assert "already running" in second.stderr
     assert "Traceback" not in second.stderr
 
 

@@ -428,7 +428,7 @@ async def test_what_forgers_send_is_logged_once_and_ignored(
         b.network.cast("a", GOSSIP, forged)
     await trio.sleep(1)
     assert a.gossip.members["c"].record == c.gossip.record
-    (line,) = [r for r in caplog.records if "false signature" in r.message]
+    (line,) = [r for r in caplog.records if "bad signature" in r.message]
     assert line.levelno == logging.WARNING
     assert line.message.startswith("ignored an update from b about c")
 

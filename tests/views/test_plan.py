@@ -118,8 +118,8 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
         "  h100               691 tokens/s (+100%, 2 pipelines)",
         "  another like carl  346 tokens/s (no more than now)",
         "",
-        "These speeds are upper bounds from the machines'",
-        "specifications, not measurements. Real speeds can be several times lower.",
+        "These speeds are upper bounds from the machines' specifications, not",
+        "measurements. Real speeds can be several times lower.",
     ]
 
 

@@ -53,8 +53,8 @@ class CloneDetector:
             return False
         later = connection if connection.instance > session.instance else known
         log.warning(
-            "two nodes have the identity %s, at %s and %s, so one's data directory is a copy; the "
-            "one that was started later is asked to take a new identity",
+            "two nodes have the identity %s, at %s and %s, so one's data directory is a copy; "
+            "the one that started later will take a new identity",
             connection.peer,
             known.address,
             connection.address,

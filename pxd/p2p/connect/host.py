@@ -44,8 +44,8 @@ BYTES_PER_STRANGER = 256 * 1024
 CONNECTION_LIMIT = 1024
 
 _HUNG_UP = (
-    "too many connections from {} failed to prove the cluster key; most further ones are closed at "
-    "once for now. Look for a node there with an outdated ticket; it may also be an attack"
+    "too many connections from {} failed to prove the cluster key; most new ones are dropped "
+    "for now. Look for a node there with an outdated ticket; it may also be an attack"
 )
 
 
@@ -231,7 +231,8 @@ class Host:
             cause = cause_of(error)
             if isinstance(cause, ConnectionRefusedError):
                 message = (
-                    "nobody listens there (connection refused); is pxd running on that machine?"
+                    "nothing is listening there (connection refused); is pxd running on that "
+                    "machine?"
                 )
                 raise DialFailed("nobody", message) from error
             raise DialFailed("unreachable", str(cause)) from error
@@ -253,7 +254,7 @@ class Host:
             raise DialFailed("other-peer", "a different node answers there") from error
         except Exception as error:
             log.debug("the handshake with %s failed", route.address, exc_info=True)
-            raise DialFailed("not-pxd", "the program there does not act like pxd") from error
+            raise DialFailed("not-pxd", "the program there is not pxd") from error
         finally:
             if connection is None:
                 transport.reset()

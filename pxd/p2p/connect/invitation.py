@@ -96,14 +96,14 @@ class Invitation:
             await self._refuse(stream, caller)
         elif hmac.compare_digest(proof, _proof(key)):
             self._used_by = caller
-            log.warning("%s showed the code of `pxd invite` and gets the cluster's key", caller)
+            log.warning("%s sent a valid invitation code and received the cluster key", caller)
             sealed = ChaCha20Poly1305(key).encrypt(_ONLY_ONCE, self._ticket().encode(), None)
             await stream.write(_TICKET + len(sealed).to_bytes(2, "big") + sealed)
         else:
             self._wrong = (*self._wrong, caller)
             left = TRIES - len(self._wrong)
-            after = f"after {left} more the code is void" if left else "the code is void now"
-            log.warning("refused %s, which showed a wrong code; %s", caller, after)
+            after = f"after {left} more the code is invalid" if left else "the code is now invalid"
+            log.warning("refused %s, which sent a wrong code; %s", caller, after)
             await stream.write(b"w")
 
     async def _refuse(self, stream: Transport, caller: str) -> None:

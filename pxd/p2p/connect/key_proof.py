@@ -156,11 +156,11 @@ class KeyProof:
             await stream.write(bytes([len(keys)]) + macs)
             word = bytes(await stream.read(_WORD_BYTES))
             if word != _OK:
-                nonsense = ("protocol", "its answer to the key proof makes no sense")
+                nonsense = ("protocol", "its reply to the key proof is invalid")
                 raise ProofFailed(*_HEARD.get(word, nonsense))
             mac = bytes(await stream.read(MAC_BYTES))
         except StreamClosed as error:
-            raise ProofFailed("protocol", f"it broke off the key proof ({error})") from error
+            raise ProofFailed("protocol", f"it aborted the key proof ({error})") from error
         if exchange.prover([mac], keys, "listener") is None:
             raise ProofFailed("wrong-key", "it does not hold this cluster's key")
         return theirs.instance
@@ -190,7 +190,7 @@ class KeyProof:
             on_proved()
             await stream.write(_OK + exchange.mac(key, "listener"))
         except StreamClosed as error:
-            raise ProofFailed("protocol", f"it broke off the key proof ({error})") from error
+            raise ProofFailed("protocol", f"it aborted the key proof ({error})") from error
         return theirs.instance
 
     def _judge(

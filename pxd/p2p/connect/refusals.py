@@ -17,8 +17,8 @@ QUIET_SECONDS = 600.0
 log = logging.getLogger("pxd.p2p")
 
 _FRESH_KEY = (
-    "if it is meant to join, run `pxd invite` on a member, and `pxd join CODE` on the other one; "
-    "`pxd doctor` looks closer"
+    "if it is meant to join, run `pxd invite` on a member, and `pxd join CODE` on the other "
+    "one; `pxd doctor` has details"
 )
 REMEDIES = {
     "wrong-key": _FRESH_KEY,

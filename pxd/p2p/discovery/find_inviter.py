@@ -20,11 +20,11 @@ AFTER_REFUSAL_S = 3.0
 """How long to go on searching once a machine has refused the code."""
 CONNECT_S, REPLY_S = 3.0, 5.0
 
-_NEW = "`pxd invite` there makes a new one"
+_NEW = "`pxd invite` there creates a new one"
 _REASONS: dict[Reason, str] = {
-    "wrong": "{} does not accept the code. Look at it again: three wrong ones make it void",
+    "wrong": "{} does not accept the code. Check it: three wrong attempts invalidate it",
     "used": f"another machine has used the code of {{}}; {_NEW}",
-    "void": f"{{}} was shown three wrong codes, so its own is void; {_NEW}",
+    "void": f"{{}} received three wrong codes, so its code is no longer valid; {_NEW}",
     "expired": f"the code of {{}} has expired; {_NEW}",
 }
 """What matters most to a person comes first. {} is the machine that refused."""

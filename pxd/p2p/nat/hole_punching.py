@@ -39,9 +39,8 @@ MAX_DELAY = 600.0
 """The maximum pause, in seconds, between attempts to replace a relay. Pauses double up to this."""
 
 _STAYS = (
-    "no direct connection with %s can be made, neither directly nor by hole punching; "
-    "%s passes everything on, which costs speed. To do without, let the listen port of one of the "
-    "two nodes through"
+    "no direct connection with %s can be made, neither directly nor by hole punching; %s relays "
+    "all traffic, which is slower. To avoid that, open the listen port of one of the two nodes"
 )
 
 _Host = Annotated[str, msgspec.Meta(max_length=64, pattern=r"^[^%]*$")]

@@ -41,8 +41,8 @@ SEPARATOR = "/p2p-circuit/p2p/"
 
 Outcome = Literal["connected", "full", "denied", "silent", "unknown"]
 _REFUSALS: dict[Outcome, str] = {
-    "full": "passes on as many connections as it may",
-    "denied": "does not pass this one on",
+    "full": "is relaying as many connections as it can",
+    "denied": "does not relay this connection",
     "silent": "got no answer from there",
     "unknown": "is not connected with it",
 }
@@ -98,7 +98,7 @@ class RelayClient:
         try:
             stream = await relay.open_stream(HOP)
         except StreamClosed as error:
-            raise DialFailed("unreachable", "it does not pass traffic on") from error
+            raise DialFailed("unreachable", "it does not relay traffic") from error
         outcome: Outcome = "silent"
         try:
             # The relay itself has this long to reach the other end.

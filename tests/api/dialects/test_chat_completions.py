@@ -315,7 +315,7 @@ def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> N
 
 def test_an_output_that_breaks_off_is_a_failure(server: LiveServer, client: openai.OpenAI) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1)])
-    with pytest.raises(openai.InternalServerError, match="broke off"):
+    with pytest.raises(openai.InternalServerError, match="ended unexpectedly"):
         client.chat.completions.create(model="demo", messages=HELLO)
 
 

@@ -51,7 +51,7 @@ async def test_a_code_lets_one_machine_in_and_members_connect_as_ever(
     assert await show(code, port_of(a)) == TICKET
     assert a.invited().used_by == "127.0.0.1"
     assert await show(code, port_of(a)) == "used"
-    assert "127.0.0.1 showed the code" in caplog.text
+    assert "127.0.0.1 sent a valid invitation code" in caplog.text
     await nodes.start(a)
 
 
@@ -64,7 +64,7 @@ async def test_the_third_wrong_code_ends_it(nodes: Nodes, caplog: pytest.LogCapt
         assert await show(wrong(code), port_of(a)) == "wrong"
     assert a.invited().state == "void"
     assert await show(code, port_of(a)) == "void"
-    assert "the code is void now" in caplog.text
+    assert "the code is now invalid" in caplog.text
 
 
 async def test_a_code_expires(

@@ -69,7 +69,7 @@ async def test_nobody_is_passed_on_by_a_member_that_was_not_started_as_a_relay(
     middle = await nodes.start()
     a, b = await nodes.start(middle), await nodes.start(middle)
     a.use_relays(frozenset({middle.peer_id}))
-    with pytest.raises(PeerUnreachable, match="does not pass traffic on"):
+    with pytest.raises(PeerUnreachable, match="does not relay traffic"):
         await a.call(b.peer_id, ECHO, Text("?"), timeout=10)
 
 
@@ -193,7 +193,7 @@ async def test_a_banned_member_is_passed_on_by_nobody(star: Star) -> None:
     await b.shut_out(frozenset({c.peer_id}))
     with pytest.raises(PeerUnreachable):
         await c.call(b.peer_id, ECHO, Text("hi"), timeout=10)
-    with pytest.raises(DialFailed, match="does not pass this one on"):
+    with pytest.raises(DialFailed, match="does not relay this connection"):
         await c._relay_client.dial(link(c, star.middle), b.peer_id)
 
 
