@@ -356,7 +356,7 @@ async def test_nodes_that_fetch_give_on_what_they_have(
         await cluster.nodes["ben"].fetch(1, 3)
         cluster.hub.cut("anna")
         check(await cluster.nodes["carl"].fetch(2, 3), source, 2, 3)
-        with pytest.raises(ModelError, match=r"sends model\.embed_tokens\.weight"):
+        with pytest.raises(ModelError, match=r"can send model\.embed_tokens\.weight"):
             await cluster.nodes["carl"].fetch(0, 1)
 
 
