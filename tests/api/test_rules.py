@@ -13,7 +13,8 @@ from scripts.fault_injection.attacks import attacks
 from .fakes import TOKEN, FakeDaemon
 
 ROUTES = create_app(FakeDaemon(), page_routes).routes
-OPEN = {"/health", "/page/enter", *(f"/page/{file.name}" for file in STATIC.iterdir())}
+OPEN = {"/health", "/page/enter", "/docs", "/docs/{topic}"}
+OPEN |= {f"/page/{file.name}" for file in STATIC.iterdir()}
 OWNER = {"X-Pxd-Control": TOKEN}
 
 

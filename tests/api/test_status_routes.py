@@ -173,6 +173,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/resume"),
     ("POST", "/cluster/models/use"),
     ("POST", "/cluster/models/stop"),
+    ("POST", "/cluster/models/unpin"),
     ("POST", "/cluster/models/add"),
     ("POST", "/cluster/models/remove"),
     ("POST", "/cluster/models/search"),

@@ -18,7 +18,9 @@ def byte_level() -> Tokenizer:
     """Every byte is a token, as are a few longer pieces."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     pieces = [*alphabet, "Ġthe", "Ġ.", "Hello", "ĠĠ", "âĤ", "¬"]
-    tokenizer = Tokenizer(models.WordLevel({p: i for i, p in enumerate(dict.fromkeys(pieces))}))
+    tokenizer = Tokenizer(
+        models.WordLevel({p: i for i, p in enumerate(dict.fromkeys(pieces))}, "?")
+    )
     tokenizer.decoder = decoders.ByteLevel()
     return tokenizer
 

@@ -86,7 +86,7 @@ def test_no_byte_travels_that_a_stage_does_not_need(three: list[Daemon], model: 
     }
     for stage in chain:
         [daemon] = [each for each in three if each.name == names[stage["node"]]]
-        moved = [int(count) for count in re.findall(r"of tiny; (\d+) transferred", daemon.log)]
+        moved = [int(count) for count in re.findall(r"of acme/tiny; (\d+) transferred", daemon.log)]
         if daemon.name == "ben":
             assert moved == []
             continue
@@ -96,12 +96,12 @@ def test_no_byte_travels_that_a_stage_does_not_need(three: list[Daemon], model: 
 
 def test_the_list_shows_who_has_files(three: list[Daemon]) -> None:
     listed = json.loads(three[2].pxd("list", "--json").stdout)
-    assert {name: "tiny" in files for name, files in listed["files"].items()} == dict.fromkeys(
+    assert {name: MODEL in files for name, files in listed["files"].items()} == dict.fromkeys(
         NAMES, True
     )
     refused = three[2].pxd("rm", MODEL)
     assert refused.returncode == 1
-    assert "`pxd stop tiny` first" in refused.stderr
+    assert "`pxd stop acme/tiny` first" in refused.stderr
 
 
 def test_an_adapter_answers_like_the_model_that_mlx_lm_fuses(

@@ -100,6 +100,10 @@ class ScriptedExecutor(ArithmeticExecutor):
         script.computed += sum(row.count for row in step.rows)
         tokens = []
         for item in result.tokens:
+            if tokens and step.token_ids and tokens[-1].token != step.token_ids[len(tokens)]:
+                # A draft token is rejected. Only a step's single row has any.
+                script.computed -= len(result.tokens) - len(tokens)
+                break
             script.prompt = script.prompt or item.position
             place = item.position - script.prompt
             if place == script.hangs_at:

@@ -15,6 +15,7 @@ from pxd.serving.status.view import model_views
 from tests.control.leader import description
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
+from tests.serving.pipeline.test_speculation import let
 from tests.serving.requests.http_harness import serving
 from tests.serving.test_serving import ask, expected, prompt
 
@@ -153,6 +154,7 @@ async def test_an_answer_goes_on_wherever_its_tokens_so_far_fit(
     async with cluster_with(a=4096, b=128).running() as cluster:
         await cluster.ready(cluster.publish("a"))
         cluster.nodes["a"].pace = 0.1
+        let(cluster.nodes["a"], "off")
         cluster.nodes["b"].executor_type = SlowToLoad
         ingress, text, tokens = cluster.nodes["ingress"].ingress, "", 0
         async with await ingress.generate("sums", prompt(QUESTION), Generation()) as answer:
