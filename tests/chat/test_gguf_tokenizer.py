@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from gguf import GGUFWriter
-from pxd.chat.shared_vocabulary import shares_vocabulary
 from sentencepiece import SentencePieceProcessor, SentencePieceTrainer
 
 from pxd.chat import gguf_tokenizer
@@ -41,7 +40,6 @@ def test_llama_cpp_runs_a_tokenizer_that_pxd_does_not_know(tmp_path: Path) -> No
     pytest.importorskip("llama_cpp")
     known = model(tmp_path / "known")
     other = directory_of(split_gguf(write_gguf(tmp_path / "b.gguf", pre="poro-chat"), 2), tmp_path)
-    assert shares_vocabulary(known, other)
     ours, theirs = ChatTokenizer.load(known), ChatTokenizer.load(other)
     # Grammars and detokenising need nothing else.
     assert theirs.vocabulary == ours.vocabulary

@@ -1,13 +1,12 @@
 """Steps as tests run them: on a worker process whose result is waited for, and from a scheduler."""
 
-import numpy as np
 import trio
 
 from pxd.engine.batch import PlannedStep
 from pxd.executors.protocol import StepOutput, StepResult
 from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker_process import WorkerExecutor
-from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step, Tensor
+from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step
 
 
 async def run_step(
@@ -31,20 +30,7 @@ async def run_step(
 
 def wire_step(planned: PlannedStep, session: int) -> tuple[Step, bytes]:
     """A scheduler's step as the first stage of pipeline "p" gets it."""
-    tokens = np.array(planned.tokens, "<i4")
-    step = Step(
-        pipeline="p",
-        session=session,
-        step=planned.number,
-        rows=planned.rows,
-        tensor=Tensor("i32", tokens.shape),
-        new_requests=planned.new_requests,
-        new_blocks=planned.new_blocks,
-        releases=planned.releases,
-        store=planned.store,
-        load=planned.load,
-    )
-    return step, tokens.tobytes()
+    return planned.frame("p", session)
 
 
 def sampled_tokens(planned: PlannedStep, sampled: StepOutput) -> list[SampledToken]:
@@ -52,4 +38,5 @@ def sampled_tokens(planned: PlannedStep, sampled: StepOutput) -> list[SampledTok
     return [
         SampledToken(request, position, token)  # type: ignore[arg-type]
         for (request, position), token in zip(sample_positions(planned.rows), sampled, strict=True)
+        if token is not None
     ]

@@ -143,7 +143,7 @@ def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
     empty = ModelPlan(name="m", spec=spec(layers=20, context=model.context))
     [made] = plan_beside([PlanRequest(empty, basis, grouping=GroupingGoal())], Reservations())
     usable = Reservations({each.id: each.memory for each in offers})
-    [made] = divide_kv([made], usable, Reservations())
+    [made] = divide_kv([made], usable)
     assert any(stage.other_ranks for line in made.pipelines for stage in line.stages)
     assert all_reservations([made], whole_cache=True) <= usable
     assert flaw(Plan(Epoch(1, "n0", 1), (made,))) == ""

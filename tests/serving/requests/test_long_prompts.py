@@ -75,6 +75,7 @@ class EngineExecutor(ArithmeticExecutor):
         tokens = tuple(
             SampledToken(request, position, token)  # type: ignore[arg-type]
             for (request, position), token in zip(sample_positions(step.rows), drawn, strict=True)
+            if token is not None
         )
         return Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
 
