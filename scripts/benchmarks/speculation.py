@@ -64,7 +64,7 @@ def speculation(
 def _edits() -> dict[str, str]:
     return {
         f"edit {each.__name__}": f"```python\n{inspect.getsource(each)}```\n\nWrite this function "
-        f"out again in full, with its docstring and comments. Only change its name to `convert`."
+        f"out again exactly as it is, but rename it to `convert`."
         for each in EDITED
     }
 
