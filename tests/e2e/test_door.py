@@ -62,8 +62,7 @@ def test_too_little_capacity_says_what_is_missing(three: list[Daemon]) -> None:
         )
         [model] = status["models"]
         assert model["state"] == "no_memory"
-        assert "GiB" in model["reason"]
-        assert "missing" in model["reason"]
+        assert "GiB short" in model["reason"]
         response = daemon.chat("What is 17 + 25?")
         assert response.status_code == 503
         assert int(response.headers["retry-after"]) > 0

@@ -62,7 +62,8 @@ def test_the_template_for_tools_is_used_and_copied(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "words"), [({"a": "x", "b": "y"}, "a, b, but none called default"), (7, "no text")]
+    ("value", "words"),
+    [({"a": "x", "b": "y"}, "a, b, but none called default"), (7, "not a string")],
 )
 def test_no_plain_template_replaces_an_unusable_one(tmp_path: Path, value: Any, words: str) -> None:
     with pytest.raises(ModelError, match=words):
