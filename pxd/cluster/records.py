@@ -56,7 +56,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum bytes of `memory` that the system lets the device use; 0 for no limit."""
     executors: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
     """llama.cpp, then those for safetensors, the preferred one first. The last one has measured the
-    device."""
+    device, except that llama.cpp measures a CPU instead of MLX."""
     overhead: Count = 0
     """The bytes of `memory` that an executor takes beside its model: its process, or on a GPU with
     memory of its own its context."""

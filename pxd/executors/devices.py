@@ -219,6 +219,9 @@ def _with_llama_cpp(device: Device, seen: Sequence[Device]) -> Device:
         is_as_large = math.isclose(other.memory, device.memory, rel_tol=0.1)
         is_alike = other.kind == device.kind or (device.gpu is not None and is_as_large)
         if other.gpu == device.gpu and is_alike:
+            if device.kind == "cpu" and device.executors == ("mlx",):
+                # MLX uses a fraction of a CPU's speed, so such a node is there to run GGUF.
+                device = replace(device, tflops=other.tflops, bandwidth=other.bandwidth)
             kinds = (LLAMA_CPP, *device.executors)
             return replace(device, executors=kinds, gguf_overhead=other.overhead)
     return device

@@ -160,6 +160,12 @@ async def test_llama_cpp_has_the_devices_that_its_build_can_use(
     assert all(device.gguf_overhead == 7 for device in offered if device.kind == "cpu")
 
 
+async def test_a_cpu_without_pytorch_has_the_speed_of_llama_cpp(box: Box) -> None:
+    box.kinds, box.maker, box.gpus = ("mlx", "llama.cpp"), "", {}
+    [cpu] = await measure_devices(box.settings())
+    assert (cpu.executors, cpu.tflops) == (("llama.cpp", "mlx"), 1)
+
+
 def test_a_gpu_offers_what_its_driver_says_is_free(
     box: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
