@@ -376,9 +376,9 @@ def _hub_errors(name: str) -> Iterator[None]:
                 f"Hugging Face responded with HTTP status {cause.response.status_code} for "
                 f"{name}: check HF_TOKEN and any proxy or mirror, or try again later"
             ) from error
+        why = without_secrets(cause) if isinstance(cause, Exception) else "HF_HUB_OFFLINE is set"
         raise ModelError(
-            f"{name} is not complete in the local cache and Hugging Face cannot be reached: "
-            "connect this machine (and unset HF_HUB_OFFLINE), or name a local directory instead"
+            f"{name} is not downloaded, and Hugging Face cannot be reached ({why})"
         ) from error
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -254,7 +254,7 @@ def test_what_the_hub_refuses_is_explained(
 
 def test_an_unreachable_hub_is_explained(hub: Hub, tmp_path: Path) -> None:
     answer, _ = fetch(hub, tmp_path / "home", "acme/sharded", endpoint="http://127.0.0.1:9")
-    assert re.search("ModelError: .*cannot be reached", answer)
+    assert re.search("ModelError: .*cannot be reached .*Connection refused", answer)
 
 
 def test_a_full_disk_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
