@@ -178,7 +178,7 @@ def main() -> None:
     # The daemon needs only tokenizers; models run in processes of their own.
     without_torch()
     try:
-        app()
+        app(prog_name="pxd")
     finally:
         try:
             print(end="", flush=True)

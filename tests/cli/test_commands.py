@@ -215,6 +215,10 @@ def test_every_command_has_help_with_examples(name: str) -> None:
     assert f"pxd {name}" in result.stdout.replace("\N{NO-BREAK SPACE}", " ")
 
 
+def test_help_names_pxd_even_if_python_runs_it_as_a_module() -> None:
+    assert "Usage: pxd ps" in run("ps", "--help").stdout
+
+
 def test_no_command_is_a_question_for_help() -> None:
     commands = typer.main.get_group(app).commands
     listed = re.findall(r"^  ([a-z][a-z-]+)  ", pxd().output, re.MULTILINE)
