@@ -188,9 +188,9 @@ def add(backend: str, *, portable: bool) -> None:
     with (cache / "lock").open("w") as lock, TemporaryDirectory() as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)
         # An own build is there only if the index's was no use.
-        for origin in (
-            ("built", "fetched") if any(cache.glob("built/*.whl")) else ("fetched", "built")
-        ):
+        origins = ("built", "fetched") if any(cache.glob("built/*.whl")) else ("fetched", "built")
+        # The index's wheels may need libraries that other machines lack, such as OpenMP's.
+        for origin in ("built",) if portable else origins:
             try:
                 if (wheel := next(cache.glob(f"{origin}/*.whl"), None)) is None:
                     (directory := Path(scratch, origin)).mkdir()

@@ -89,6 +89,12 @@ def test_without_the_index_it_is_built_once_for_each_backend(
     assert ["-DGGML_CUDA=ON" in each for each in machine.builds] == [False, True]
 
 
+def test_a_portable_wheel_is_always_built(machine: Machine) -> None:
+    machine.publish("index/cpu", [WHEEL], "cpu")
+    assert (script.main(["--portable"]), machine.installed) == (0, "built")
+    assert "-DGGML_OPENMP=OFF" in machine.builds[0]
+
+
 def test_a_source_with_another_hash_is_not_built(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -88,3 +88,14 @@ def test_a_file_for_other_machines_says_so(
     result = run(file, "version", env=environment)
     assert result.returncode == 1
     assert "this is Linux riscv64" in result.stderr
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="AVX2 is an x86 extension")
+def test_a_cpu_without_avx2_is_refused(
+    file: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    assert run(file, "version", env=environment).returncode == 0
+    (tmp_path / "bin/grep").symlink_to("/bin/false")
+    result = run(file, "version", env=environment)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "needs a CPU with AVX2" in result.stderr

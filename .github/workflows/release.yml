@@ -9,7 +9,8 @@ jobs:
   build:
     strategy:
       matrix:
-        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
+        # llama.cpp needs the glibc that it was built with, so build on the oldest that pxd supports.
+        system: [ubuntu-22.04, ubuntu-22.04-arm, macos-15]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     steps:
