@@ -34,6 +34,8 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
     details = tuple(f"{kind}: {_why_not(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
     speed = device_speed(device.tflops, device.bandwidth)
+    if device.kind == "cpu" and device.executors == (LLAMA_CPP, "mlx"):
+        speed = "slowly, so prefer GGUF models"
     text = f"{device.executors[-1]} works on {where} ({speed})"
     if failure and device.kind != "cpu":
         text = f"{device.executors[-1]} can no longer use {where}"

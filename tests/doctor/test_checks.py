@@ -372,3 +372,8 @@ def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [formats.seconds(s) for s in (0.003, 0.4, 12, 200, 9e3, 2e5)] == [
         "3 ms", "0.4 s", "12 s", "3 min", "2 h", "2 days"]  # fmt: skip
     assert [formats.gib(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]
+
+
+def test_mlx_on_a_cpu_is_not_credited_with_the_speed_of_llama_cpp() -> None:
+    [finding] = executor_check.executors(Device(tflops=0.5, executors=("llama.cpp", "mlx")))
+    assert finding.text == "mlx works on cpu (slowly, so prefer GGUF models)"
