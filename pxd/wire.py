@@ -553,7 +553,7 @@ FailureCode = Literal[
 ]
 
 _CAUSES = {
-    "executor-failed": "an executor failed: ",
+    "executor-failed": "an engine failed: ",
     "out-of-memory": "out of memory: ",
     "not-finite": "the model computed NaN or infinity: ",
 }

@@ -66,7 +66,7 @@ def models(facts: Facts) -> list[Finding]:
             layers = layer_range(stage.start, stage.end)
             text = f"layers {layers} of {stage.model} here: {stage.state}"
             text += f" ({stage.reason})" if stage.reason else ""
-            remedy = "the node's log on this machine has the executor's last output"
+            remedy = "the node's log on this machine has the engine's last output"
             make = findings.problem if stage.state == "failed" else findings.warning
             found.append(make("model", text, remedy))
     return found

@@ -14,7 +14,7 @@ from pxd.units import layer_range
 from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
 
-ENDPOINT = findings.ok("executor", "none is needed: with `--memory 0` this node runs no models")
+ENDPOINT = findings.ok("engine", "none is needed: with `--memory 0` this node runs no models")
 
 
 def _why_not(kind: str) -> str:
@@ -27,9 +27,9 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
     """`device` is the result of the daemon's measurement. `failure` says why there is none, why it
     is no GPU, or why that GPU no longer works. `gpu` is the maker of this machine's GPU."""
     if device is None or not device.executors:
-        text = f"no executor works on this machine: {failure or 'it has not been measured'}"
+        text = f"no engine works on this machine: {failure or 'it has not been measured'}"
         remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` shows more"
-        return [findings.problem("executor", text, remedy)]
+        return [findings.problem("engine", text, remedy)]
     others = (kind for kind in KINDS if kind not in (*device.executors, LLAMA_CPP))
     details = tuple(f"{kind}: {_why_not(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
@@ -39,23 +39,23 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
     text = f"{device.executors[-1]} works on {where} ({speed})"
     if failure and device.kind != "cpu":
         text = f"{device.executors[-1]} can no longer use {where}"
-        return [findings.problem("executor", text, failure)]
+        return [findings.problem("engine", text, failure)]
     if failure:
-        return [findings.warning("executor", f"{text}, not on a GPU", failure, details)]
+        return [findings.warning("engine", f"{text}, not on a GPU", failure, details)]
     if device.kind == "cpu" and gpu:
         why, remedy = explain_unused(gpu)
         text += f", not on the {gpu} GPU: {why}"
-        return [findings.warning("executor", text, remedy, details)]
+        return [findings.warning("engine", text, remedy, details)]
     preferred = [_preferred(kind) for kind in device.executors_of(gguf=False)[:-1]]
-    return [findings.ok("executor", text, "", details), *preferred]
+    return [findings.ok("engine", text, "", details), *preferred]
 
 
 def _preferred(kind: str) -> Finding:
     try:
         python_for(kind)
     except ExecutorError as error:
-        return findings.warning("executor", f"{kind} is not used", str(error))
-    return findings.ok("executor", f"{kind} is installed, and is tried first for each model")
+        return findings.warning("engine", f"{kind} is not used", str(error))
+    return findings.ok("engine", f"{kind} is installed, and is tried first for each model")
 
 
 def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
@@ -67,14 +67,14 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
     seen = [name for name, device in names.items() if device.runs(gguf=True)]
     if not seen:
         why = "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
-        return [findings.warning("executor", f"llama.cpp {why}, so GGUF cannot run", ADD_LLAMA_CPP)]
+        return [findings.warning("engine", f"llama.cpp {why}, so GGUF cannot run", ADD_LLAMA_CPP)]
     text = f"llama.cpp runs GGUF models on {', '.join(seen)}"
     unseen = [name for name in names if name not in seen]
     if gpu and all(device.kind == "cpu" for device in devices):
         unseen.append(f"the {gpu} GPU")
     if unseen:
-        return [findings.warning("executor", f"{text}, not on {', '.join(unseen)}", ADD_LLAMA_CPP)]
-    return [findings.ok("executor", text)]
+        return [findings.warning("engine", f"{text}, not on {', '.join(unseen)}", ADD_LLAMA_CPP)]
+    return [findings.ok("engine", text)]
 
 
 def images(device: Device | None) -> list[Finding]:
@@ -82,7 +82,7 @@ def images(device: Device | None) -> list[Finding]:
     remedy = "add it with `scripts/install vlm`, then `pxd restart`"
     return [
         findings.warning(
-            "executor", f"{kind} lacks {missing}, so models here cannot see images", remedy
+            "engine", f"{kind} lacks {missing}, so models here cannot see images", remedy
         )
         for kind in (device.executors if device else ())
         if (missing := missing_for_images(kind))
@@ -93,7 +93,7 @@ def downgrades(record: NodeRecord) -> list[Finding]:
     """Name the models that this node's preferred executor should run, but does not."""
     remedy = "`pxd logs` has details; `pxd restart` tries again"
     return [
-        findings.warning("executor", f"{each.model} avoids {each.reason}", remedy)
+        findings.warning("engine", f"{each.model} avoids {each.reason}", remedy)
         for each in record.downgrades
     ]
 

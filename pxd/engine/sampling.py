@@ -130,7 +130,7 @@ class Pooler:
     def vector(self) -> bytes:
         """The result, as `pxd.wire.Vector`. Raises `ConstraintError`."""
         if self._pooled is None:
-            raise ConstraintError("this model's last executor cannot compute embeddings")
+            raise ConstraintError("this model's last engine cannot compute embeddings")
         power = 0.5 if self._pooling == "mean_sqrt_len_tokens" else 1.0
         vector = (self._pooled / (self._weights**power or 1.0)).astype("<f4")
         if not np.isfinite(vector).all():

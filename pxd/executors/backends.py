@@ -88,10 +88,10 @@ class Backend:
                 without_compiler()
             return getattr(import_quickly(f"{KINDS[self.kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
-            raise ExecutorError(f"the {self.kind} executor cannot be used here: {error}") from error
+            raise ExecutorError(f"the {self.kind} engine cannot be used here: {error}") from error
 
 
 def check_kind(kind: str) -> None:
     """Raises `ExecutorError` for an unknown kind."""
     if kind not in KINDS:
-        raise ExecutorError(f"unknown executor kind {kind!r}; choose from {', '.join(KINDS)}")
+        raise ExecutorError(f"unknown engine {kind!r}; choose from {', '.join(KINDS)}")

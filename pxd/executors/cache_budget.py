@@ -34,7 +34,7 @@ class CacheBudget:
         """See `Engine.resize`. `in_use` is from the latest step."""
         sizes = self._cache.spec.sizes
         if sizes is None and kv_bytes < self._loaded_bytes:
-            raise ExecutorError("this executor cannot shrink its KV cache")
+            raise ExecutorError("this engine cannot shrink its KV cache")
         if sizes is not None and kv_bytes:
             if not sizes.num_blocks(kv_bytes):
                 raise ExecutorError(f"{kv_bytes} bytes are too few for its KV cache")

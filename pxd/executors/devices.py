@@ -125,7 +125,7 @@ async def measure_devices(
         devices, problems = await _for_both_formats(settings, named)
     except (ExecutorError, ExecutorDied) as error:
         where = f"with --devices {settings.devices}" if named else "on this machine"
-        raise StartupError(f"no executor works {where}: {error}") from error
+        raise StartupError(f"no engine works {where}: {error}") from error
     if not named:
         problems = problems or _gone(settings, devices)
     for problem in problems:

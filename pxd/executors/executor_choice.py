@@ -83,7 +83,7 @@ async def choose_executor(
     if wanted != "auto":
         if wanted not in kinds and not is_installed(wanted):
             raise ExecutorError(
-                f"the {wanted} executor is not installed; `scripts/install {wanted}` adds it"
+                f"the {wanted} engine is not installed; `scripts/install {wanted}` adds it"
             )
         kinds = (wanted,)
     elif sys.platform == "darwin" and "mlx" in kinds:

@@ -47,5 +47,5 @@ def _difference(own: ModelDescription, other: ModelDescription) -> str:
     if own.context < other.context:
         return f"it allows only {own.context:,} tokens of context"
     if own.layers != other.layers or (own.splits and own.hidden_size != other.hidden_size):
-        return "its stages are incompatible with those of other executors"
+        return "its stages are incompatible with those of other engines"
     return ""

@@ -53,7 +53,7 @@ class PagedKVCache(ABC):
         raise NotImplementedError
 
     def block_format(self) -> BlockFormat:
-        raise CannotOffload("this executor does not support it")
+        raise CannotOffload("this engine does not support it")
 
     def read_blocks(self, blocks: Sequence[int]) -> Sequence[Buffer]:
         """A copy of the bytes of each block."""

@@ -236,7 +236,7 @@ class Worker:
 
     def _encode_image(self, command: EncodeImageInputs, body: Buffer) -> None:
         if self._images is None:
-            self._frames.send(ImageEncoded(failure="its executor has no vision encoder loaded"))
+            self._frames.send(ImageEncoded(failure="its engine has no vision encoder loaded"))
         else:
             self._images.submit(command, body)
 

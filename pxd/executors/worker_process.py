@@ -188,7 +188,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self,
         command: Sequence[str],
         *,
-        label: str = "executor",
+        label: str = "engine",
         environment: Mapping[str, str] | None = None,
         directory: Path | None = None,
         reply_timeout: float = REPLY_TIMEOUT_S,
@@ -576,7 +576,7 @@ def open_executor(
     directory = scratch.name_directory(scratch_root)
     return WorkerExecutor(
         command,
-        label=f"{kind} executor",
+        label=f"{kind} engine",
         environment={**variables, **environment, scratch.VARIABLE: str(directory)},
         directory=directory,
         watchdog=watchdog,

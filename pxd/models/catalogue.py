@@ -228,7 +228,7 @@ def other_files(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
         if any(called(source, {model: model}) for source in sources):
             for other in entry.repositories if is_gguf else entry.gguf:
                 if other.runs_on(node) or other.is_gguf:
-                    return f"`pxd pull {other.id}` gets it for another executor"
+                    return f"`pxd pull {other.id}` gets it for another engine"
     if is_gguf:
-        return "`pxd pull OWNER/REPO` with its safetensors gets it for another executor"
-    return "`pxd pull OWNER/REPO:Q4_K_M` with a GGUF of it gets it for another executor"
+        return "`pxd pull OWNER/REPO` with its safetensors gets it for another engine"
+    return "`pxd pull OWNER/REPO:Q4_K_M` with a GGUF of it gets it for another engine"

@@ -138,7 +138,7 @@ class Sharding(msgspec.Struct, frozen=True, kw_only=True):
     refusal: Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)] = ""
 
 
-NO_SHARDING = Sharding(refusal="its executor cannot shard it")
+NO_SHARDING = Sharding(refusal="its engine cannot shard it")
 
 Shardings = Annotated[
     tuple[tuple[Annotated[str, msgspec.Meta(max_length=32)], Sharding], ...],

@@ -41,6 +41,6 @@ def _reason(node: str, report: StageReport) -> str:
     if failure := {path.name: path.reason for path in report.fast_paths}.get(VISION_ENCODER):
         return f"{node} cannot load its vision encoder ({failure})"
     return (
-        f"the executor on {node} does not support images; start that machine with another "
+        f"the engine on {node} does not support images; start that machine with another "
         "`--executor`"
     )

@@ -90,8 +90,8 @@ def unsupported(support: Iterable[Support], members: Members) -> list[str]:
 
 def _problem(support: Support) -> str:
     if support.problem == "other-cuts" and not support.detail:
-        return "its executor cannot split the model at the same layers as the other nodes"
-    return support.detail or "its executor does not support the model"
+        return "its engine cannot split the model at the same layers as the other nodes"
+    return support.detail or "its engine does not support the model"
 
 
 def _stage(stage: StageStatus) -> str:

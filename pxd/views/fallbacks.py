@@ -7,8 +7,8 @@ _CAUSES: dict[FailureCause, str] = {
     "trial": "loading failed with it enabled",
     "load": "loading failed",
     "steps": "steps kept failing",
-    "crash": "its executor kept crashing",
-    "hang": "its executor kept hanging",
+    "crash": "its engine kept crashing",
+    "hang": "its engine kept hanging",
     "health-check": "health checks kept failing",
 }
 

@@ -91,7 +91,7 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
         case "on-host":
             return "part of the model is offloaded to the CPU"
         case "unlike":
-            return "no two devices with room for it have the same kind, executor and software"
+            return "no two devices with room for it have the same kind, engine and software"
         case "indirect":
             return f"{nodes} cannot reach each other directly"
         case "wireless":
@@ -119,7 +119,7 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
         case "tp-devices":
             return f"{option} needs {why.ranks} devices, but found only {why.count}, on {nodes}"
         case "tp-unlike":
-            alike = "of the same kind, executor, software and `--layers`"
+            alike = "of the same kind, engine, software and `--layers`"
             return f"{option} needs {why.ranks} devices {alike}"
         case "tp-memory":
             return "it does not fit into groups"

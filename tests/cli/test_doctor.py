@@ -159,4 +159,4 @@ def test_without_a_daemon_for_real(default_instance: Path) -> None:
     findings = json.loads(result.stdout)["findings"]
     assert findings[0]["check"] == "daemon"
     assert "no node is running" in findings[0]["text"]
-    assert {"firewall", "multicast", "disk", "executor"} <= {each["check"] for each in findings}
+    assert {"firewall", "multicast", "disk", "engine"} <= {each["check"] for each in findings}

@@ -118,7 +118,7 @@ async def test_executors_without_a_common_cut_share_no_pipeline(
     async with mixed(8, own, b=other(), c=own) as leader:
         assert leader.used == {"a", "c"}
         [lack] = leader.lacks
-        assert lack.startswith("b cannot run it: its executor cannot split")
+        assert lack.startswith("b cannot run it: its engine cannot split")
 
 
 async def test_a_node_that_cannot_cut_a_model_may_hold_all_of_it(clock: MockClock) -> None:

@@ -25,7 +25,7 @@ from .fakes import ETH, discovered, heard, levels, status
 DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("llama.cpp", "mlx"))
 ORDER = [
     "daemon", "leader", "nodes", "model", "reach", "data-port", "firewall", "multicast",
-    "cluster-key", "version", "clock", "links", "rdma", "disk", "memory", "executor", "sandbox",
+    "cluster-key", "version", "clock", "links", "rdma", "disk", "memory", "engine", "sandbox",
 ]  # fmt: skip
 
 
@@ -290,7 +290,7 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert not report.healthy
     assert report.findings[0] == first
     found = by_level(report)
-    assert (found["ports"], found["firewall"], found["executor"]) == ("note", "ok", "ok")
+    assert (found["ports"], found["firewall"], found["engine"]) == ("note", "ok", "ok")
     assert "pxd runs on this network at 10.0.0.2" in [f.text for f in report.findings]
     assert "ports" not in by_level(await examine_alone(settings, first, silent=True))
 

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 REMARKS = {
     "error": "runs without flash-attention: steps kept failing",
     "abort": "runs without batched-decode: loading failed with it enabled",
-    "hang": "runs without flash-attention: its executor kept hanging",
+    "hang": "runs without flash-attention: its engine kept hanging",
 }
 
 

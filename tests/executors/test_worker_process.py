@@ -388,7 +388,7 @@ async def test_a_process_that_cannot_be_started_counts_as_dead() -> None:
 
 
 def test_an_unknown_kind_is_refused() -> None:
-    with pytest.raises(ExecutorError, match="unknown executor kind 'abacus'"):
+    with pytest.raises(ExecutorError, match="unknown engine 'abacus'"):
         open_executor("abacus")
 
 

@@ -319,7 +319,7 @@ async def test_a_request_that_kills_executors_is_stopped(clock: MockClock) -> No
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(poison)
-            with pytest.raises(GenerationFailed, match=r"2 executor crashes.*out of memory"):
+            with pytest.raises(GenerationFailed, match=r"2 engine crashes.*out of memory"):
                 await ask(node, "poison")
             assert len(node.executors) == 2
             nursery.cancel_scope.cancel()

@@ -183,7 +183,7 @@ class ModelCheck:
                     if path.reason:
                         self._add(warning, f"{layout}: {where}, without {path.name}", path.reason)
                 if stage.restarts:
-                    self._fail(layout, [f"layers {layers}"], "the executor has crashed")
+                    self._fail(layout, [f"layers {layers}"], "the engine has crashed")
 
     def _compare(self) -> None:
         if not self._completions:

@@ -37,7 +37,7 @@ def examine_fully(
     if model:
         model = model._replace(name=model_name(model.name, names))
     if not installed:
-        findings.append(problem("executor", "none is installed", "run `pxd update`"))
+        findings.append(problem("engine", "none is installed", "run `pxd update`"))
     try:
         for kind in kinds:
             if _has_memory(kind, findings):

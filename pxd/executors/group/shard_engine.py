@@ -62,7 +62,7 @@ class ShardEngine(Engine):
         collective: Collective = link
         if kind != "tls":
             if not isinstance(runner, NativeCollectiveRunner):
-                raise ExecutorError(f"this executor has no collective {kind!r}")
+                raise ExecutorError(f"this engine has no collective {kind!r}")
             collective = runner.open_collective(kind, spec, link)
         self.leave()
         runner.set_collective(collective)
@@ -120,7 +120,7 @@ class ShardEngine(Engine):
 
     def _sharded(self) -> ShardedRunner:
         if not isinstance(self.runner, ShardedRunner):
-            raise ExecutorError("this executor cannot be a rank of a group")
+            raise ExecutorError("this engine cannot be a rank of a group")
         return self.runner
 
     def _open_async(self, _runner: ModelRunner, _sampler: Sampler) -> None:

@@ -95,7 +95,7 @@ class SglangRunner:
     to_wire = staticmethod(to_wire)
 
     def skip_to(self, _layer: int) -> None:
-        raise ExecutorError("this executor cannot skip layers")
+        raise ExecutorError("this engine cannot skip layers")
 
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()

@@ -38,7 +38,7 @@ class NcclCollective:
     ) -> None:
         """See `NativeCollectiveRunner.open_collective`."""
         if kind != "nccl":
-            raise ExecutorError(f"this executor has no collective {kind!r}")
+            raise ExecutorError(f"this engine has no collective {kind!r}")
         ends = [peer.here for peer in spec.peers]
         if not all(end.host for end in ends):
             raise ExecutorError("NCCL needs a link that both ends trust")

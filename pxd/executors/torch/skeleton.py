@@ -101,7 +101,7 @@ def model_class(config: Any) -> type[nn.Module]:
     if unknown:
         raise ExecutorError(
             f"{config.model_type} has layers of type {unknown[0]}, "
-            f"which the torch executor does not support"
+            f"which the torch engine does not support"
         )
     mapping = AutoModelForCausalLM._model_mapping
     if family_of(config.model_type).torch_runs == "whole":

@@ -104,7 +104,7 @@ def plan_stages(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
             raise ValueError("some of its layers have neither attention nor recurrent state")
     except Exception as error:
         raise ExecutorError(
-            f"the torch executor cannot run {model_files.architecture} models: {error}"
+            f"the torch engine cannot run {model_files.architecture} models: {error}"
         ) from error
     return plan
 

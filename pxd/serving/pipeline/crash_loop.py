@@ -53,7 +53,7 @@ class CrashLoopBackoff:
         """Note that the executor refuses a model's files, which gets the longest pause at once."""
         history = self._histories[model.name] = _History()
         history.until, history.refused_files = now + PAUSES_S[-1], model.spec.files_digest
-        history.reason = f"its executor rejects it: {why[:200]}"
+        history.reason = f"its engine rejects it: {why[:200]}"
 
     def advise(self, model: str, advice: str) -> None:
         """Set what the reason of a model's quarantine ends with, after a failure."""

@@ -198,7 +198,7 @@ class _Rank(Stage, ABC):
             finally:
                 if self._link is not None:  # The stage no longer serves.
                     has_failed = executor.has_ended or bool(self.supervisor.fault)
-                    why = "its executor died" if executor.has_ended else "its stage was stopped"
+                    why = "its engine died" if executor.has_ended else "its stage was stopped"
                     self._link, self._cause = None, BreakCause(why, has_failed)
                 await self._before_close(link_id)
         return self._cause.why
@@ -223,7 +223,7 @@ class _Rank(Stage, ABC):
                 JoinGroup(link.spec, self.assignment.stage.collective), link.sockets
             )
         if scope.cancelled_caught:
-            self._break(f"its executor did not join within {limit:g} s")
+            self._break(f"its engine did not join within {limit:g} s")
         if self._link is not None:
             self._linked()
 
@@ -439,7 +439,7 @@ class OtherRank(_Rank):
     def invite(self, link_id: bytes) -> None:
         """Have it open a link, in place of any other. Raises `CallFailed`."""
         if self.supervisor.executor is None:
-            raise CallFailed("not-ready", "its executor has not loaded yet")
+            raise CallFailed("not-ready", "its engine has not loaded yet")
         self._break("rank 0 is reconnecting")
         self._invitation = link_id
         self._invited.notify()

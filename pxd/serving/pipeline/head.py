@@ -349,7 +349,7 @@ class Head:
             raise CallFailed("duplicate", "the head already has a request with this ID")
         if submission.suspect and self._suspect in self._clients:
             raise CallFailed(
-                ONE_AT_A_TIME, "another request that may have crashed an executor goes first"
+                ONE_AT_A_TIME, "another request that may have crashed an engine goes first"
             )
         prompt = len(submission.tokens)
         if prompt + submission.max_new <= len(scored_tokens(submission.task)):

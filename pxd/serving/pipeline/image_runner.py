@@ -56,7 +56,7 @@ class ImageRunner:
         except TokenizerStopped as error:
             raise ImageFailed("not-ready", f"{here} cannot read {name}: {error}") from error
         except ExecutorDied as error:
-            raise ImageFailed("executor-died", f"{here}: its executor died: {error}") from error
+            raise ImageFailed("executor-died", f"{here}: its engine died: {error}") from error
         except (ExecutorError, ModelError) as error:
             raise ImageFailed("image-failed", f"{here} cannot encode {name}: {error}") from error
         if not result.reused:

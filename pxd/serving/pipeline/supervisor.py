@@ -53,7 +53,7 @@ log = logging.getLogger("pxd.serving.stage")
 RETRY_FAILED_S = 30.0
 BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
 STABLE_AFTER_S = 60.0
-FAILED_CHECK = "its executor failed a health check: "
+FAILED_CHECK = "its engine failed a health check: "
 CHECK_EVERY_S, CHECK_AFTER_FAILURE_S = 60.0, 1.0
 """The time between two health checks of a stage that is in use, and of one whose steps fail."""
 SHRINK_POLL_S = 0.1
@@ -214,7 +214,7 @@ class Supervisor:
                 log.exception("stage %s failed", self.assignment)
                 error = ExecutorError(f"{type(failure).__name__}: {failure}")
             died = isinstance(error, ExecutorDied)
-            what = f"its executor died: {error}" if died and not self.fault else str(error)
+            what = f"its engine died: {error}" if died and not self.fault else str(error)
             if isinstance(error, GpuUnusable):
                 self._report_lost_gpu(what)
             outcome, what = self._count_failure(error, what)

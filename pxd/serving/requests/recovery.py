@@ -424,7 +424,7 @@ class RequestStream:
             self._failed.deaths.add((attempt.pipeline, attempt.incarnations))
         if len(self._failed.deaths) >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(
-                f"gave up after {len(self._failed.deaths)} executor crashes: {reason}"
+                f"gave up after {len(self._failed.deaths)} engine crashes: {reason}"
             )
         self._failed.attempts += 1
         if self._failed.attempts > MAX_ATTEMPTS_WITHOUT_PROGRESS:
@@ -440,7 +440,7 @@ class RequestStream:
             async with self._dispatch.suspects(self.model):
                 await self.submit()
                 return
-        raise self._request.exceeded("other requests that may have crashed an executor went first")
+        raise self._request.exceeded("other requests that may have crashed an engine went first")
 
     async def _next_output(self, attempt: RequestAttempt) -> Output:
         with contextlib.suppress(trio.WouldBlock):

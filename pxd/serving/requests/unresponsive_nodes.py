@@ -62,7 +62,7 @@ class Failover:
             if now < due:
                 again = min(again, due - now)
                 continue
-            who = members[first].record.name if first in members else "an executor"
+            who = members[first].record.name if first in members else "an engine"
             if not attempt.stays and self._has_healthy_pipeline(attempt, now):
                 attempt.fail(Failure.of("silence", f"{who} is not responding"))
             else:

@@ -166,7 +166,7 @@ async def test_a_group_dies_as_one_and_its_answers_go_on(
             await cluster.until(lambda: cluster.report("b").state == "restarting")
             await cluster.until(lambda: not cluster.report("b").reason)
             assert cluster.report("b").state == "ready", "it keeps its reason while it loads"
-        assert "its group broke: b: its executor died" in caplog.text
+        assert "its group broke: b: its engine died" in caplog.text
         assert [cluster.report(name).restarts for name in "ab"] == [0, 1]
         await check_answer(client, "stopped", 30, lambda: cluster.signal("a", signal.SIGSTOP))
         assert [cluster.report(name).hangs for name in "ab"] == [1, 0]

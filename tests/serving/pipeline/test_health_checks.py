@@ -67,7 +67,7 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
         await trio.sleep(SHOWN_S / 2)
         members = {"b": Member(member.record, "alive", 0.0, 1)}
         [view] = node_views(members, 0, own_id="a", routes={}, refused="")
-        assert "2 times recently: its executor failed a health check: a different" in view.problem
+        assert "2 times recently: its engine failed a health check: a different" in view.problem
         await trio.sleep(SHOWN_S / 2)
         assert not member.record.faults
 

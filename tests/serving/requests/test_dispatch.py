@@ -332,7 +332,7 @@ async def test_a_poisonous_request_takes_nobody_with_it(clock: MockClock) -> Non
             texts[text] = (await ask(cluster.nodes[name], text, 60))[0]
 
         async def poisonous() -> None:
-            with pytest.raises(GenerationFailed, match=r"2 executor crashes.*segmentation"):
+            with pytest.raises(GenerationFailed, match=r"2 engine crashes.*segmentation"):
                 await ask(cluster.nodes["b"], POISON, 60)
 
         victim = cluster.nodes["a"]

@@ -63,7 +63,7 @@ def pick(
 def test_images_go_only_where_all_stages_take_them() -> None:
     seen, hints = members(running={"b": 9}), RoutingHints(has_images=True)
     with pytest.raises(
-        InvalidRequest, match="cannot see images: the executor on a does not support images"
+        InvalidRequest, match="cannot see images: the engine on a does not support images"
     ):
         pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
     stages = (with_capabilities(seen["b"].record.stages[0], takes_images=True),)
