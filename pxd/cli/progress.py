@@ -72,7 +72,8 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
     if sys.stderr.isatty():
         console = Console(stderr=True, highlight=False)
         with console.status("", spinner_style=BLUE) as spinner:
-            yield lambda state: spinner.update(spinner_text(state, console.width))
+            # Given an empty text, rich keeps the last one.
+            yield lambda state: spinner.update(spinner_text(state, console.width) or " ")
         return
     last, last_topic, printed = "", "", -math.inf
 

@@ -213,6 +213,14 @@ async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockC
             assert progress.of_all([]) == {}
 
 
+async def test_a_load_has_its_bar_from_the_first_notice(clock: MockClock) -> None:
+    async with Household().running() as house:
+        notice, shown = WaitNotice(), []
+        notice.changed.notify = lambda: shown.append(notice.progress)  # type: ignore[method-assign]
+        async with house.loaders["b"].use("red", notice):
+            assert shown[0] is not None
+
+
 async def test_the_least_recently_used_idle_model_makes_room(clock: MockClock) -> None:
     async with Household(a=10, b=0.001).running() as house:
         for name in ("one", "two", "three", "one"):

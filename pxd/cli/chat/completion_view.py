@@ -222,7 +222,7 @@ class CompletionView:
         if self._text:
             # One line, for which `_max_lines` leaves room.
             text.truncate(self._console.width - 2, overflow="ellipsis")
-        self._spinner.update(text=text)
+        self._spinner.text = text
         if self._text:
             end = SegmentLines(self._end, new_lines=True)
             return Group(end, self._spinner) if self._waits else end

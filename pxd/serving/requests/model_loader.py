@@ -234,9 +234,9 @@ class ModelLoader:
                 raise DeadlineExceeded(f"the request timed out: {obstacle.text}")
             if now >= stalled_at:
                 raise NotReady(f"{obstacle.text}, but is not making progress; see `pxd status`")
+            hold.set("waiting", tokens)  # First, since only a model that is awaited has progress.
             progress = None if obstacle.is_turn else self.progress.of(name)
             say(obstacle.text, progress)
-            hold.set("waiting", tokens)
             again = now + PROGRESS_EVERY_S if progress else math.inf
             with trio.move_on_at(min(until, deadline, stalled_at, again)):
                 await changed.wait()
