@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from pxd import docs
 from pxd.cli.main import app
+from pxd.cli.options import help_row
 from pxd.cluster.member_list import Member
 from pxd.cluster.records import Device, NodeRecord, PeerLink
 from pxd.planning.machines import find_machine
@@ -156,7 +157,7 @@ def _sections(parent: Any) -> Iterator[str]:
         options = (each for each in command.params if each not in arguments)
         shown = (each for each in options if each.name not in COMMON_OPTIONS)
         records = [(_argument(each).strip("[]"), each.help) for each in arguments if each.help]
-        records += filter(None, (each.get_help_record(context) for each in shown))
+        records += filter(None, (help_row(each, context) for each in shown))
         if rows := [f"- `{flags}`: {' '.join(text.split())}" for flags, text in records]:
             yield "\n".join(rows)
 

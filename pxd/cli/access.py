@@ -129,7 +129,7 @@ def _listed(bans: list[dict[str, str]]) -> str:
         f"{clean(ban['id'])}  {clean(ban['name']) or '-'}  banned by {clean(ban['by'])}"
         for ban in bans
     ]
-    return "\n".join(lines) or "Nobody is banned."
+    return "\n".join(lines) or "No node is banned."
 
 
 def _kicked(result: KickResult) -> str:

@@ -56,7 +56,7 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
         found = find_controlled(node, data_dir)
     except NotRunning as error:
         remedy = f"start it:\npxd start{data_dir_option(error.data_dir)}"
-        return _without_daemon(error.data_dir, problem("daemon", error.problem, remedy))
+        return _without_daemon(error.data_dir, problem("node", error.problem, remedy))
     try:
         return Client(node, data_dir).control("doctor", DoctorReport)
     except DaemonUnreachable:
@@ -66,7 +66,7 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
             "it may be suspended, or the machine overloaded. If this continues, kill it and "
             f"start it again:\nkill {found.pid}\npxd start{data_dir_option(directory)}"
         )
-        return _without_daemon(directory, problem("daemon", text, remedy), silent=True)
+        return _without_daemon(directory, problem("node", text, remedy), silent=True)
 
 
 def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> DoctorReport:

@@ -44,6 +44,12 @@ class UsageError(CommandError):
     exit_code = 2
 
 
+def help_row(option: Any, ctx: Any) -> tuple[str, str] | None:
+    """An option's flags and help, without the range that Typer adds, such as [1<=x<=50]."""
+    row = option.get_help_record(ctx)
+    return row and (row[0], re.sub(r"  \[\S*x[<>]\S+\]$|; \S*x[<>]\S+(?=\]$)", "", row[1]))
+
+
 class PlainHelp(TyperCommand):
     """A command whose help shows arguments the usual way. Typer adds braces and Python's types."""
 
@@ -61,7 +67,7 @@ class PlainHelp(TyperCommand):
                 sections.setdefault("Arguments", []).append(
                     (str(each.metavar), getattr(each, "help", ""))
                 )
-            elif (row := each.get_help_record(ctx)) and (title := self.section_of(ctx, each.name)):
+            elif (row := help_row(each, ctx)) and (title := self.section_of(ctx, each.name)):
                 sections.setdefault(title, []).append(row)
         for title in sorted(sections, key=lambda title: title not in ("Arguments", "Options")):
             with formatter.section(title):

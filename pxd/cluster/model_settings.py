@@ -88,7 +88,7 @@ class ModelSettings(
     presence_penalty: Annotated[Penalty | None, Setting("Presence penalty", "0")] = None
     frequency_penalty: Annotated[Penalty | None, Setting("Frequency penalty", "0")] = None
     max_tokens: Annotated[_Tokens | None, Setting("Max tokens", "no limit")] = None
-    stop: Annotated[_Stops | None, Setting("Stop strings", "none")] = None
+    stop: Annotated[_Stops | None, Setting("Stop sequences", "none")] = None
     reasoning: Annotated[Reasoning | None, Setting("Reasoning", "template default")] = None
     reasoning_budget: Annotated[
         _Budget | None, Setting("Reasoning budget in tokens", "no limit")
@@ -96,12 +96,12 @@ class ModelSettings(
     truncate: Annotated[
         Literal["on"] | None, Setting("Truncate texts to embed", "if a request asks for it")
     ] = None
-    context: Annotated[_Context | None, Setting("Context in tokens", "as much as fits")] = None
+    context: Annotated[_Context | None, Setting("Context length", "as much as fits")] = None
     kv_bits: Annotated[KvBits | None, Setting("KV cache bits", "16")] = None
     vision: Annotated[
         Literal["on", "off"] | None, Setting("Vision encoder", "on if it has one and memory allows")
     ] = None
-    prefer: Annotated[Preference | None, Setting("Plan for", "throughput")] = None
+    prefer: Annotated[Preference | None, Setting("Prefer", "throughput")] = None
 
     @property
     def options(self) -> ModelOptions:

@@ -68,7 +68,7 @@ def search(query: str) -> list[Section]:
     terms = [_stem(term) for term in asked if not _COMMON.fullmatch(term)][:MAX_TERMS]
     scores: dict[Section, float] = {}
     for term in terms:
-        matches = [each for each, text in _searchable() if term in text]
+        matches = [each for each, text in _searchable() if re.search(rf"\b{term}", text)]
         for each in matches:
             weight = 3 if term in each.heading.lower() else 1
             scores[each] = scores.get(each, 0.0) + weight / len(matches) ** 0.5

@@ -14,10 +14,10 @@ SETTLING_S = 30.0
 def daemon(facts: Facts) -> list[Finding]:
     status = facts.status
     text = f"the node has been up for {formats.seconds(status.uptime)} at {status.http}"
-    found = [findings.ok("daemon", f"{text}, pxd {status.version}")]
+    found = [findings.ok("node", f"{text}, pxd {status.version}")]
     if facts.own.problem:
         remedy = "`pxd logs` has details; `pxd status` shows the plan"
-        found.append(findings.warning("daemon", facts.own.problem, remedy))
+        found.append(findings.warning("node", facts.own.problem, remedy))
     remedy = "if it happens again, test the memory and the disk of that machine"
     faults = (f"{node.name}: {each}" for node in status.nodes for each in node.faults)
     found += [findings.warning("faults", text, remedy) for text in faults]

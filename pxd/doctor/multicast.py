@@ -11,7 +11,7 @@ from pxd.p2p.address.multiaddrs import parse_address
 from pxd.views import formats
 
 SETTLED_S = 20.0
-JOIN = "`pxd invite` there shows a code; here, `pxd join CODE --at HOST`"
+JOIN = "run `pxd invite` on another machine, then `pxd join CODE --at HOST` here"
 
 
 def loopback(loops: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
@@ -106,7 +106,7 @@ def _foreign(facts: Facts) -> list[Finding]:
         return []
     text = "another pxd cluster (with another key) is on this network, at "
     text += formats.listed(sorted(hosts))
-    remedy = "to move this node there: `pxd invite` there shows a code; here, `pxd join CODE`"
+    remedy = "to join that cluster, run `pxd invite` there, then `pxd join CODE` here"
     if facts.live:
         return [findings.note("other-clusters", text, f"nothing, if that is intended; {remedy}")]
     return [findings.warning("other-clusters", f"{text}, and this node is alone", remedy)]

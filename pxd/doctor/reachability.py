@@ -82,7 +82,7 @@ def reach(
     facts: Facts, asked: Sequence[DialBackReport] | None, firewalls: Firewalls
 ) -> list[Finding]:
     if not facts.connected:
-        text = "there is no other node to ask whether it can connect to this one"
+        text = "not tested: there is no other node to connect from"
         return [findings.note("reach", text)]
     if asked is None:
         text = "other nodes took too long to test whether they can connect"
@@ -112,7 +112,7 @@ def reach(
         return [findings.warning("reach", text, remedy, details), *data]
     text = f"{_names(able)} can {here}"
     if all(each.peer.here for each in able):
-        text += "; being on this machine, they say nothing about firewalls"
+        text += "; they run on this machine, so no firewall was tested"
     good = {result.address for each in able for result in each.results if result.listen == "ok"}
     if all(result.address in good for each in able for result in each.results):
         return [findings.ok("reach", text), *data]

@@ -71,8 +71,8 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
                 continue
             text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
         except ModelError as error:
-            if not holders and facts.own.offers(name):
-                continue  # a copy that was made here
+            if facts.own.offers(name):
+                continue  # a GGUF file, or a copy that was made here
             if not holders:
                 remedy = (
                     "put the model there on at least one node, or choose one by its Hugging "

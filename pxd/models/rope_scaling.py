@@ -44,5 +44,5 @@ def yarn_for(config: ModelConfig, context: int) -> Yarn | None:
         original, maximum = documented[own]
         if context <= maximum:
             return Yarn(context, original, context / original)
-    why = "with rope scaling" if maximum > own else "and pxd knows no rope scaling for more"
+    why = "with RoPE scaling" if maximum > own else "and pxd cannot extend it"
     raise ModelError(f"--context {context} is too long: its maximum is {maximum} tokens, {why}")

@@ -189,5 +189,5 @@ def find_machine(name: str) -> MachineSpec:
     names = [machine.name for machine in MACHINES]
     near = [known for known in names if key and _key(known).startswith(key)]
     near = near or difflib.get_close_matches(name.casefold(), names, _SUGGESTIONS)
-    hint = f"; did you mean {' or '.join(near[:_SUGGESTIONS])}?" if near else ""
-    raise ValueError(f"there is no machine {name!r} in the catalogue{hint}")
+    hint = f" (did you mean {' or '.join(near[:_SUGGESTIONS])}?)" if near else ""
+    raise ValueError(f"unknown machine {name!r}{hint}")

@@ -209,7 +209,7 @@ def context_warning(agent: Agent, model: ModelView) -> str:
     if model.max_context < AGENT_CONTEXT and not is_set:
         remedy = (
             f"The model's maximum is {model.max_context:,}; `pxd search` recommends others. If "
-            f"the model supports rope scaling, {more} extends it"
+            f"the model supports RoPE scaling, {more} extends it"
         )
     else:
         remedy = (

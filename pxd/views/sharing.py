@@ -15,7 +15,7 @@ def sharing_sentences(status: SharingStatus) -> list[str]:
     if not status.shared:
         return [
             "The API is not shared: only programs on this machine can reach it.",
-            "A proxy on this machine counts as one. If you run one, use `pxd share --url URL`.",
+            "That includes a local proxy. If you run one, use `pxd share --url URL`.",
         ]
     where = f" at {' and '.join(status.urls)}" if status.urls else ""
     sentences = [f"The API is shared{where}."]

@@ -282,7 +282,7 @@ def serving_status() -> ClusterStatus:
 def report(*more: Finding) -> DoctorReport:
     """A node in good order, but for `more`."""
     found = (
-        ok("daemon", "the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
+        ok("node", "the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
         note("links", "ben over 5 ms away", "a cable helps most", ("ben: 7.10 ms",)),
         *more,
     )

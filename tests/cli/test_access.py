@@ -51,7 +51,7 @@ def test_what_is_no_length_of_time() -> None:
 
 
 def test_kick_list_and_undo(server: LiveServer) -> None:
-    assert "Nobody is banned" in pxd("kick", "--list").stdout
+    assert "No node is banned" in pxd("kick", "--list").stdout
     kicked = pxd("kick", "ben")
     assert kicked.exit_code == 0, kicked.stderr
     assert f"ben ({PEERS['ben']}) is banned" in kicked.stdout

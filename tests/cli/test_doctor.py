@@ -48,10 +48,10 @@ def test_all_is_well(server: LiveServer) -> None:
     assert result.stdout.splitlines() == [
         "pxd doctor  anna  pxd 0.1.0",
         "",
-        "✓ daemon the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0",
-        "· links  ben over 5 ms away",
-        "           ben: 7.10 ms",
-        "           → a cable helps most",
+        "✓ node  the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0",
+        "· links ben over 5 ms away",
+        "          ben: 7.10 ms",
+        "          → a cable helps most",
         "",
         "no problems found  1.2 s",
     ]
@@ -63,7 +63,7 @@ def test_a_problem_comes_with_commands_to_copy(server: LiveServer) -> None:
     result = pxd("doctor", "--node", server.url)
     assert result.exit_code == 1
     lines = result.stdout.splitlines()
-    at = lines.index("✗ reach  ben cannot connect to this machine on port 8471: no answer")
+    at = lines.index("✗ reach ben cannot connect to this machine on port 8471: no answer")
     assert [line.strip() for line in lines[at + 1 : at + 4]] == [
         "from ben: 10.0.0.1 (eth0) no answer",
         "→ open TCP 8471:",
@@ -99,7 +99,7 @@ def test_as_a_process_in_a_pipe(server: LiveServer) -> None:
     server.daemon.examined = report(BLOCKED)
     result = run("doctor", "--node", server.url, PYTHONIOENCODING="ascii")
     assert result.returncode == 1
-    assert "X reach  ben cannot" in result.stdout
+    assert "X reach ben cannot" in result.stdout
     assert "-> open TCP 8471:" in result.stdout
     assert "\x1b" not in result.stdout
     assert result.stderr == ""
@@ -157,6 +157,6 @@ def test_without_a_daemon_for_real(default_instance: Path) -> None:
     result = run("doctor", "--json", PXD_DATA_DIR=str(default_instance))
     assert result.returncode == 1, result.stderr
     findings = json.loads(result.stdout)["findings"]
-    assert findings[0]["check"] == "daemon"
+    assert findings[0]["check"] == "node"
     assert "no node is running" in findings[0]["text"]
     assert {"firewall", "multicast", "disk", "engine"} <= {each["check"] for each in findings}

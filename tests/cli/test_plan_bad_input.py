@@ -55,7 +55,7 @@ def refusal(tmp_path: Path) -> Refusal:
 @pytest.mark.parametrize(
     ("cluster", "line"),
     [
-        ({"nodes": [{"id": "a", "machine": "rtx-4900"}]}, "no machine 'rtx-4900'"),
+        ({"nodes": [{"id": "a", "machine": "rtx-4900"}]}, "unknown machine 'rtx-4900'"),
         ({"nodes": [{"id": "a", "machine": "rtx-4900"}]}, "did you mean rtx-4090"),
         ({"nodes": [{**A, "memory_gib": -24}]}, "nodes[0].memory_gib: expected a number > 0"),
         ({"nodes": [{**A, "memory_gib": float("nan")}]}, "it is not JSON"),
@@ -102,7 +102,7 @@ def test_a_model_file(refusal: Refusal, model: Any, line: str) -> None:
         (["--param-ratio", "nan"], "--param-ratio must be above 0 and at most 1, not nan"),
         (["--kv-ratio", "-1"], "--kv-ratio must be above 0 and at most 1, not -1"),
         (["--param-ratio", "0.9"], "--param-ratio 0.9 and --kv-ratio 0.2 add up to more"),
-        (["--what-if", "rtx-4900"], "--what-if: there is no machine 'rtx-4900' in the catalogue"),
+        (["--what-if", "rtx-4900"], "--what-if: unknown machine 'rtx-4900'"),
         (["--what-if", "t4"] * 9, "--what-if: at most 8 machines at once"),
         (["--cluster", "nowhere.json"], "cannot read nowhere.json: No such file or directory"),
         (["--cluster", "/"], "cannot read /: Is a directory"),

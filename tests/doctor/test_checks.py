@@ -35,7 +35,7 @@ GIB = 1 << 30
 
 def test_a_daemon_in_good_order() -> None:
     found = cluster_health.daemon(facts(BEN, CARL))
-    assert levels(found) == {"daemon": "ok", "leader": "ok", "nodes": "ok"}
+    assert levels(found) == {"node": "ok", "leader": "ok", "nodes": "ok"}
     assert "pxd 0.1.0" in found[0].text
     assert "this node leads" in found[1].text
     assert "3 nodes" in found[2].text
@@ -67,7 +67,7 @@ def test_nodes_in_trouble(other: Peer, level: str, words: str) -> None:
 
 def test_the_daemons_own_problem_is_repeated() -> None:
     found = cluster_health.daemon(facts(own=record("me", problem="comes to another plan")))
-    assert levels(found)["daemon"] == "warning"
+    assert levels(found)["node"] == "warning"
     assert found[1].text == "comes to another plan"
 
 
@@ -193,6 +193,8 @@ def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     made_here = facts(own=record("me", models=(HeldModel("gone"),)))
     assert versions_and_files.files(made_here, {"gone": gone}) == []
     holder = msgspec.structs.replace(BEN, record=record("ben", models=(HeldModel("gone"),)))
+    both = facts(holder, own=made_here.own)
+    assert versions_and_files.files(both, {"gone": gone}) == []
     coming = only(versions_and_files.files(facts(holder, CARL), {"gone": gone}))
     assert (coming.level, "from ben" in coming.text) == ("note", True)
     from huggingface_hub import constants

@@ -24,7 +24,7 @@ from .fakes import ETH, discovered, heard, levels, status
 
 DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("llama.cpp", "mlx"))
 ORDER = [
-    "daemon", "leader", "nodes", "model", "reach", "data-port", "firewall", "multicast",
+    "node", "leader", "nodes", "model", "reach", "data-port", "firewall", "multicast",
     "cluster-key", "version", "clock", "links", "rdma", "disk", "memory", "engine", "sandbox",
 ]  # fmt: skip
 
@@ -283,7 +283,7 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     port = listener.socket.getsockname()[1]
     monkeypatch.setattr(doctor, "DEFAULT_LISTEN", f"*:{port}")
     settings = Settings(data_dir=tmp_path, name="me")
-    first = problem("daemon", "no daemon runs", "start it:\npxd start")
+    first = problem("node", "no daemon runs", "start it:\npxd start")
     async with listener:
         report = await examine_alone(settings, first)
     assert not report.daemon

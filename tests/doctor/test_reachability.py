@@ -98,7 +98,7 @@ def test_the_data_port_counts_where_the_listen_port_works() -> None:
 def test_nodes_on_this_machine_say_nothing_of_firewalls() -> None:
     asked = [tried(HERE, ("10.0.0.1", "ok", "ok"))]
     found = reach(facts(HERE), asked, [])
-    assert "nothing about firewalls" in found[0].text
+    assert "no firewall was tested" in found[0].text
     assert reached(asked) is None
 
 

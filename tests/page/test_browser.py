@@ -98,7 +98,7 @@ def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
         expect(page.locator("#toast")).to_contain_text("is pinned")
         page.get_by_role("link", name="Cluster", exact=True).press("Enter")
         page.get_by_role("button", name="Add a machine").press("Enter")
-        page.get_by_text("From another network").click()
+        page.get_by_text("reusable ticket").click()
         line = page.locator("#findings code").last.inner_text()
         dora = Daemon(tmp_path, "dora", *options, join=line.removeprefix("pxd start --join "))
         try:
@@ -154,7 +154,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         dialog, settings = page.get_by_role("dialog"), server.daemon.model_settings
         expect(dialog.get_by_label("Temperature")).to_have_attribute("placeholder", "0.6")
         dialog.get_by_label("System prompt").fill(f"\n{EVIL}</textarea>")
-        dialog.get_by_label("Stop strings").fill("\\n\\n\nEND")
+        dialog.get_by_label("Stop sequences").fill("\\n\\n\nEND")
         dialog.get_by_label("Aliases").fill("coder, demo")
         page.keyboard.press("Enter")
         expect(dialog.get_by_role("alert")).to_contain_text("already refers to the model")

@@ -126,7 +126,7 @@ def test_whether_all_nodes_run_mlx() -> None:
         ),
         (
             cluster({"id": "a", "machine": "rtx-4900"}),
-            "nodes[0] ('a'): there is no machine 'rtx-4900' in the catalogue; did you mean rtx-4",
+            "nodes[0] ('a'): unknown machine 'rtx-4900' (did you mean rtx-4",
         ),
         (cluster({**A, "count": MAX_NODES}, B), f"nodes: there are more than {MAX_NODES}"),
         (cluster(A, rtt_ms={"a": {"x": 1}}), "rtt_ms: there is no node 'x' among the nodes"),

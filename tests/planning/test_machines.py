@@ -58,13 +58,13 @@ def test_every_machine_has_specifications_a_source_and_a_name_of_its_own(
     ],
 )
 def test_near_names_are_suggested_for_one_that_is_unknown(name: str, near: list[str]) -> None:
-    with pytest.raises(ValueError, match=f"no machine '{name}'.*did you mean") as caught:
+    with pytest.raises(ValueError, match=f"unknown machine '{name}'.*did you mean") as caught:
         find_machine(name)
     assert all(each in str(caught.value) for each in near)
 
 
 def test_nothing_is_suggested_where_nothing_is_near() -> None:
-    with pytest.raises(ValueError, match=r"^there is no machine 'abacus' in the catalogue$"):
+    with pytest.raises(ValueError, match=r"^unknown machine 'abacus'$"):
         find_machine("abacus")
 
 

@@ -40,7 +40,7 @@ class CompletionStats(msgspec.Struct):
             parts.append(f"{rate(self.rate)} tokens/s")
         parts.append(f"first token after {short_time(self.ttft)}")
         if self.finish == "length":
-            parts.append("stopped at the token limit")
+            parts.append("hit max tokens")
         return " · ".join(parts)
 
     def in_full(self) -> str:

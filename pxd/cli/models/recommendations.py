@@ -32,8 +32,8 @@ def recommend(client: Client, *, as_json: bool) -> None:
         ),
         "",
     )
-    print("`memory` assumes a 64k context, and `needs … more` the minimum of 1k.")
-    print("`slow` means an estimate below reading speed. Other speeds are measured.")
+    print("`memory` is for a 64k context. `needs … more` is for the shortest one, 1k.")
+    print("`slow` models are expected to write more slowly than you read.")
     if any(each.is_dequantized for each in found):
         print("Some models need more memory than their size, as these machines dequantize them.")
     if fitting:

@@ -195,7 +195,7 @@ def _changed(done: SettingsChange, *, has_new_alias: bool) -> str:
     lines = [f"Updated {clean(done.model)}. {confirmed_by(done.confirmations)}".strip()]
     lines += (f"{clean(new)} no longer refers to {clean(old)}." for new, old in done.moved.items())
     if has_new_alias:
-        lines.append(f"{_aliases(done.aliases, 'Its aliases: ')}.")
+        lines.append(f"{_aliases(done.aliases, 'Aliases: ')}.")
     return "\n".join(lines)
 
 

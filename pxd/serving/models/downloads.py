@@ -12,7 +12,7 @@ from pxd.cluster.model_names import name_for
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import MAX_MODELS
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.errors import ChecksumError, ConversionError, ModelError
+from pxd.models.errors import ChecksumError, ConversionError, ModelError, NoSuchModel
 from pxd.models.library import Deleted, ModelLibrary
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.inventory import Inventory
@@ -113,7 +113,8 @@ class Downloads:
                     if other != recipe.name:
                         raise ModelError(f"{recipe.name} is already the name of {other}")
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-            message = f"{name_for(asked)} is not available: {error}"
+            is_named = isinstance(error, NoSuchModel)
+            message = str(error) if is_named else f"{name_for(asked)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
             view = await self._begin(recipe.name if recipe else name, recipe)

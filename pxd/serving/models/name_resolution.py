@@ -20,7 +20,7 @@ from pxd.cluster.model_names import (
     without_affixes,
 )
 from pxd.models.catalogue import entry_called
-from pxd.models.errors import ModelError
+from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.files_digest import digest_files
 from pxd.models.gguf.linked_directory import temporary_directory
 from pxd.models.hugging_face import local_directory
@@ -125,7 +125,7 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
         if not is_same_source(known.get(name, asked), asked):
             raise ModelError(f"{name} is already the name of {known[name]}")
     if "/" not in asked and name not in known and may_mean(asked, known):
-        raise ModelError(f"there is no model {asked!r}; {others(asked, known)}")
+        raise NoSuchModel(f"there is no model {asked!r}; {others(asked, known)}")
     if name is None:
         name = name_for(asked)
         if not await _has_files_of(cluster, name, asked):

@@ -343,8 +343,9 @@ class ModelSource:
             raise
         except ModelError as error:
             reason = f"{error}; {from_peers}"
-            if isinstance(error, NoSuchModel) and not self.holders(name):
-                reason = self._unknown(name, str(error)) or reason
+            is_unknown = isinstance(error, NoSuchModel) and not self.holders(name)
+            if is_unknown and (unknown := self._unknown(name, str(error))):
+                raise NoSuchModel(str(await self._explained(name, unknown))) from error
             raise await self._explained(name, reason) from error
 
     def _fetch_metadata(self, source: str, progress: Callable[[float], None], commit: str) -> Path:

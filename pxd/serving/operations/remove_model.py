@@ -82,7 +82,7 @@ class ModelRemover:
         nothing is deleted."""
         cluster, name = self._cluster, self._name_of(asked)
         if name == DEMO_MODEL:
-            raise ChoiceError("bad_model", f"{name} is built in and takes only 2 MiB")
+            raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
         self._refuse_chosen(name)
         await self._unload(name)
         removal = Removal(name)
