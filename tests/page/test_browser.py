@@ -166,7 +166,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.keyboard.press("Escape")
         assert settings.table.of(settings.resolve("coder")).stop == ("\n\n", "END")
         page.get_by_role("button", name="Stop demo").press("Enter")
-        expect(page.locator("#toast")).to_contain_text("demo will unload")
+        expect(page.locator("#toast")).to_contain_text("Unloading demo")
         assert choices.choice.names == ()
         page.get_by_role("button", name="What fits these machines?").press("Enter")
         page.get_by_role("button", name="Pull and pin qwen3:8b").press("Enter")
