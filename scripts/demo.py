@@ -115,18 +115,14 @@ def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any
     """
     deadline = time.monotonic() + START_TIMEOUT_S
     line = ""
-    with console.status("forming the cluster") as spinner:
+    with console.status("loading"):
         while time.monotonic() < deadline:
             for node in nodes:
                 node.url()
             statuses = [httpx.get(f"{url}/cluster/status").json() for url in urls]
             if all(is_split(status) for status in statuses):
                 return statuses
-            if (now := progress_line(statuses[0])) != line:
-                line = now
-                spinner.update(line)
-                if not console.is_terminal:
-                    console.print(f"    {line}")
+            line = progress_line(statuses[0])
             time.sleep(0.2)
     raise DemoError(f"the cluster was not ready within {START_TIMEOUT_S:g} s: {line}")
 
