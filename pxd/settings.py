@@ -50,6 +50,7 @@ FastPathName = Literal[
     "mlx-speculation",
     "mtp",
     "op-offload",
+    "state-snapshots",
 ]
 FAST_PATHS: tuple[FastPathName, ...] = get_args(FastPathName)
 

@@ -18,7 +18,7 @@ from pxd.engine.capabilities import Capabilities
 from pxd.executors.llama_cpp.block_store import BlockStore
 from pxd.executors.llama_cpp.context import STATE_HEADER, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.library import free_memory
-from pxd.executors.llama_cpp.sizes import pad_cells
+from pxd.executors.llama_cpp.sizes import MIN_BATCH, pad_cells
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.probe import PROBE_TOKENS
 from pxd.executors.protocol import StepRejected
@@ -56,14 +56,16 @@ class LlamaKVCache(PagedKVCache):
         capacity: tuple[int, int],
         with_batch: Callable[[ContextSize, int], ContextSize],
         layout: str | None,
+        *,
+        snapshots: bool,
     ) -> None:
         """`capacity` counts blocks and states, and a state in `sizes` includes one snapshot.
         `with_batch` completes a size, and may use so many spare bytes for its batch.
         Without a `layout` of saved bytes, sequences cannot be cut: requests then run one at a time,
-        without prefix caching or rollback."""
+        without prefix caching or rollback. `snapshots` lets llama.cpp roll back recurrent state."""
         super().__init__(capacity[0])
         self.context, self._sizes, self._with_batch = context, sizes, with_batch
-        self._layout = layout
+        self._layout, self._may_snapshot = layout, snapshots
         self._no_state = context.save(SPARE, state_only=True)
         self.has_state = len(self._no_state) > STATE_HEADER
         self.spec = self._make_spec().resized(*self._limited(*capacity))
@@ -220,9 +222,8 @@ class LlamaKVCache(PagedKVCache):
         self._evict(needed, size.cells)
         for sequence in [each for each in self._kept if each.number >= size.sequences]:
             self._cut(sequence, 0)
-        spare = max(self._spare_bytes(size), 0)
-        if size[:3] != now[:3] or spare < self._borrowed:
-            self._borrowed = min(spare // 2, MAX_BORROWED)
+        if size[:3] != now[:3] or max(self._spare_bytes(size), 0) < self._borrowed:
+            self._borrowed = self._may_borrow(size)
             self.context.resize(self._with_batch(size, self._borrowed))
         self._has_room = True
 
@@ -236,9 +237,20 @@ class LlamaKVCache(PagedKVCache):
         highest = max((each.number for each in self._running.values()), default=SPARE)
         size = ContextSize(cells, max(wanted, highest + 1, sequences))
         for count in (max(snapshots, now.snapshots), now.snapshots):
-            if self._spare_bytes(size._replace(snapshots=count)) >= 0:
+            if count and self._snapshots_fit(size._replace(snapshots=count)):
                 return size._replace(snapshots=count)
         return size
+
+    def _snapshots_fit(self, size: ContextSize) -> bool:
+        """Snapshots enlarge a step's buffer, too, which must not cost prompts their batch size.
+        llama.cpp aborts if they outnumber a batch."""
+        if self._spare_bytes(size) < 0:
+            return False
+        batch = self._with_batch(size, self._may_borrow(size)).batch
+        return batch > MIN_BATCH and batch >= self._with_batch(size._replace(snapshots=0), 0).batch
+
+    def _may_borrow(self, size: ContextSize) -> int:
+        return min(max(self._spare_bytes(size), 0) // 2, MAX_BORROWED)
 
     def _spare_bytes(self, size: ContextSize) -> int:
         """How much of the budget a context leaves."""
@@ -258,7 +270,8 @@ class LlamaKVCache(PagedKVCache):
         context, self._keeps_states = self.context, is_one_call
         if context.model.is_recurrent:
             # Few sizes, since each new one rebuilds the context.
-            self.make_room(snapshots=next(n for n in SNAPSHOTS if n >= min(count, SNAPSHOTS[-1])))
+            wanted = next(n for n in SNAPSHOTS if n >= min(count, SNAPSHOTS[-1]))
+            self.make_room(snapshots=wanted if self._may_snapshot else 0)
             has_snapshots = context.can_snapshot and count <= context.size.snapshots
             self._keeps_states = has_snapshots and (is_one_call or not context.model.window)
         return self._keeps_states

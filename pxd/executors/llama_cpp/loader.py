@@ -1,6 +1,7 @@
 """Loads layers of a GGUF model."""
 
 import os
+from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -112,6 +113,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     budget -= mtp_head.compute_bytes if mtp_head else 0
     image = projector.max_tokens if projector and projector.bidirectional else 0
 
+    @lru_cache
     def with_batch(size: ContextSize, spare: int = 0) -> ContextSize:
         return with_largest_batch(simulated, options, size, budget, spare, min_batch=image)
 
@@ -123,7 +125,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         layout = llama.llama_print_system_info().decode() + str(bool(find_gpus()))
         layout += str(options.flash_attention)
     context = LlamaContext(model, with_batch(ContextSize(CELL_PADDING, 1 + sequences)), options)
-    cache = LlamaKVCache(context, sizes, (num_blocks, max_requests), with_batch, layout)
+    snapshots = model.is_recurrent and use_fast_path("state-snapshots")
+    capacity = num_blocks, max_requests
+    cache = LlamaKVCache(context, sizes, capacity, with_batch, layout, snapshots=snapshots)
     embedding = Embedding(header) if spec.start == 0 and not is_whole else None
     return LlamaRunner(
         cache,

@@ -24,7 +24,8 @@ from pxd.executors.llama_cpp.context import (
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.protocol import StepRejected
 from pxd.wire import ModelVariant
-from tests.executors.llama_cpp.tiny import VOCAB_SIZE, tiny_gguf
+from tests.executors.llama_cpp import tiny
+from tests.executors.llama_cpp.tiny import VOCAB_SIZE, WIDTH, tiny_gguf
 from tests.executors.pipeline import Pipeline
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.models.gguf_files import directory_of
@@ -142,6 +143,31 @@ def test_rejected_draft_tokens_cost_no_second_pass_where_llama_cpp_keeps_their_s
     steps = sum(bool(step.rows) for step in pipeline.steps)
     assert steps < 20
     assert (len(calls) > steps) == replays
+
+
+def test_snapshots_of_large_states_leave_prompts_their_batch_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With Qwen3.5's real states, 31 snapshots fit the KV budget, but their buffers do not."""
+    family, heads, inner = tiny.FAMILIES["qwen35"], 32, 4096
+    linear = family.layer(0) | {
+        "attn_qkv": (WIDTH, 2 * inner), "attn_gate": (WIDTH, inner), "ssm_conv1d": (4, 2 * inner),
+        "ssm_dt.bias": (heads,), "ssm_a": (heads,), "ssm_norm": (128,), "ssm_out": (inner, WIDTH),
+        "ssm_alpha": (WIDTH, heads), "ssm_beta": (WIDTH, heads),
+    }  # fmt: skip
+    settings = {"inner_size": inner, "state_size": 128, "time_step_rank": heads, "group_count": 16}
+    wide = family._replace(layer=lambda i: linear if i < 3 else family.layer(i), mtp=None)
+    monkeypatch.setitem(tiny.FAMILIES, "wide", wide)
+    file = tiny_gguf("wide", 4, tmp_path, {f"ssm.{key}": size for key, size in settings.items()})
+    pipeline = ScheduledPipeline.load(
+        directory_of(file, tmp_path), (0, 4), KIND, kv_bytes=700 << 20, working_bytes=108 << 20
+    )
+    context = caches(pipeline)[0].context
+    batch = context.size.batch
+    pipeline.start(lambda: SimpleNamespace(propose=lambda _, count: [5] * count))
+    pipeline.run([message(0, 20)], 36, drafts=31)
+    assert context.size.snapshots > 0
+    assert context.size.batch >= batch
 
 
 def test_a_context_that_cannot_grow_fails_only_the_request_that_needs_it(
