@@ -20,6 +20,9 @@ MIN_COPY, MAX_SKIP = 8, 64
 """An edit interrupts a copy, which then goes on nearby. So when a match of `MIN_COPY` tokens ends,
 the next `MAX_SKIP` tokens there are searched first, and a single token is a match."""
 
+MAX_CATCH_UP = 256
+"""Of more new tokens than this, only the last is looked up: each may cost a search."""
+
 
 class PromptLookup:
     """The `Proposer` of one request.
@@ -38,8 +41,8 @@ class PromptLookup:
     def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
         """Text that has begun to repeat itself is expected to go on repeating."""
         new = [chr(token % sys.maxunicode) for token in tokens[len(self._text) :]]
-        if not self._text:
-            self._text = "".join(new)
+        if not self._text or len(new) > MAX_CATCH_UP:
+            self._text, self._copy_end = self._text + "".join(new), 0
             self._search()
         else:
             for token in new:

@@ -18,6 +18,12 @@ def test_the_whole_conversation_is_searched() -> None:
     assert PromptLookup().propose([1, 2, 3, *range(10, 200_000), 1, 2], 1) == [3]
 
 
+def test_tokens_that_were_generated_without_speculation_are_searched_too() -> None:
+    lookup = PromptLookup()
+    lookup.propose([1, 2, 3], 2)
+    assert lookup.propose([1, 2, 3, *range(10, 5000), 70, 71], 2) == [72, 73]
+
+
 def test_a_copy_goes_on_after_an_edit() -> None:
     lookup, original = PromptLookup(), list(range(100, 140))
     tokens = [*original, 121, 5, 6, *original[:20]]
