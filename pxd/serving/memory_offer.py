@@ -42,15 +42,17 @@ async def follow_memory(cluster: Cluster) -> None:
         await trio.sleep(CHECK_S)
         resident = await trio.to_thread.run_sync(_resident)
         record, models = cluster.record, cluster.plan.models if cluster.plan else ()
-        if any(stage.state != "ready" for stage in record.stages):
+        stages = [stage for stage in record.stages if stage.state != "failed"]
+        if any(stage.state != "ready" for stage in stages):
             continue  # What they hold changes too quickly.
-        devices, reservations = record.devices, all_reservations(models)
+        # A stage that has failed holds nothing, perhaps because the offer was too high.
+        failed = {stage.model for stage in record.stages if stage.state == "failed"}
+        reservations = all_reservations([each for each in models if each.name not in failed])
+        devices = record.devices
         largest = max(reservations[offer_id(record.id, n)] for n in range(len(devices)))
         reserved = largest * len(devices) + record.reserved
         # Metal's buffers may count as neither resident nor available.
-        weights = sum(
-            _weights(cluster, stage.model, stage.start, stage.end) for stage in record.stages
-        )
+        weights = sum(_weights(cluster, stage.model, stage.start, stage.end) for stage in stages)
         usable = hardware.memory_available() + max(resident, weights)
         before = sum(device.offer for device in devices)
         limit = devices[0].memory_limit

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd import hardware
-from pxd.cluster.records import Device
+from pxd.cluster.records import Device, StageReport
 from pxd.executors import stage_memory
 from pxd.serving import memory_offer
 from pxd.serving.memory_offer import CHECK_S, follow_memory, next_offer
@@ -25,11 +25,14 @@ def test_an_offer_is_steady_and_leaves_models_their_memory(
     assert offer == expected * GIB
 
 
-async def test_the_record_follows(clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_record_follows_even_beside_a_failed_stage(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(hardware, "memory_total", lambda: 32 * GIB)
     monkeypatch.setattr(memory_offer, "_resident", lambda: GIB)
     async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
-        cluster.update("a", devices=(Device(kind="metal", offer=8 * GIB),))
+        failed = StageReport(model="m", pipeline="p", start=0, end=4, state="failed")
+        cluster.update("a", devices=(Device(kind="metal", offer=8 * GIB),), stages=(failed,))
         view = cluster.nodes["a"].view
         nursery.start_soon(follow_memory, view)
         for free in (19, 11):
