@@ -124,7 +124,11 @@ def go_on(
     options = {"samplings": {1: sampling}, "histories": {1: History(output=tuple(answer))}}
     pipeline.prefill(1, text, **options)
     while len(text) < len(PROMPT) + MAX_TOKENS and text[-1] not in ends:
-        text += pipeline.step([(1, len(text) - 1, text[-1:], 1)], **options)
+        [token] = pipeline.step([(1, len(text) - 1, text[-1:], 1)], **options)
+        if isinstance(token, Exception):
+            pipeline.release([1])
+            raise token
+        text.append(token)
     pipeline.release([1])
     return text[len(PROMPT) :]
 

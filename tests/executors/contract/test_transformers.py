@@ -12,7 +12,7 @@ import pytest
 from pxd.wire import Embed, Pooling, SamplingParams, Score
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
-from tests.tiny_models import VOCABULARY
+from tests.tiny_models import VOCABULARY, save_tokenizer
 
 torch = pytest.importorskip("torch")
 
@@ -45,6 +45,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[int]]:
     model = LlamaForCausalLM(config).eval()
     path = tmp_path_factory.mktemp("models") / "llama"
     model.save_pretrained(path)
+    save_tokenizer(path)
     whole = model.generate(torch.tensor([PROMPT]), max_new_tokens=TOKENS, do_sample=False)
     return path, whole[0, len(PROMPT) :].tolist()
 

@@ -23,17 +23,19 @@ def converted(source: Path) -> Path:
         if config["model_type"] == "llama" and re.search(r"[qk]_proj", name):
             halves = array.reshape(-1, 2, config["head_dim"] // 2, array.shape[1])
             arrays[name] = halves.swapaxes(1, 2).reshape(array.shape)
-    tokenizer = {
+    tokenizer = json.loads((source / "tokenizer.json").read_text())
+    plain = sorted(tokenizer["model"]["vocab"], key=tokenizer["model"]["vocab"].get)
+    special = [token["content"] for token in tokenizer["added_tokens"]]
+    padding = [f"[PAD{n}]" for n in range(len(plain) + len(special), config["vocab_size"])]
+    eos = json.loads((source / "tokenizer_config.json").read_text())["eos_token"]
+    metadata = {
         "tokenizer.ggml.model": "gpt2",
         "tokenizer.ggml.pre": "smollm",
-        "tokenizer.ggml.tokens": [f"t{n}" for n in range(config["vocab_size"] - 1)] + ["t1t2"],
-        "tokenizer.ggml.token_type": [1] * config["vocab_size"],
-        "tokenizer.ggml.merges": ["t1 t2"],
-        "tokenizer.ggml.eos_token_id": 0,
+        "tokenizer.ggml.tokens": [*plain, *special, *padding],
+        "tokenizer.ggml.token_type": [1] * len(plain) + [3] * len(special) + [5] * len(padding),
+        "tokenizer.ggml.merges": ["no merges"],
+        "tokenizer.ggml.eos_token_id": len(plain) + special.index(eos),
     }
     file = source.with_name(f"{source.name}.gguf")
-    write_gguf(file, config, arrays, tokenizer, np.float32)
-    directory = directory_of(file, source.parent)
-    for path in source.glob("tokenizer*"):
-        (directory / path.name).write_bytes(path.read_bytes())
-    return directory
+    write_gguf(file, config, arrays, metadata, np.float32)
+    return directory_of(file, source.parent)
