@@ -1,5 +1,6 @@
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -78,5 +79,5 @@ def test_the_whole_command_finds_a_wrong_layer_and_nothing_else(kind: str, is_wr
     )
     texts = [each["text"] for each in json.loads(done.stdout)["findings"]]
     assert done.returncode == is_wrong, texts
-    places = [text.split(" on:")[0].split("from ")[1] for text in texts if "the fault" in text]
+    places = re.findall(r"the fault first appears in (.+?):", "\n".join(texts))
     assert places == ["layer 3", "layers 3–4"] * is_wrong

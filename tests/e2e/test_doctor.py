@@ -112,7 +112,7 @@ def test_each_cause_is_named(machines: list[Machine], tmp_path: Path) -> None:
         with running(far):
             wait_for(lambda: "cluster-key" in problems(far), "far knows that its key is wrong")
             text = problems(far)["cluster-key"]
-            assert "another key" in text["text"]
+            assert "a different key" in text["text"]
             assert "pxd invite" in text["remedy"]
             wait_for(lambda: "cluster-key" in problems(ann), "ann knows who has a wrong key")
 
