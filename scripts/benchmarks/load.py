@@ -15,6 +15,7 @@ import httpx
 import psutil
 import typer
 
+from pxd.cluster.model_names import name_for
 from pxd.models.describe import describe_files
 from pxd.weights.gguf import read_header
 from scripts.benchmarks import report
@@ -99,7 +100,7 @@ def _sees(node: Node, count: int) -> bool | None:
 def _compare(
     nodes: Sequence[Node], model: Path, baseline: Callable[[], float], rounds: int
 ) -> None:
-    name = model.stem if model.is_file() else model.name
+    name = name_for(str(model))
 
     def ours(_: int) -> float:
         _wait_idle(nodes)

@@ -7,7 +7,9 @@ import tempfile
 import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from operator import truediv
 from pathlib import Path
+from statistics import median
 from typing import Annotated
 
 import typer
@@ -36,6 +38,7 @@ def speculation(
         str, typer.Option(metavar="MS,…", help="Delays of one way, for two nodes; '' for none.")
     ] = "5",
     tokens: Annotated[int, typer.Option(min=8, max=200, help="Of each answer.")] = 100,
+    rounds: Annotated[int, typer.Option(min=1, help="Of each text; the median counts.")] = 3,
 ) -> None:
     """Measure what speculative decoding gains: on one node, and on two with delayed links.
 
@@ -50,13 +53,13 @@ def speculation(
         root, model = Path(name), model.resolve()
         try:
             with _pair(root / "one", model, 0, None) as pair:
-                _compare("one node", pair, TEXTS | _edits(), tokens)
+                _compare("one node", pair, TEXTS | _edits(), tokens, rounds)
                 layers = pair[0].stages[-1][1]
             if delays:
                 with switch(root) as delayed, _pair(root / "two", model, layers, delayed) as pair:
                     for delay in delays:
                         delayed.delay_s = delay / 1e3
-                        _compare(f"links of {delay:g} ms", pair, _edits(), tokens)
+                        _compare(f"links of {delay:g} ms", pair, _edits(), tokens, rounds)
         except (BenchError, CannotRun) as error:
             raise SystemExit(str(error)) from error
 
@@ -90,7 +93,16 @@ def _pair(root: Path, model: Path, layers: int, links: Switch | None) -> Iterato
         yield pair
 
 
-def _compare(what: str, pair: list[Cluster], texts: dict[str, str], tokens: int) -> None:
+def _compare(
+    what: str, pair: list[Cluster], texts: dict[str, str], tokens: int, rounds: int
+) -> None:
     for name, text in texts.items():
-        default, plain = (1 / served.generate((text,), tokens).token_s for served in pair)
-        print(f"{what:16}{name:20}{plain:6.1f} tokens/s {default / plain:6.2f}", flush=True)
+        default: list[float] = []
+        plain: list[float] = []
+        sides = [*zip(pair, (default, plain), strict=True)]
+        for _ in range(rounds):
+            for served, speeds in sides:
+                speeds.append(1 / served.generate((text,), tokens).token_s)
+            sides.reverse()
+        ratio = median(map(truediv, default, plain))
+        print(f"{what:16}{name:20}{median(plain):6.1f} tokens/s {ratio:6.2f}", flush=True)
