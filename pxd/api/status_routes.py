@@ -35,7 +35,7 @@ class StatusRoutes:
             model_sentence(model) + (f": {model.reason}" if model.reason else "")
             for model in models
         ]
-        # A model that has to be fetched or converted first is not in the plan yet.
+        # A model that has to be fetched, quantized or merged first is not in the plan yet.
         reasons += filter(None, (status.describing, *(node.problem for node in status.nodes)))
         planned = status.epoch is not None
         nothing = "no model is pinned" if planned else "the cluster has no plan yet"

@@ -196,8 +196,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0, while the pipeline takes requests: the pipeline's KV blocks."""
     kv_held: Count = 0
     """KV blocks of running requests on this stage."""
-    kv_kept: Count = 0
-    """KV blocks of requests that have ended, kept on this stage for later ones."""
     decode_s: Measure = 0.0
     """Seconds for one decode step of one request on this stage while it is otherwise idle."""
     prefill_s: Measure = 0.0

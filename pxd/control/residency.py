@@ -111,7 +111,7 @@ class _Residency:
         }
 
     def _stays(self, name: str) -> bool:
-        """Whether a model on demand is still wanted."""
+        """Whether a model on demand is still wanted. `pxd stop` sets its `keep_alive` to 0."""
         use, load = self._snapshot.use(name), self._loads[name]
         if name in self._pending or name in self._undescribed:
             return False

@@ -97,10 +97,10 @@ def reach(
         return [findings.note("reach", text, "try again in 30 seconds", details)]
     if not able:
         outcomes = {result.listen for each in unable for result in each.results}
-        what = OUTCOME_WORDS[outcomes.pop()] if len(outcomes) == 1 else "all its addresses fail"
+        what = OUTCOME_WORDS[min(outcomes)] if len(outcomes) == 1 else "all its addresses fail"
         text = f"{_names(unable)} cannot {here}: {what}; it is in the cluster only through "
         text += "outgoing connections"
-        if what == OUTCOME_WORDS["other"]:
+        if outcomes == {"other"}:
             remedy = (
                 "another machine has this one's address, or a router forwards the port elsewhere: "
                 "start with --listen and a port of its own"

@@ -87,11 +87,6 @@ class Metadata(Mapping[str, Any]):
         data = self.encoded.get(key, b"")
         return _LENGTH.unpack_from(data, 8)[0] if data[:4] == struct.pack("<I", ARRAY) else None
 
-    def item_type(self, key: str) -> int:
-        """The type of a value, or of its items."""
-        at = 0 if self.array_length(key) is None else 4
-        return int(struct.unpack_from("<I", self.encoded[key], at)[0])
-
 
 class GgufHeader(NamedTuple):
     """Shared between readers: do not change it."""

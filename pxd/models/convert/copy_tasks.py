@@ -1,15 +1,11 @@
 """Writes the tensors of a copy of a model in slices, on several threads."""
 
-import json
-import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
-
-from pxd.weights.safetensors import DTYPE_BITS
 
 SLICE = 1 << 19
 """How many weights a thread converts at a time."""
@@ -19,23 +15,6 @@ Admit = Callable[[int, int], int]
 what the threads take. Returns the number of threads."""
 Task = Callable[[], int]
 """Converts and writes a slice of a tensor, and returns how many bytes it wrote."""
-
-
-def create_tensors(
-    path: Path, tensors: Mapping[str, tuple[str, tuple[int, ...]]]
-) -> dict[str, int]:
-    """Begin a safetensors file for tensors with these types and shapes. Returns where the data of
-    each belongs, and under the empty name where the file will end."""
-    header: dict[str, object] = {"__metadata__": {"format": "mlx"}}
-    end, starts = 0, {}
-    for name, (dtype, shape) in tensors.items():
-        size = math.prod(shape) * DTYPE_BITS[dtype] // 8
-        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": (end, end + size)}
-        starts[name], end = end, end + size
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    first = path.write_bytes(len(text).to_bytes(8, "little") + text)
-    return {name: first + start for name, start in (starts | {"": end}).items()}
 
 
 def write_rows(path: Path, start: int, first_row: int, rows: np.ndarray) -> int:

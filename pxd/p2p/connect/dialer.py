@@ -3,7 +3,6 @@
 All callers that want the same peer share one attempt.
 """
 
-import logging
 import random
 
 import trio
@@ -15,8 +14,6 @@ from pxd.p2p.connect.host import DialFailed, Host, Route
 from pxd.p2p.connect.sessions import Session, Sessions
 from pxd.p2p.nat.relay import RelayClient
 from pxd.p2p.network import PeerUnreachable, StartSoon
-
-log = logging.getLogger("pxd.p2p")
 
 STAGGER = 0.3
 """Seconds to wait for an address before also trying the next one (RFC 8305)."""

@@ -440,7 +440,6 @@ class Supervisor:
             kv_bytes=spec.kv_bytes,
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,
-            kv_kept=0,
         )
         return info
 
@@ -528,7 +527,7 @@ class Supervisor:
             except ExecutorError as error:
                 log.warning("stage %s does not report its memory: %s", self.assignment, error)
             else:
-                self._reporter.set(kv_held=memory.held, kv_kept=memory.kept)
+                self._reporter.set(kv_held=memory.held)
 
     def _end_session(self) -> None:
         """Make the executor free what the requests of its session have left behind."""
