@@ -163,14 +163,19 @@ class ModelRemover:
             return cluster.planned(name) is not None or any(stage.model == name for stage in stages)
 
         model = cluster.planned(name)
-        if model and model.on_demand:
-            await self._ask_to_unload(name)
-        elif model and model.state != "stopped" and name in cluster.choice.outgoing:
+        is_outgoing = name in cluster.choice.outgoing
+        if model and not model.on_demand and model.state != "stopped" and is_outgoing:
             message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             while is_loaded():
-                await cluster.changed.event.wait()
+                changed = cluster.changed.event
+                self._refuse_chosen(name)
+                # Every new request renews the keep-alive.
+                model, use = cluster.planned(name), cluster.model_uses().get(name)
+                if model and model.on_demand and use and use.keep_alive:
+                    await self._ask_to_unload(name)
+                await changed.wait()
             return
         message = (
             f"{name} is still in use, so nothing was deleted; try again when its requests finish"

@@ -8,7 +8,8 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.records import FormerMember, ModelChoice, StageReport
+from pxd.cluster.plans import Epoch, ModelPlan, Plan
+from pxd.cluster.records import FormerMember, ModelChoice, ModelDemand, StageReport
 from pxd.executors.kv_offload_files import SlotFiles
 from pxd.models.library import ModelLibrary
 from pxd.p2p.network import NetworkError
@@ -41,7 +42,13 @@ class Nodes:
             choices = ServedModels(cluster, None, None, None)  # type: ignore[arg-type]
             self.serving = name
             self.removers[name] = ModelRemover(
-                self, cluster, downloads, choices, None, self.set_revision, root / name / "kv"
+                self,
+                cluster,
+                downloads,
+                choices,
+                self.unload,
+                self.set_revision,
+                root / name / "kv",
             )  # type: ignore[arg-type]
             nursery.start_soon(inventory.run)
             nursery.start_soon(self.removers[name].run)
@@ -51,6 +58,9 @@ class Nodes:
     async def set_revision(self, *change: Any) -> None:
         """Nodes that are offline hear of it when they return."""
         await set_revision(self.views["anna"], *change)
+
+    async def unload(self, name: str) -> None:
+        self.views["anna"].update(demands=(ModelDemand(name, 0, keep_alive=0),))
 
     def fetch(self, *names: str) -> None:
         for name in names:
@@ -148,6 +158,25 @@ async def test_nothing_is_deleted_while_the_model_is_in_use(
     carl.update(stages=())
     await trio.sleep(RESCAN_S)
     assert nodes.files("ben") == nodes.files("carl") == []
+
+
+async def test_a_request_in_between_does_not_keep_the_model_loaded(
+    clock: MockClock, tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    nodes = Nodes(tmp_path, nursery)
+    anna = nodes.views["anna"]
+    anna.plan = Plan(Epoch(1, "anna", 1), (ModelPlan(name="tiny", on_demand=True),))
+    anna.update(demands=(ModelDemand("tiny", 1, running=True, keep_alive=300),))
+    await trio.sleep(RESCAN_S + 1)
+    nursery.start_soon(nodes.removers["anna"].remove, "tiny")
+    await trio.sleep(1)
+    anna.update(demands=(ModelDemand("tiny", 2, keep_alive=300),))
+    await trio.sleep(1)
+    assert anna.model_uses()["tiny"].keep_alive == 0
+    anna.plan = None
+    nodes.told()
+    await trio.sleep(RESCAN_S)
+    assert nodes.files("ben") == []
 
 
 async def test_a_peer_cannot_have_other_paths_deleted(
