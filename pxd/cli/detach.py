@@ -12,10 +12,11 @@ from pxd.cli import progress, welcome
 from pxd.cli.find_daemon import NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
-from pxd.settings import Settings
+from pxd.settings import DataFiles, Settings
 from pxd.views.status_types import Started
 
 POLL_S = 0.2
+LOCK_TIMEOUT_S = 120.0
 
 
 def run_detached(settings: Settings, command: list[str]) -> None:
@@ -60,6 +61,23 @@ def start_detached(settings: Settings, command: list[str]) -> None:
         except KeyboardInterrupt:
             daemon.terminate()
             raise typer.Exit(130) from None
+
+
+def wait_for_starting_node(data_dir: Path) -> bool:
+    """Wait while a daemon holds the data directory but cannot be asked. Return whether it then
+    runs."""
+    from pxd.identity import IdentityError, lock_data_dir
+
+    lock, deadline = DataFiles(data_dir).lock, time.monotonic() + LOCK_TIMEOUT_S
+    with progress.shown() as show:
+        while lock.exists() and time.monotonic() < deadline:
+            with suppress(IdentityError), lock_data_dir(lock):
+                break
+            with suppress(NotRunning):
+                return bool(read_daemon_file(data_dir))
+            show("waiting for the node to start")
+            time.sleep(POLL_S)
+    return False
 
 
 def _is_up(data_dir: Path, pid: int) -> bool:

@@ -11,7 +11,7 @@ import typer
 
 from pxd.cli import progress
 from pxd.cli.config import checked_option, save_option
-from pxd.cli.detach import start_detached
+from pxd.cli.detach import start_detached, wait_for_starting_node
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled, find_daemon
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, UsageError, fail, with_examples
@@ -77,9 +77,10 @@ def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
     try:
         find_daemon(node, data_dir)
     except NotRunning as error:
-        _start_here(data_dir, None)
-        stop = f"pxd stop{data_dir_option(error.data_dir)}"
-        print(f"Started a node in the background. `{stop}` stops it.", file=sys.stderr)
+        if not wait_for_starting_node(error.data_dir):
+            _start_here(data_dir, None)
+            stop = f"pxd stop{data_dir_option(error.data_dir)}"
+            print(f"Started a node in the background. `{stop}` stops it.", file=sys.stderr)
     return Client(node, data_dir)
 
 

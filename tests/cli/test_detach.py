@@ -1,16 +1,21 @@
 """`pxd start --detach`. The daemon is a stand-in."""
 
+import json
 import os
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import typer
 
+from pxd.cli import detach
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import read_daemon_file
-from pxd.settings import Settings
+from pxd.cli.join import start_if_needed
+from pxd.identity import lock_data_dir
+from pxd.settings import DataFiles, Settings
 from tests.api.fakes import TICKET, TOKEN, LiveServer
 
 DAEMON = """
@@ -50,3 +55,16 @@ def test_it_says_why_the_node_did_not_start(
     with pytest.raises(typer.Exit):
         run_detached(settings, ["sh", "-c", "echo 'pxd: the port is taken' >&2; exit 1"])
     assert capsys.readouterr().err.endswith(f"pxd: the port is taken (from {settings.files.log})\n")
+
+
+def test_a_command_waits_for_a_node_that_is_starting(
+    server: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files, content = DataFiles(tmp_path), json.dumps({"pid": os.getpid(), "http": server.url})
+    comes_up = SimpleNamespace(
+        monotonic=lambda: 0, sleep=lambda _: files.daemon.write_text(content)
+    )
+    monkeypatch.setattr(detach, "time", comes_up)
+    with lock_data_dir(files.lock):
+        start_if_needed(None, tmp_path)
+    assert not files.log.exists(), "no second node was started"
