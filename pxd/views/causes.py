@@ -131,7 +131,7 @@ def _shortage(cause: Cause, model: str, members: Members) -> str:
 def _left_out(model: str, members: Members) -> list[str]:
     """Say which online nodes take no part in a model's plan, and why."""
     quarantined = [
-        f"{record.name} is left out: {each.reason}"
+        f"{record.name} is left out: {each.reason} (`pxd resume {record.name}` retries now)"
         for record in present_nodes(members)
         for each in record.quarantined
         if each.model == model

@@ -192,4 +192,5 @@ def _until_served(status: ClusterStatus, name: str, options: ModelOptions) -> st
         still = [f"it stays loaded with {format_context(model)}"] if model.context else []
         reason = "; ".join((model.reason, *model.lacks, *still))
         raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
-    return status.progress.get(name) or f"{model_sentence(model)}: {clean(model.reason)}"
+    reason = f": {clean(model.reason)}" if model.reason else ""
+    return status.progress.get(name) or model_sentence(model) + reason

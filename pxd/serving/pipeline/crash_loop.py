@@ -46,7 +46,7 @@ class CrashLoopBackoff:
         pause = PAUSES_S[min(history.pauses, len(PAUSES_S) - 1)]
         history.pauses += 1
         history.until = now + pause
-        history.reason = f"it keeps failing: {why[:200]}; retrying in {pause / 60:g} min"
+        history.reason = f"it keeps failing: {why[:200]}; paused for {pause / 60:g} min"
         history.failures.clear()
 
     def refused(self, model: ModelPlan, now: float, why: str) -> None:

@@ -51,7 +51,8 @@ def find_model(
         )
     pulled = (each for each in cluster.model_settings.revisions if each.revision.files_digest)
     is_away = cluster.record.former_members or len(records) < len(cluster.members)
-    if is_away and (away := asked_for(asked, {each.model: each.model for each in pulled})):
+    missing = {each.model: each.model for each in pulled if each.model not in on_disk}
+    if is_away and (away := asked_for(asked, missing)):
         raise NotReady(
             f"no online machine has all of {away}; start the one that has it, or download it "
             "again with `pxd pull`",

@@ -32,7 +32,7 @@ def test_failures_that_are_close_together_count() -> None:
     backoff.failed("m", now, "killed")
     assert models(backoff, now) == ["m"]
     [quarantined] = backoff.quarantined(now)
-    assert quarantined.reason == "it keeps failing: killed; retrying in 1 min"
+    assert quarantined.reason == "it keeps failing: killed; paused for 1 min"
 
 
 def test_failures_that_are_far_apart_do_not() -> None:
