@@ -1,6 +1,5 @@
 """pxd on CPUs beside llama.cpp's server, with the same GGUF files and the same cores."""
 
-import json
 import shutil
 import subprocess
 import sys
@@ -12,15 +11,20 @@ from pathlib import Path
 from typing import Annotated
 
 import psutil
+import trio
 import typer
 
+from pxd.bench.agent_replay import TurnResult, fit_session, median_seconds, replay_session
+from pxd.bench.chat_stream import ChatServer, RequestFailed
+from pxd.bench.timed_request import TIMEOUT_S
+from pxd.bench.warm_up import warm_up
 from pxd.weights.gguf import read_header
 from scripts.benchmarks import report
 from scripts.benchmarks.baselines import is_healthy
 from scripts.benchmarks.bench import Load, alternate, prompts, say
 from scripts.benchmarks.client import Client, Result
 from scripts.benchmarks.errors import BenchError
-from scripts.benchmarks.nodes import PXD, cluster
+from scripts.benchmarks.nodes import cluster
 from scripts.benchmarks.processes import Program, free_port, memory_of
 
 SHORT, OUTPUT, SPLIT_PROMPT = 64, 48, 2000
@@ -53,9 +57,7 @@ def llama(
     ] = 1,
     agent: Annotated[
         int,
-        typer.Option(
-            metavar="CONTEXT", min=0, help="Instead, `pxd bench --agent` with default options."
-        ),
+        typer.Option(metavar="CONTEXT", min=0, help="Instead, the session of `pxd bench --agent`."),
     ] = 0,
     quick: Annotated[bool, typer.Option("--quick", help="Tiny loads, to try it out.")] = False,
 ) -> None:
@@ -173,20 +175,11 @@ def _listens(program: Program) -> bool | None:
 
 
 def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list[report.Row]:
-    def replay(url: str, _: int) -> dict[str, float]:
-        say(f"replaying an agent's session on {url}")
-        command = [sys.executable, *PXD, "bench", "--agent", "--json", "--url", url]
-        done = subprocess.run(
-            [*command, f"--context={context}"], stdout=subprocess.PIPE, check=False
-        )
-        if done.returncode:
-            raise BenchError("pxd bench --agent failed")
-        session = json.loads(done.stdout)
-        for note in session["notes"]:
-            say(note)
-        return {**session["median_s"], "total": session["total_s"]}
-
-    both = alternate(rounds, partial(replay, ours), partial(replay, theirs))
+    try:
+        sessions = [trio.run(_replay_in_turns, (ours, theirs), context) for _ in range(rounds)]
+    except RequestFailed as error:
+        raise BenchError(f"the agent's session failed: {error}") from error
+    both = [*zip(*sessions, strict=True)]
     return [
         report.compare(
             "llama", kind, kind, "s", *([each[kind] for each in side] for side in both),
@@ -194,6 +187,26 @@ def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list
         )
         for kind in both[0][0]
     ]  # fmt: skip
+
+
+async def _replay_in_turns(urls: Sequence[str], context: int) -> list[dict[str, float]]:
+    """Each server's median seconds by the kind of turn, and its total. They alternate after every
+    turn, since a machine's speed may drift by half during a session."""
+    servers = [await warm_up(ChatServer(f"{url}/v1")) for url in urls]
+    turns = await fit_session(servers[0], context, TIMEOUT_S)
+    results: list[list[TurnResult]] = [[] for _ in urls]
+    sides = [*zip((replay_session(s, turns, TIMEOUT_S) for s in servers), results, strict=True)]
+    for turn in turns:
+        for session, done in sides:
+            done.append(await anext(session))
+        say(f"{turn.kind}: " + " vs ".join(f"{done[-1].seconds:.1f} s" for done in results))
+        sides.reverse()
+    for session, _ in sides:
+        await anext(session, None)
+    return [
+        dict[str, float](median_seconds(done).items(), total=sum(each.seconds for each in done))
+        for done in results
+    ]
 
 
 def _compare(
