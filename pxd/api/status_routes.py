@@ -7,7 +7,7 @@ from starlette.responses import Response
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, SERVER, ApiError, json_response
 from pxd.api.request_body import read_json_body
-from pxd.views.status_text import model_sentence
+from pxd.views.status_text import model_sentence_with_reason
 
 RETRY_AFTER_S = 5
 
@@ -31,10 +31,7 @@ class StatusRoutes:
         is_coming = not status.default_model or any(not model.on_demand for model in models)
         if status.epoch and not is_coming and any(model.complete for model in status.stored):
             return json_response({"status": "ready"})
-        reasons = [
-            model_sentence(model) + (f": {model.reason}" if model.reason else "")
-            for model in models
-        ]
+        reasons = [model_sentence_with_reason(model) for model in models]
         # A model that has to be fetched, quantized or merged first is not in the plan yet.
         reasons += filter(None, (status.describing, *(node.problem for node in status.nodes)))
         planned = status.epoch is not None

@@ -5,7 +5,7 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.units import layer_range
 from pxd.views import formats
-from pxd.views.status_text import model_sentence, node_state
+from pxd.views.status_text import model_sentence, model_sentence_with_reason, node_state
 from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
@@ -73,7 +73,7 @@ def models(facts: Facts) -> list[Finding]:
 
 
 def _model(view: ModelView) -> Finding:
-    text = model_sentence(view) + (f": {view.reason}" if view.reason else "")
+    text = model_sentence_with_reason(view)
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     match view.state:
         case "serving" if view.warning:

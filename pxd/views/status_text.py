@@ -204,6 +204,10 @@ def model_sentence(model: ModelView) -> str:
     return f"{short_name(model.name)} {_PREDICATES[model.state][0]}"
 
 
+def model_sentence_with_reason(model: ModelView) -> str:
+    return model_sentence(model) + (f": {clean(model.reason)}" if model.reason else "")
+
+
 def node_state(node: NodeView) -> str:
     """Such as "online", or "offline for 3 h"."""
     word, span = NODE_STATES[node.state], seconds(max(node.since, 1.0))

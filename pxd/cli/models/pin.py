@@ -15,7 +15,7 @@ from pxd.views.formats import clean
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
 from pxd.views.progress import Progress
-from pxd.views.status_text import StatusText, format_context, model_sentence
+from pxd.views.status_text import StatusText, format_context, model_sentence_with_reason
 from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.wire import ModelOptions
 
@@ -192,5 +192,4 @@ def _until_served(status: ClusterStatus, name: str, options: ModelOptions) -> st
         still = [f"it stays loaded with {format_context(model)}"] if model.context else []
         reason = "; ".join((model.reason, *model.lacks, *still))
         raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
-    reason = f": {clean(model.reason)}" if model.reason else ""
-    return status.progress.get(name) or model_sentence(model) + reason
+    return status.progress.get(name) or model_sentence_with_reason(model)

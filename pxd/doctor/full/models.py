@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from pxd.cluster.records import LLAMA_CPP
-from pxd.doctor.full.to_gguf import write_gguf
+from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from pxd.identity import read_state
 from pxd.models.catalogue import asked_for, repositories_of
 from pxd.models.errors import ModelError
@@ -131,17 +131,10 @@ def _write_safetensors(path: Path, weights: Weights, in_float32: bool) -> None:
 
 def _gguf_tokenizer() -> dict[str, Any]:
     """`demo`'s. It has no merges, and looks words up whole, as Llama 3's does first."""
-    tokenizer = json.loads((DEMO_DIRECTORY / "tokenizer.json").read_text())
     settings = json.loads((DEMO_DIRECTORY / "tokenizer_config.json").read_text())
-    plain = list(tokenizer["model"]["vocab"])
-    special = [token["content"] for token in tokenizer["added_tokens"]]
-    return {
-        "tokenizer.ggml.model": "gpt2",
+    return gguf_vocabulary(DEMO_DIRECTORY) | {
         "tokenizer.ggml.pre": "llama3",
-        "tokenizer.ggml.tokens": plain + special,
-        "tokenizer.ggml.token_type": [1] * len(plain) + [3] * len(special),
         "tokenizer.ggml.merges": ["i s"],
-        "tokenizer.ggml.eos_token_id": len(plain) + special.index(settings["eos_token"]),
         "tokenizer.ggml.add_bos_token": False,
         "tokenizer.chat_template": settings["chat_template"],
     }

@@ -1,5 +1,6 @@
 """Writes tiny Qwen3 and Qwen3.5 models as GGUF. llama.cpp's converter is not part of its wheels."""
 
+import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -66,3 +67,18 @@ def write_gguf(
         arrays[name] = values.astype(dtype if is_matrix else np.float32)
     metadata = {f"{kind}.{key}": value for key, value in settings.items()}
     write_file(path, {"general.architecture": kind, **metadata, **tokenizer}, arrays)
+
+
+def gguf_vocabulary(directory: Path, size: int = 0) -> dict[str, Any]:
+    """GGUF's metadata for the tokens of a model's byte-level tokenizer, padded to `size`."""
+    tokenizer = json.loads((directory / "tokenizer.json").read_text())
+    plain = sorted(tokenizer["model"]["vocab"], key=tokenizer["model"]["vocab"].get)
+    special = [token["content"] for token in tokenizer["added_tokens"]]
+    padding = [f"[PAD{n}]" for n in range(len(plain) + len(special), size)]
+    eos = json.loads((directory / "tokenizer_config.json").read_text())["eos_token"]
+    return {
+        "tokenizer.ggml.model": "gpt2",
+        "tokenizer.ggml.tokens": [*plain, *special, *padding],
+        "tokenizer.ggml.token_type": [1] * len(plain) + [3] * len(special) + [5] * len(padding),
+        "tokenizer.ggml.eos_token_id": len(plain) + special.index(eos),
+    }

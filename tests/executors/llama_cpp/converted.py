@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import load_file
 
-from pxd.doctor.full.to_gguf import write_gguf
+from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from tests.models.gguf_files import directory_of
 
 
@@ -23,19 +23,8 @@ def converted(source: Path) -> Path:
         if config["model_type"] == "llama" and re.search(r"[qk]_proj", name):
             halves = array.reshape(-1, 2, config["head_dim"] // 2, array.shape[1])
             arrays[name] = halves.swapaxes(1, 2).reshape(array.shape)
-    tokenizer = json.loads((source / "tokenizer.json").read_text())
-    plain = sorted(tokenizer["model"]["vocab"], key=tokenizer["model"]["vocab"].get)
-    special = [token["content"] for token in tokenizer["added_tokens"]]
-    padding = [f"[PAD{n}]" for n in range(len(plain) + len(special), config["vocab_size"])]
-    eos = json.loads((source / "tokenizer_config.json").read_text())["eos_token"]
-    metadata = {
-        "tokenizer.ggml.model": "gpt2",
-        "tokenizer.ggml.pre": "smollm",
-        "tokenizer.ggml.tokens": [*plain, *special, *padding],
-        "tokenizer.ggml.token_type": [1] * len(plain) + [3] * len(special) + [5] * len(padding),
-        "tokenizer.ggml.merges": ["no merges"],
-        "tokenizer.ggml.eos_token_id": len(plain) + special.index(eos),
-    }
+    metadata = gguf_vocabulary(source, config["vocab_size"])
+    metadata |= {"tokenizer.ggml.pre": "smollm", "tokenizer.ggml.merges": ["no merges"]}
     file = source.with_name(f"{source.name}.gguf")
     write_gguf(file, config, arrays, metadata, np.float32)
     return directory_of(file, source.parent)
