@@ -79,5 +79,5 @@ def test_the_whole_command_finds_a_wrong_layer_and_nothing_else(kind: str, is_wr
     )
     texts = [each["text"] for each in json.loads(done.stdout)["findings"]]
     assert done.returncode == is_wrong, texts
-    places = re.findall(r"the fault first appears in (.+?):", "\n".join(texts))
-    assert places == ["layer 3", "layers 3–4"] * is_wrong
+    places = re.findall(r"the fault ([^:\n]+)", "\n".join(texts))
+    assert places == ["first appears in layer 3", "first appears in layers 3–4"] * is_wrong
