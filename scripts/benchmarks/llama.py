@@ -18,6 +18,7 @@ from pxd.bench.agent_replay import TurnResult, fit_session, median_seconds, repl
 from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
+from pxd.cli.bench.agent import session_notes
 from pxd.weights.gguf import read_header
 from scripts.benchmarks import report
 from scripts.benchmarks.baselines import is_healthy
@@ -203,6 +204,9 @@ async def _replay_in_turns(urls: Sequence[str], context: int) -> list[dict[str, 
         sides.reverse()
     for session, _ in sides:
         await anext(session, None)
+    for name, done in zip(("pxd", "llama.cpp"), results, strict=True):
+        for note in session_notes(done):
+            say(f"{name}: {note}")
     return [
         dict[str, float](median_seconds(done).items(), total=sum(each.seconds for each in done))
         for done in results

@@ -7,6 +7,7 @@ import tempfile
 import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from operator import truediv
 from pathlib import Path
 from statistics import median
@@ -15,7 +16,7 @@ from typing import Annotated
 import typer
 
 from scripts.benchmarks import report
-from scripts.benchmarks.bench import say
+from scripts.benchmarks.bench import alternate, say
 from scripts.benchmarks.delay import Switch, switch
 from scripts.benchmarks.errors import BenchError, CannotRun
 from scripts.benchmarks.nodes import Cluster, cluster
@@ -96,13 +97,10 @@ def _pair(root: Path, model: Path, layers: int, links: Switch | None) -> Iterato
 def _compare(
     what: str, pair: list[Cluster], texts: dict[str, str], tokens: int, rounds: int
 ) -> None:
+    def speed(served: Cluster, text: str, _round: int) -> float:
+        return 1 / served.generate((text,), tokens).token_s
+
     for name, text in texts.items():
-        default: list[float] = []
-        plain: list[float] = []
-        sides = [*zip(pair, (default, plain), strict=True)]
-        for _ in range(rounds):
-            for served, speeds in sides:
-                speeds.append(1 / served.generate((text,), tokens).token_s)
-            sides.reverse()
+        default, plain = alternate(rounds, *(partial(speed, served, text) for served in pair))
         ratio = median(map(truediv, default, plain))
         print(f"{what:16}{name:20}{median(plain):6.1f} tokens/s {ratio:6.2f}", flush=True)

@@ -67,7 +67,7 @@ def _print(
     notes: list[str],
 ) -> None:
     medians, total = median_seconds(results), sum(each.seconds for each in results)
-    notes += _notes(results)
+    notes += session_notes(results)
     if options.as_json:
         about = {"url": url, "model": model, "context": context, "notes": notes}
         print_json(about | {"median_s": medians, "total_s": total, "turns": results})
@@ -87,7 +87,8 @@ def _print(
     )
 
 
-def _notes(results: Sequence[TurnResult]) -> Iterator[str]:
+def session_notes(results: Sequence[TurnResult]) -> Iterator[str]:
+    """What makes a session's times less telling."""
     if short := sum(each.output_tokens < each.planned_output_tokens for each in results):
         yield f"{plural(short, 'answer')} ended early; times are scaled to the full length"
     if rewritten := sum(each.kind == "edit" and each.copied < 0.3 for each in results):
