@@ -45,4 +45,12 @@ def aligned(sequence: Sequence, count: int) -> int:
     and llama.cpp in batches of 512: a few tokens more would cost another."""
     if sequence.images or count == sequence.max_chunk:
         return count
-    return next((count - count % size for size in (512, BLOCK_TOKENS) if count >= size), count)
+    count = next((count - count % size for size in (512, BLOCK_TOKENS) if count >= size), count)
+    return without_short_rest(count, sequence.max_chunk)
+
+
+def without_short_rest(count: int, total: int) -> int:
+    """Shorten a chunk of `count` tokens if it would leave less than a block of `total`. On a CPU,
+    llama.cpp's attention takes several times as long for each token of such a batch."""
+    is_short = 0 < total - count < BLOCK_TOKENS and count >= 2 * BLOCK_TOKENS
+    return count - BLOCK_TOKENS if is_short else count

@@ -24,12 +24,23 @@ class ThreadCount:
         self.now, self._max_threads = 1, max_threads
         self._backoff, self._calm = 1, 0
         self.seconds = self._waited = 0.0
+        self.is_fixed = False
 
     def half(self) -> "ThreadCount":
         """A new count that begins with half of all threads, which a busy machine can spare."""
         count = ThreadCount(self._max_threads)
         count.now = max(1, self._max_threads // 2)
         return count
+
+    @contextmanager
+    def fixed(self) -> Iterator[None]:
+        """Meanwhile, use half of all threads and learn nothing. This is for health checks: rounding
+        may depend on the count, and what runs beside an idle stage must not slow its next step."""
+        now, self.now, self.is_fixed = self.now, self.half().now, True
+        try:
+            yield
+        finally:
+            self.now, self.is_fixed = now, False
 
     def learn(self, waited: float, seconds: float) -> None:
         """Judge by the seconds that threads have waited for a core, and have run, so far."""
@@ -52,7 +63,8 @@ def adapted(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[
     """Compute with so many threads meanwhile, and learn from it."""
     set_threads(count.now)
     yield
-    if (seconds := time.process_time()) >= count.seconds + WINDOW_S * count.now:
+    seconds = time.process_time()
+    if not count.is_fixed and seconds >= count.seconds + WINDOW_S * count.now:
         count.learn(waited_for_cores(), seconds)
 
 

@@ -4,8 +4,10 @@ from collections import deque
 
 import pytest
 
+from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.chunk_size import MAX_STEP_S, ChunkSizer
 from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import StepLimits
 from pxd.serving.pipeline.step_limits import step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import SampledToken
@@ -98,6 +100,18 @@ def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) 
 
 def test_a_short_prompt_keeps_both_stages_busy() -> None:
     assert Simulation("cpu", 2).prompt_s(2000) < 0.6 * Simulation("cpu", 1).prompt_s(2000)
+
+
+@pytest.mark.parametrize("prompt", range(1000, 1512, 73))
+def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
+    scheduler, counts = Scheduler(scheduler_config(kv_tokens=4096)), []
+    scheduler.add(request(0, range(prompt), 1))
+    while sum(counts) < prompt - 1:
+        step = scheduler.schedule(StepLimits(work_budget=300))
+        assert step is not None
+        counts.append(len(step.tokens))
+        scheduler.step_done(step.number, [])
+    assert min(counts) >= BLOCK_TOKENS
 
 
 def test_one_noisy_step_does_not_keep_chunks_small() -> None:

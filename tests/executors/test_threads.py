@@ -48,6 +48,22 @@ def test_short_steps_are_judged_together(monkeypatch: pytest.MonkeyPatch) -> Non
         assert count.now == wanted
 
 
+def test_a_health_check_on_a_busy_machine_does_not_slow_the_next_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    count, used = ThreadCount(8), list[int]()
+    count.now = 8
+    monkeypatch.setattr(threads, "waited_for_cores", lambda: 10 * BUSY)
+    monkeypatch.setattr(time, "process_time", lambda: 10.0)
+    with count.fixed():
+        for _ in range(2):
+            with threads.adapted(count, used.append):
+                pass
+    with threads.adapted(count, used.append):
+        pass
+    assert used == [4, 4, 8]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
 def test_waiting_for_a_core_that_another_program_has_is_noticed() -> None:
     cores = os.sched_getaffinity(0)

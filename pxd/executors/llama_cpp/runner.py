@@ -1,13 +1,14 @@
 """Runs the steps of a stage as calls of `llama_decode`."""
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from itertools import groupby
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from pxd.engine.chunked_prefill import without_short_rest
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.llama_cpp.context import Batch, Floats
@@ -129,9 +130,11 @@ class LlamaRunner:
             end, num_outputs, is_open = end + row.count, num_outputs + outputs, shares
             requests.add(row.request)
             if is_pooled or row.count > limit:
-                for first in range(start, end, limit):
-                    yield slice(first, min(first + limit, end)), index if is_pooled else None
-                start, is_open = end, False
+                while start < end:
+                    count = without_short_rest(min(limit, end - start), end - start)
+                    yield slice(start, start + count), index if is_pooled else None
+                    start += count
+                is_open = False
         if end > start:
             yield slice(start, end), None
 
@@ -142,7 +145,7 @@ class LlamaRunner:
         check_skip((), self._layers.start, self._layers.stop, layer)
 
     def deterministic(self) -> AbstractContextManager[None]:
-        return nullcontext()
+        return self._threads.fixed()
 
 
 def _runs(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:

@@ -67,7 +67,7 @@ class TorchRunner:
         self.stage.skip_to(layer)
 
     def deterministic(self) -> AbstractContextManager[None]:
-        return self.stage.fixed_threads()
+        return self.stage.threads.fixed()
 
 
 class TorchShardedRunner(TorchRunner):

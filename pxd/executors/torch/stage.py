@@ -5,8 +5,7 @@ nothing replace the layers of other stages, each at its own index. The one befor
 the incoming hidden state; the last own layer's output is captured.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from itertools import accumulate
 from typing import Any
 
@@ -161,7 +160,7 @@ class TorchStage:
         self._boundary: _Boundary = model.stage_boundary
         self._plan, self._range = plan, (start, end)
         self.own_layers = {number: self._boundary.layers[number] for number in range(start, end)}
-        self._threads = ThreadCount(torch.get_num_threads())
+        self.threads = ThreadCount(torch.get_num_threads())
         self.normed: torch.Tensor | None = None
         """The input of `lm_head` in the latest pass, ``(n, hidden)``; None if unknown."""
 
@@ -175,15 +174,6 @@ class TorchStage:
                 if number < first
                 else layer
             )
-
-    @contextmanager
-    def fixed_threads(self) -> Iterator[None]:
-        """Compute with the same number of threads every time, as rounding depends on it."""
-        adapting, self._threads = self._threads, self._threads.half()
-        try:
-            yield
-        finally:
-            self._threads = adapting
 
     def forward(
         self,
@@ -220,7 +210,7 @@ class TorchStage:
         with (
             torch.inference_mode(),
             attention_backend(backend),
-            adapted(self._threads, torch.set_num_threads),
+            adapted(self.threads, torch.set_num_threads),
             applied,
         ):
             logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits

@@ -188,7 +188,7 @@ class PipelineTimings:
         self._lone_draft_tokens = 0 if scores else _lone_draft_tokens(rows)
         alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens)
         self._lone_step = step if alone else None
-        prompts = any(row.count >= PREFILL_POSITIONS for row in rows)
+        prompts = step not in self._decoding and any(row.count >= PREFILL_POSITIONS for row in rows)
         self._sent[step] = now, round(work_of(rows)), prompts * sum(row.count for row in rows)
 
     def failed(self, step: int) -> None:

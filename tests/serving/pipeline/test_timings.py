@@ -99,6 +99,7 @@ def test_the_pace_of_prompts_is_that_of_the_slowest_stage() -> None:
     session = Session()
     for _ in range(5):
         session.run((prefill(8), *(decode(number) for number in range(40))), 4.0)
+        session.run((Row(1, 7, 32, 32),), 4.0)  # draft tokens
     assert session.timings.work_within(1.0) is None
     for _ in range(4):
         session.run((prefill(100),), 0.5)
