@@ -15,6 +15,9 @@ MAX_STEP_S = 10.0
 """How long a step may occupy all stages together. A new request waits for about so long."""
 MIN_FIXED_SHARE = 0.01
 """Once `a` is so little of a step, a larger one is not worth that wait."""
+MIN_FIXED_PER_TOKEN = 0.001
+"""A floor on a / b, for each token of the prompts. One slow step can make `a` seem zero, and equal
+chunks never measure it again. If it really is zero, stages idle a few per cent of the time."""
 TRIAL_GROWTH, MIN_RATIO = 2, 1.5
 """`a` is found from two successive steps, one of them so much larger: a token's cost drifts."""
 MAX_FIRST_CHUNK, FIRST_SHARE = 512, 1 / 48
@@ -55,6 +58,7 @@ class ChunkSizer:
             enough = MAX_IDLE_SHARE * total / max(bubbles, 1)
             return min(limit, max(TRIAL_GROWTH * self._tokens, enough))
         fixed = max(median_low(self._fixed or [0.0]), decode_s / step_s * self._tokens)
+        fixed = max(fixed, MIN_FIXED_PER_TOKEN * total)
         limit = min(limit, fixed / MIN_FIXED_SHARE)
         if not bubbles:
             return limit

@@ -28,8 +28,9 @@ MACHINES = {
 class Simulation:
     """A head's scheduler, timings and limits, in a session that has just begun."""
 
-    def __init__(self, machine: str, stages: int) -> None:
+    def __init__(self, machine: str, stages: int, slow_step: int | None = None) -> None:
         self.a, self.b = MACHINES[machine]
+        self.slow_step = slow_step
         config = scheduler_config(
             kv_tokens=1 << 15, prefix_cache=False, stages=stages, max_in_flight=stages
         )
@@ -48,6 +49,7 @@ class Simulation:
             ):
                 self.timings.sent(step.number, step.rows, self.now)
                 seconds, done = bool(step.rows) * self.a + self.b * len(step.tokens), self.now
+                seconds *= 3 if step.number == self.slow_step else 1
                 self.longest = max(self.longest, seconds)
                 for stage, free_at in enumerate(self.free_at):
                     self.free_at[stage] = done = max(done, free_at) + seconds / len(self.free_at)
@@ -85,6 +87,15 @@ def test_it_is_nearly_as_fast_as_with_the_best_fixed_chunk(machine: str, stages:
     assert run.longest <= MAX_STEP_S
 
 
+@pytest.mark.parametrize("stages", [1, 2, 3])
+@pytest.mark.parametrize("machine", MACHINES)
+def test_one_slow_step_does_not_keep_chunks_small(machine: str, stages: int) -> None:
+    usual = Simulation(machine, stages).prompt_s(30_000)
+    for number in range(6):
+        run = Simulation(machine, stages, slow_step=number)
+        assert run.prompt_s(30_000) - run.longest <= 1.5 * usual
+
+
 @pytest.mark.parametrize("stages", [1, 3])
 @pytest.mark.parametrize("machine", MACHINES)
 def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) -> None:
@@ -114,8 +125,8 @@ def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
     assert min(counts) >= BLOCK_TOKENS
 
 
-def test_one_noisy_step_does_not_keep_chunks_small() -> None:
+def test_a_step_costs_at_least_a_decode_step() -> None:
     sizer = ChunkSizer(1)
     for work, seconds in ((128, 2.0), (64, 0.9)):
         sizer.add(work, work, seconds, was_idle=True)
-    assert sizer.best(7000, decode_s=0.1) > 300
+    assert sizer.best(1000, decode_s=0.1) > 300
