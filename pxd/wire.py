@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-PROTOCOL_VERSION = 18
+PROTOCOL_VERSION = 19
 
 _PREFIX = struct.Struct(">II")
 PREFIX_SIZE = _PREFIX.size

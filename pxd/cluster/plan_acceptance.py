@@ -24,6 +24,11 @@ def may_push(peer: str, plan: Plan, members: Members) -> bool:
     return plan.epoch.leader == peer and peer in members
 
 
+def applies_to(node: str, plan: Plan, held: Epoch | None) -> bool:
+    """Whether `node` may switch to `plan`. A plan made without it would unload what it serves."""
+    return held is None or node in plan.members
+
+
 def later_source(
     held: Epoch | None,
     members: Members,
@@ -34,8 +39,8 @@ def later_source(
     """Return the live member with the latest plan, to fetch the plan from it.
 
     Returns None if no record shows a later plan than `held`. `unreachable`, which did not answer
-    the last time, is the last resort. Plans that are `refused` because they make no sense, or that
-    are not `credible`, do not count.
+    the last time, is the last resort. Plans that were `refused`, or that are not `credible`, do
+    not count.
     """
     later = [
         (plan, peer != unreachable, peer)

@@ -238,6 +238,8 @@ class Plan(msgspec.Struct, frozen=True):
     models: Annotated[tuple[ModelPlan, ...], msgspec.Meta(max_length=64)]
     pending: Annotated[dict[Name, Cause], msgspec.Meta(max_length=MAX_PENDING)] = {}
     """Why models that requests wait for are not loaded."""
+    members: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=1024)] = ()
+    """The nodes that the leader could reach. All others keep the plan that they hold."""
 
     def model(self, name: str) -> ModelPlan | None:
         """The model with exactly that name."""

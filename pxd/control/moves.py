@@ -63,8 +63,9 @@ def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
 
 
 def _max_pipelines(current: ModelPlan | None, snapshot: Snapshot, timers: Timers) -> int:
-    """A model on demand gets one more only while requests queue at all that it has."""
-    if current is None or not current.pipelines:
+    """A model on demand gets one more only while requests queue at all that it has. Once it is
+    idle, it keeps one."""
+    if current is None or not current.pipelines or is_idle(current.name, snapshot, timers):
         return 1
     members, lines = snapshot.members, current.pipelines
     heads = [head_report(line, members) for line in lines]

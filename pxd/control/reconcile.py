@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.diverged_plans import must_reissue, reachable_members
 from pxd.cluster.pipeline_status import resumes
 from pxd.cluster.plan_acceptance import model_flaw
 from pxd.cluster.plan_memory import Reservations, usable_bytes
@@ -13,6 +14,7 @@ from pxd.control.capacity import Capacity
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.inputs import placements_before
+from pxd.control.merge import merge_plans
 from pxd.control.plan_requests import plan_requests
 from pxd.control.residency import Residents, choose_residents
 from pxd.control.rollout import end_unwanted, roll_out
@@ -28,12 +30,13 @@ def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
     changed. This may take seconds for a large cluster."""
     timers = Timers(memory.since, now)
     memory = Memory(placements=dict(memory.placements), full_replans=dict(memory.full_replans))
-    models, pending, queries = _plan(snapshot, memory, timers)
+    merged = replace(snapshot, plan=merge_plans(snapshot))
+    models, pending, queries = _plan(merged, memory, timers)
     # Rule 1. A flaw is a bug, and what is kept of earlier plans must not preserve it.
-    if snapshot.plan and (flawed := {model.name for model in models if model_flaw(model)}):
-        others = tuple(model for model in snapshot.models if model.name not in flawed)
+    if merged.plan and (flawed := {model.name for model in models if model_flaw(model)}):
+        others = tuple(model for model in merged.models if model.name not in flawed)
         memory.placements.clear()
-        without = replace(snapshot, plan=replace(snapshot.plan, models=others))
+        without = replace(merged, plan=replace(merged.plan, models=others))
         models, pending, queries = _plan(without, memory, timers)
     models = [_acceptable(model) for model in models]
     memory.since = timers.since
@@ -154,9 +157,14 @@ def _next_plan(
     version = before.epoch.version + 1 if before and before.epoch.term == term else 1
     epoch = Epoch(term, snapshot.leader, version)
     plan = Plan(
-        epoch, tuple(models), {name: pending[name] for name in sorted(pending)[:MAX_PENDING]}
+        epoch,
+        tuple(models),
+        pending={name: pending[name] for name in sorted(pending)[:MAX_PENDING]},
+        members=reachable_members(snapshot.members),
     )
-    return None if before and essence(plan) == essence(before) else plan
+    if before is None or must_reissue(before, epoch, snapshot.members):
+        return plan
+    return None if essence(plan) == essence(before) else plan
 
 
 def _essence(model: ModelPlan) -> ModelPlan:

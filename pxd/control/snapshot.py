@@ -34,6 +34,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     members: Members
     plan: Plan | None = None
     """The plan in force, which may be another leader's."""
+    diverged_plans: tuple[Plan, ...] = ()
+    """The plans of members that have just come back, from a partition or from sleep."""
     choice: ModelChoice
     settings: SettingsTable = SettingsTable()
     uses: Mapping[str, ModelUse] = {}

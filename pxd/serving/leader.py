@@ -56,13 +56,18 @@ class Leader:
 
     async def _reconcile(self) -> float:
         """Returns when to do it again if nothing changes."""
-        cluster, now = self._cluster, trio.current_time()
+        cluster = self._cluster
+        diverged_plans = await self._sync.fetch_diverged()
+        now = trio.current_time()
+        if not cluster.leads:
+            return now
         self._planned_for = self._view(), self._demand()
         snapshot = Snapshot(
             leader=cluster.me,
             term=cluster.leads,
             members=dict(cluster.members),
             plan=cluster.plan,
+            diverged_plans=diverged_plans,
             choice=cluster.choice,
             settings=cluster.model_settings,
             uses=cluster.model_uses(),

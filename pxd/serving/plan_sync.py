@@ -5,7 +5,8 @@ from collections.abc import Callable
 
 import trio
 
-from pxd.cluster.plan_acceptance import flaw, is_credible, later_source, may_push
+from pxd.cluster.diverged_plans import MERGE_TIMEOUT_S, can_merge, diverged_members
+from pxd.cluster.plan_acceptance import applies_to, flaw, is_credible, later_source, may_push
 from pxd.cluster.plans import Epoch, Plan, PlanStore
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
@@ -22,7 +23,7 @@ PULL: Method[None, Plan | None] = Method("plan.pull", type(None), Plan | None)  
 
 
 class PlanSync:
-    """Holds the plan with the greatest epoch that this node has received.
+    """Holds the plan with the greatest epoch among those that apply to this node.
 
     `taken` is called with every plan that replaces the held one, including this node's own.
     """
@@ -65,6 +66,9 @@ class PlanSync:
         elif found := flaw(plan):
             log.warning("refused plan %s from %s: %s", plan.epoch, peer, found)
             self._refused = plan.epoch
+        elif not applies_to(self._cluster.me, plan, self._store.epoch):
+            log.debug("plan %s was made without this node; the leader will merge it", plan.epoch)
+            self._refused = plan.epoch
         else:
             self.offer(plan)
 
@@ -103,6 +107,52 @@ class PlanSync:
         cluster = self._cluster
         return is_credible(epoch, cluster.me, cluster.leads, cluster.greatest_stamp)
 
+    async def fetch_diverged(self) -> tuple[Plan, ...]:
+        """Fetch the plans that the leader has to merge with its own, and wait for the records of
+        their members. Usually there are none, and this returns at once."""
+        cluster = self._cluster
+        fetched: dict[Epoch, Plan] = {}
+        with trio.move_on_after(MERGE_TIMEOUT_S):
+            while cluster.leads:
+                changed = cluster.changed.event
+                holders = self._diverged_holders()
+                if can_merge(holders, fetched, cluster.me, cluster.leads, cluster.members):
+                    break
+                missing = sorted(holders.keys() - fetched.keys())
+                for epoch in missing:
+                    plan = await self._pull(holders[epoch])
+                    if plan is not None and self._may_exist(plan.epoch) and not flaw(plan):
+                        fetched[epoch] = plan
+                    else:
+                        await trio.sleep(PULL_RETRY_S)
+                if not missing:
+                    await changed.wait()
+        return tuple(fetched.values())
+
+    def _diverged_holders(self) -> dict[Epoch, str]:
+        """Return the member to ask for each diverged plan."""
+        holders: dict[Epoch, str] = {}
+        for peer, epoch in diverged_members(self._store.plan, self._cluster.members).items():
+            if self._may_exist(epoch) and (
+                epoch not in holders or holders[epoch] == self._unreachable
+            ):
+                holders[epoch] = peer
+        return holders
+
+    def _may_exist(self, epoch: Epoch) -> bool:
+        """Like `_is_credible`, but a member may also hold an earlier plan of this leader."""
+        held = self._store.epoch
+        return (held is not None and epoch <= held) or self._is_credible(epoch)
+
+    async def _pull(self, peer: str) -> Plan | None:
+        """Return the plan that `peer` holds; None if it has none or does not answer."""
+        try:
+            return await self._network.call(peer, PULL, None, timeout=PULL_TIMEOUT_S)
+        except NetworkError as error:
+            log.info("could not pull a plan from %s: %s", peer, error)
+            self._unreachable = peer
+            return None
+
     async def run(self) -> None:
         """Fetch the plan whenever a member's record shows a later one than this node holds."""
         while True:
@@ -111,13 +161,9 @@ class PlanSync:
             source = self._source()
             if source is None:
                 continue
-            try:
-                plan = await self._network.call(source, PULL, None, timeout=PULL_TIMEOUT_S)
-            except NetworkError as error:
-                log.info("could not pull a plan from %s: %s", source, error)
-                self._unreachable = source
+            plan = await self._pull(source)
+            if plan is None:
                 await trio.sleep(PULL_RETRY_S)
                 self._behind.set()
-                continue
-            if plan is not None:
+            else:
                 self._consider(source, plan)

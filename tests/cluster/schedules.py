@@ -100,7 +100,7 @@ class Schedule:
             return f"plans of epoch {plan.epoch} differ"
         if plan.epoch.term == led and plan.epoch.leader != leaders[0]:
             return f"{leaders} leads in term {led}, in which {plan.epoch.leader} has planned"
-        planned = {stage.node for stage in plan.models[0].pipelines[0].stages}
+        planned = {node for pipeline in plan.models[0].pipelines for node in pipeline.nodes}
         if not planned <= names or len(planned) < min(STAGES, len(names)):
             return f"the plan needs {sorted(planned)}, running are {sorted(names)}"
         return ""

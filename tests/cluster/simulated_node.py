@@ -63,6 +63,7 @@ class Process:
         self.name = record.id
         self.disk = disk
         self.events: list[tuple[float, MemberEvent | LeadershipEvent]] = []
+        self.adopted_plans: list[Plan] = []
         self.frozen = False
         self.slowness = 0.0
         self.busy_until = 0.0
@@ -191,6 +192,7 @@ class Process:
         self._world.enter_at(self._world.now + seconds / self._rate, self, step, *args)
 
     def adopted(self, plan: Plan) -> None:
+        self.adopted_plans.append(plan)
         self.membership.update(plan=plan.epoch)
 
     # The driver

@@ -7,8 +7,15 @@ from typing import Protocol
 
 import msgspec
 
+from pxd.cluster.diverged_plans import (
+    MERGE_TIMEOUT_S,
+    can_merge,
+    diverged_members,
+    must_reissue,
+    reachable_members,
+)
 from pxd.cluster.member_list import Member, MemberEvent
-from pxd.cluster.plan_acceptance import Members, flaw, later_source, may_push
+from pxd.cluster.plan_acceptance import Members, applies_to, flaw, later_source, may_push
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, PlanStore, StagePlan
 from pxd.cluster.plans import pipeline_id as id_of
 from pxd.serving.leader import QUIET_S
@@ -17,6 +24,9 @@ from tests.specs import spec
 
 STAGES = 8
 """Nodes that a toy plan has use for, so that it is of one size in clusters of any size."""
+MERGE_POLL_S = 0.1
+MERGE_CALL = 0
+"""The `Pull.call` with which a leader asks for a diverged plan."""
 
 
 class PlanMessage(msgspec.Struct, frozen=True):
@@ -69,6 +79,7 @@ class SimulatedPlans:
         self._refused: Epoch | None = None
         self._behind = self._pulling = self._planning = False
         self._call = 0
+        self._fetched: dict[Epoch, Plan] = {}
 
     @property
     def plan(self) -> Plan | None:
@@ -86,19 +97,31 @@ class SimulatedPlans:
             self._planning = True
             self._host.after(QUIET_S, self._replan)
 
-    def _replan(self) -> None:
-        self._planning = False
+    def _replan(self, waited_s: float = 0.0) -> None:
         host, current = self._host, self.plan
-        if not host.leads:
+        if host.leads and waited_s < MERGE_TIMEOUT_S and not self._fetch_diverged():
+            host.after(MERGE_POLL_S, self._replan, waited_s + MERGE_POLL_S)
             return
-        model = toy_model(current, host.members)
-        if model is None or (current is not None and current.models == (model,)):
+        plans = [plan for plan in (current, *self._fetched.values()) if plan]
+        self._fetched = {}
+        self._planning = False
+        if not host.leads or (model := toy_model(plans, host.members)) is None:
             return
         again = current is not None and current.epoch.term == host.leads
         version = current.epoch.version + 1 if current is not None and again else 1
-        self._publish(Plan(Epoch(host.leads, host.name, version), (model,)))
+        epoch = Epoch(host.leads, host.name, version)
+        if not current or current.models != (model,) or must_reissue(current, epoch, host.members):
+            self._publish(Plan(epoch, (model,), members=reachable_members(host.members)))
 
     # As PlanSync does
+
+    def _fetch_diverged(self) -> bool:
+        """Ask for the diverged plans that are missing. Returns whether the leader may plan."""
+        host = self._host
+        holders = {epoch: peer for peer, epoch in diverged_members(self.plan, host.members).items()}
+        for epoch in sorted(holders.keys() - self._fetched.keys()):
+            host.send(holders[epoch], Pull(MERGE_CALL))
+        return can_merge(holders, self._fetched, host.name, host.leads, host.members)
 
     def _publish(self, plan: Plan) -> None:
         if not self._offer(plan):
@@ -119,6 +142,9 @@ class SimulatedPlans:
                     self._look()
             case Pull(call):
                 host.send(peer, Pulled(call, self.plan))
+            case Pulled(call, plan) if call == MERGE_CALL:
+                if plan is not None and self._planning:
+                    self._fetched[plan.epoch] = plan
             case Pulled(call, plan):
                 if self._pulling and call == self._call:
                     self._pulling = False
@@ -141,7 +167,7 @@ class SimulatedPlans:
         return later_source(self.epoch, ahead, self._unreachable, self._refused)
 
     def _consider(self, plan: Plan) -> None:
-        if flaw(plan):
+        if flaw(plan) or not applies_to(self._host.name, plan, self.epoch):
             self._refused = plan.epoch
         else:
             self._offer(plan)
@@ -187,23 +213,25 @@ class SimulatedPlans:
             self._look()
 
 
-def toy_model(current: Plan | None, members: Members) -> ModelPlan | None:
-    """One layer on each of the first few that are there, and as few changes as may be."""
-    there = {id_ for id_, member in members.items() if _takes_part(member)}
-    kept = [stage.node for stage in _stages(current) if stage.node in there]
-    if len(kept) < STAGES:
-        free = sorted((members[id_].record.seniority, id_) for id_ in there.difference(kept))
-        kept += [id_ for _, id_ in free[: STAGES - len(kept)]]
-    if not kept:
+def toy_model(plans: Iterable[Plan], members: Members) -> ModelPlan | None:
+    """Keep the pipelines whose nodes are all there, and make another of the first free nodes."""
+    free = {id_ for id_, member in members.items() if _takes_part(member)}
+    pipelines = []
+    for plan in sorted(plans, key=lambda plan: plan.epoch, reverse=True):
+        for pipeline in plan.models[0].pipelines:
+            if pipeline.nodes <= free:
+                pipelines.append(pipeline)
+                free -= pipeline.nodes
+    num_wanted = max(0, STAGES - sum(len(pipeline.stages) for pipeline in pipelines))
+    nodes = sorted(free, key=lambda id_: (members[id_].record.seniority, id_))[:num_wanted]
+    if nodes:
+        ends = [*range(1, len(nodes)), STAGES]
+        stages = tuple(StagePlan(node, start, ends[start]) for start, node in enumerate(nodes))
+        pipelines.append(PipelinePlan(id_of("toy", "", stages), stages))
+    if not pipelines:
         return None
-    stages = tuple(StagePlan(node, layer, layer + 1) for layer, node in enumerate(kept))
-    pipeline = PipelinePlan(id_of("toy", "", stages), stages)
-    return ModelPlan(name="toy", spec=spec(layers=len(stages)), pipelines=(pipeline,))
+    return ModelPlan(name="toy", spec=spec(layers=STAGES), pipelines=tuple(pipelines))
 
 
 def _takes_part(member: "Member") -> bool:
     return member.live and not member.record.leaving and member.record.seniority > 0
-
-
-def _stages(plan: Plan | None) -> tuple[StagePlan, ...]:
-    return plan.models[0].pipelines[0].stages if plan is not None else ()

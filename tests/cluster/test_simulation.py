@@ -220,6 +220,40 @@ def test_a_healed_partition_agrees_again(length: float, seed: int) -> None:
     assert sum(simulator.processes[n].terms_taken() - took[n] for n in names) <= 2
 
 
+@pytest.mark.parametrize("size", [2, 3, 5])
+@pytest.mark.parametrize("role", ["follower", "leader", "higher-priority"])
+@pytest.mark.parametrize("absence", ["cut-off", "asleep"])
+@pytest.mark.parametrize("seconds", [40, 120])
+def test_a_machine_that_comes_back_unloads_nothing(
+    size: int, role: str, absence: str, seconds: int
+) -> None:
+    simulator = Simulator(1, latency=(0.001, 0.4), quick=True)
+    names = simulator.settled(size)
+    laptop = names[0] if role == "leader" else names[-1]
+    at_home = [name for name in names if name != laptop]
+    if role == "higher-priority":
+        simulator.processes[laptop].update(priority=1)
+    simulator.run(10)
+    simulator.partition(at_home, [laptop])
+    if absence == "asleep":
+        simulator.freeze(laptop)
+    simulator.run(seconds)
+    awake = [process for process in simulator.processes.values() if not process.frozen]
+    for process in awake:
+        del process.adopted_plans[:-1]
+
+    simulator.heal()
+    simulator.thaw(laptop)
+    simulator.run(30)
+
+    assert len({process.plans.epoch for process in simulator.processes.values()}) == 1
+    for process in awake:
+        before, *later = process.adopted_plans
+        [pipeline] = before.models[0].pipelines
+        assert later
+        assert all(plan.pipeline(pipeline.id) for plan in later)
+
+
 @pytest.mark.extended
 def test_messages_per_node_do_not_grow_with_the_cluster() -> None:
     def rates(size: int) -> tuple[float, float]:

@@ -1,9 +1,10 @@
-"""Runs `reconcile` through random histories of requests, commands, joins and deaths, and checks the
-rules of pxd/control/README.md at every step. There is no trio here, and no waiting.
+"""Runs `reconcile` through random histories of requests, commands, joins, deaths and partitions,
+and checks the rules of pxd/control/README.md at every step. There is no trio here, and no waiting.
 
 `python -m tests.control.histories 3000` runs so many; a second number is the first seed.
 """
 
+import copy
 import math
 import random
 import sys
@@ -73,7 +74,7 @@ class History:
         self.requests: list[Request] = []
         self.demands: dict[str, ModelDemand] = {}
         self.tracker = DemandTracker()
-        self.loading: dict[object, float] = {}
+        self.loading: dict[tuple[object, ...], float] = {}
         self.disturbed_at = self.joined_at = -math.inf
         """When a machine last went, or a command last changed what is wanted."""
         self.log: list[str] = []
@@ -83,6 +84,7 @@ class History:
     def run(self) -> None:
         events = [self.ask] * 6 + [self.join, self.pin, self.pin, self.unpin, self.die]
         events += [self.drain, self.speed_up, self.set_context, self.pull, self.elect]
+        events += [self.leave_and_return] * 2
         for _ in range(EVENTS):
             event = self.rng.choice(events)
             self.log.append(f"{self.now:.1f} {event.__name__} {event()}")
@@ -161,6 +163,56 @@ class History:
         self.disturbed_at = self.now
         return self.term
 
+    def leave_and_return(self) -> object:
+        """A machine sleeps, or serves alone under its own leader. Either side leads afterwards."""
+        name = self.disturb(self.machines)
+        if not name:
+            return None
+        away = self.split_off(name)
+        sleeps = self.rng.random() < 0.3
+        seconds = self.rng.choice((1.0, 5.0, 40.0))
+        for side in [self] if sleeps else [self, away]:
+            side.pass_time(seconds)
+            side.ask()
+            side.pass_time(LOAD_S + 0.5)
+            side.pass_time(0.1)
+        leads = self.rng.random() < 0.5
+        self.log.append(f"{self.now:.1f} {name} returns with {away.plan and _summary(away.plan)}")
+        self.rejoin(name, away, leads=leads)
+        return name, f"{sleeps=}", f"{leads=}"
+
+    def split_off(self, name: str) -> "History":
+        """Cut a machine off, and return the cluster as that machine sees it."""
+        away = copy.copy(self)
+        away.members = dict(self.members)
+        away.demands = dict(self.demands)
+        away.tracker = copy.copy(self.tracker)
+        away.requests = []
+        away.log = []
+        for machine in self.machines:
+            side = self if machine == name else away
+            side.members[machine] = replace(side.members[machine], state="dead")
+        self.rng.choice((self, away)).elect()
+        return away
+
+    def rejoin(self, name: str, away: "History", *, leads: bool) -> None:
+        """Heal the partition, and check that running requests keep their pipelines."""
+        self.members[name] = away.members[name]
+        self.loading |= {key: began for key, began in away.loading.items() if name in key}
+        self.requests += away.requests
+        self.term = max(self.term, away.term) + 1
+        self.disturbed_at = self.now
+        other_plan = away.plan
+        if leads:
+            other_plan = self.plan
+            self.plan = away.plan
+            self.memory = away.memory
+        self.publish_demands()
+        self.decide((other_plan,) if other_plan else ())
+        for request in self.requests:
+            if request.pipeline:
+                assert self.plan.pipeline(request.pipeline), f"a return unloads {request.model}"
+
     def disturb(self, names: list[str]) -> str:
         self.disturbed_at = self.now
         return self.rng.choice(names) if names else ""
@@ -200,11 +252,15 @@ class History:
         self.follow_plan()
         self.run_requests()
         self.publish_demands()
+        return self.decide()
+
+    def decide(self, diverged_plans: tuple[Plan, ...] = ()) -> bool:
         snapshot = Snapshot(
             leader="leader",
             term=self.term,
             members=dict(self.members),
             plan=self.plan,
+            diverged_plans=diverged_plans,
             choice=self.choice,
             settings=self.settings,
             uses=self.tracker.observe([self.members["leader"].record], self.now),

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, Plan
-from pxd.cluster.records import PeerLink, StageReport
+from pxd.cluster.records import ModelDemand, PeerLink, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.plan_sync import PUSH, PlanSync
@@ -183,6 +183,35 @@ async def test_only_its_author_pushes_a_plan(clock: MockClock) -> None:
         assert plans == []
         await cluster.nodes["a"].network.call("b", PUSH, plan, timeout=5)
         assert plans == [plan]
+
+
+async def test_a_leader_that_comes_back_keeps_what_the_others_serve(clock: MockClock) -> None:
+    home = Leader(Models(description), a=0, b=6, c=6)
+    await home.run_for(10)
+    home.obey()
+    home_plan = msgspec.structs.replace(home.plan, epoch=Epoch(1, "b", 1), members=("b", "c"))
+    laptop = Leader(Models(description), a=16)
+    await laptop.run_for(10)
+    laptop.obey()
+    plans_of_b: list[Plan] = []
+    view_of_b = view("b", home.cluster.members)
+    network_of_b = laptop.hub.network("b")
+    PlanSync(network_of_b, view_of_b, plans_of_b.append).offer(home_plan)
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(laptop.network.run)
+        await nursery.start(network_of_b.run)
+        await laptop.network.call("b", PUSH, laptop.plan, timeout=5)
+        nursery.start_soon(laptop.planner.run)
+        for name in ("b", "c"):
+            laptop.cluster.members[name] = home.cluster.members[name]
+            demands = (ModelDemand("sums", 1, running=True),)
+            laptop.record(name, plan=home_plan.epoch, demands=demands)
+            await trio.sleep(5)  # The members come back one by one.
+        nursery.cancel_scope.cancel()
+
+    assert [node_sets(plan) for plan in plans_of_b] == [[{"b", "c"}], [{"b", "c"}, {"a"}]]
+    assert laptop.plan.pipeline(home_plan.models[0].pipelines[0].id)
 
 
 def test_a_node_that_moves_takes_the_plan_of_its_new_cluster() -> None:

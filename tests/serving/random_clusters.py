@@ -12,6 +12,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -177,7 +178,9 @@ async def check_cluster(
             cluster.update(name, devices=devices, software=models.kind)
             if name == "a":
                 node.view._gossip.leads = 1
-                sync = SimpleNamespace(publish=cluster.publish_plan)
+                sync = SimpleNamespace(
+                    publish=cluster.publish_plan, fetch_diverged=AsyncMock(return_value=())
+                )
                 planner = LeaderLoop(node.network, node.view, models, sync)  # type: ignore[arg-type]
             else:
                 Describer(node.network, node.view, models)  # type: ignore[arg-type]

@@ -17,6 +17,7 @@ NOW = 1_800_000_000.0
 class Member(msgspec.Struct):
     record: NodeRecord
     state: str = "alive"
+    vanished: bool = False
 
     @property
     def live(self) -> bool:

@@ -1,0 +1,65 @@
+"""Finds the plans that were made on the other side of a partition.
+
+A plan lists the members that its leader could reach, and only those switch to it. When a partition
+heals, each side therefore keeps its plan until the leader has fetched and merged them all.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from pxd.cluster.plan_acceptance import Members
+from pxd.cluster.plans import Epoch, Plan
+
+MERGE_TIMEOUT_S = 10.0
+"""How long the leader waits for the other side's plans and records before it plans without them."""
+
+
+def reachable_members(members: Members) -> tuple[str, ...]:
+    """Return `Plan.members` for a new plan. A suspect may already be behind a partition."""
+    return tuple(sorted(peer for peer, member in members.items() if member.state == "alive"))
+
+
+def diverged_members(plan: Plan | None, members: Members) -> dict[str, Epoch]:
+    """Return the members that will not switch to `plan`, with the epochs that they hold."""
+    listed = set(plan.members) if plan else set()
+    diverged = {}
+    for peer, member in members.items():
+        held = member.record.plan
+        if held is None or not member.live:
+            continue
+        is_left_out = member.state == "alive" and peer not in listed
+        if plan is None or held > plan.epoch or (held < plan.epoch and is_left_out):
+            diverged[peer] = held
+    return diverged
+
+
+def must_reissue(plan: Plan, next_epoch: Epoch, members: Members) -> bool:
+    """Whether the leader has to publish a new plan even if no model changes."""
+    live = {peer for peer, member in members.items() if member.live}
+    if not set(reachable_members(members)) <= set(plan.members) <= live:
+        return True
+    return any(held < next_epoch for held in diverged_members(plan, members).values())
+
+
+def can_merge(
+    epochs: Iterable[Epoch], fetched: Mapping[Epoch, Plan], leader: str, term: int, members: Members
+) -> bool:
+    """Whether the leader knows enough to replace the plans of these `epochs`.
+
+    Members come back one by one. If the leader planned after the first, it would take the others
+    for dead and unload their pipelines. It may also have missed changes to the models' settings.
+    """
+    settings_digest = members[leader].record.access_digest
+    for epoch in epochs:
+        if epoch not in fetched or (epoch.term, epoch.leader) > (term, leader):
+            return False
+        for peer in fetched[epoch].members:
+            member = members.get(peer)
+            if member is None:
+                return False
+            if peer == leader or member.state == "left" or member.vanished:
+                continue
+            record = member.record
+            is_stale = record.plan is not None and record.plan < epoch
+            if member.state != "alive" or is_stale or record.access_digest != settings_digest:
+                return False
+    return True

@@ -1,0 +1,129 @@
+"""Merges the plans from the sides of a healed partition into one that says what the nodes run.
+
+The result is never published. `reconcile` starts from it, and applies its usual rules.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from pxd.cluster.pipeline_status import Members, pipeline_status
+from pxd.cluster.plan_memory import planned_tokens
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
+from pxd.control.capacity import MAX_LOADED
+from pxd.control.snapshot import Snapshot
+from pxd.planning.replan import disjoint
+
+MAX_MERGED_MODELS = 2 * MAX_LOADED
+"""Keeps the next plan within its size limit, however many sides there were."""
+
+
+def merge_plans(snapshot: Snapshot) -> Plan | None:
+    """Return the latest plan, plus the pipelines of the other plans that their nodes still hold."""
+    if not snapshot.diverged_plans:
+        return snapshot.plan
+    members = snapshot.members
+    plans = filter(None, (snapshot.plan, *snapshot.diverged_plans))
+    latest, *earlier = sorted(plans, key=lambda plan: plan.epoch, reverse=True)
+    versions = {model.name: [model] for model in latest.models}
+    for plan in earlier:
+        for model in plan.models:
+            held = _held_part(model, versions.get(model.name, []), members)
+            if held.all_pipelines or model.name in versions:
+                versions.setdefault(model.name, []).append(held)
+    models = [_merge_model(candidates, snapshot) for candidates in versions.values()]
+    # Earlier models get their memory first.
+    models.sort(key=lambda model: not _loaded_pipelines(model, members))
+    # `pending` is dropped: a model that failed on one side may be serving on the other.
+    return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]))
+
+
+def _held_part(model: ModelPlan, later: Sequence[ModelPlan], members: Members) -> ModelPlan:
+    """Remove the pipelines that a node has given up, and those that `later` versions have too."""
+    known_ids = {pipeline.id for version in later for pipeline in version.all_pipelines}
+
+    def is_kept(pipeline: PipelinePlan) -> bool:
+        status = pipeline_status(pipeline, members)
+        return pipeline.id not in known_ids and not status.lost and "planned" not in status.states
+
+    return replace(
+        model,
+        pipelines=tuple(filter(is_kept, model.pipelines)),
+        retiring=tuple(filter(is_kept, model.retiring)),
+    )
+
+
+def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan:
+    """Merge the plans for one model. A model has one variant, so the others' pipelines are lost."""
+    members = snapshot.members
+    ranked = sorted(versions, key=lambda version: _preference(version, snapshot), reverse=True)
+    best = ranked[0]
+    compatible = [
+        version
+        for version in ranked
+        if version.variant_id == best.variant_id
+        and version.spec.files_digest == best.spec.files_digest
+        and version.layers == best.layers
+    ]
+    candidates = [pipeline for version in compatible for pipeline in version.pipelines]
+    candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
+    placements = disjoint(
+        pipeline.placement for pipeline in _with_enough_context(best, candidates, snapshot)
+    )
+    retiring = [pipeline for version in compatible for pipeline in version.retiring]
+    retiring += [
+        pipeline
+        for pipeline in candidates
+        if pipeline.placement not in placements and pipeline_status(pipeline, members).is_loaded
+    ]
+    spares = {
+        (spare.offer, spare.start, spare.end): spare
+        for version in compatible
+        for spare in version.spares
+    }
+    merged = replace(
+        best,
+        pipelines=tuple(pipeline for pipeline in candidates if pipeline.placement in placements),
+        retiring=tuple(retiring),
+        spares=tuple(spares.values()),
+    )
+    if merged.pipelines:
+        return replace(merged, state="planned", cause=None)
+    return merged
+
+
+def _with_enough_context(
+    model: ModelPlan, pipelines: Sequence[PipelinePlan], snapshot: Snapshot
+) -> list[PipelinePlan]:
+    """Leave out the duplicates that are too small for the model's requests. The planner would
+    enlarge them, at the cost of other models that serve on their nodes."""
+    contexts = {
+        pipeline.id: min(tokens for _, tokens in planned_tokens(model, pipeline))
+        for pipeline in pipelines
+    }
+    needed = min(snapshot.use(model.name).tokens, max(contexts.values(), default=0))
+    return [pipeline for pipeline in pipelines if contexts[pipeline.id] >= needed]
+
+
+def _preference(model: ModelPlan, snapshot: Snapshot) -> tuple[bool, bool, int, int, bool, bool]:
+    """Rank one side's plan for a model; the greatest is preferred."""
+    settings = snapshot.settings
+    loaded = _loaded_pipelines(model, snapshot.members)
+    has_revision = settings.revision_of(model.name).matches(model.spec.revision)
+    has_options = model.options == settings.of(model.name).options
+    num_requests = sum(snapshot.members[pipeline.head].record.running for pipeline in loaded)
+    num_stages = sum(len(pipeline.stages) for pipeline in loaded)
+    return (
+        model.spec.is_known and has_revision,
+        has_options and bool(loaded),
+        num_requests,
+        num_stages,
+        bool(model.pipelines),
+        bool(model.spares),
+    )
+
+
+def _loaded_pipelines(model: ModelPlan, members: Members) -> list[PipelinePlan]:
+    return [
+        pipeline for pipeline in model.all_pipelines if pipeline_status(pipeline, members).is_loaded
+    ]
