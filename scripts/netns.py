@@ -36,7 +36,7 @@ def why_not() -> str:
         return "network namespaces need root"
     for tool in ("ip", "nft", "tc"):
         if shutil.which(tool) is None:
-            return f"`{tool}` is not installed"
+            return f"`{tool}` is missing: install iproute2 and nftables"
     probe = f"pxd-probe-{os.getpid()}"
     done = subprocess.run(["ip", "netns", "add", probe], capture_output=True, text=True)
     if done.returncode:

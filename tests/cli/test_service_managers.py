@@ -57,7 +57,7 @@ def calls(tmp_path: Path) -> list[str]:
     return lines
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="install systemd for its analyzer")
 @pytest.mark.parametrize(("user", "mode"), [(0, "--system"), (1000, "--user")])
 def test_systemd_accepts_the_unit(
     user: int, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

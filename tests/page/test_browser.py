@@ -32,7 +32,7 @@ EVIL = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.clusters,
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium on the PATH"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser on the PATH: install chromium"),
 ]
 
 
