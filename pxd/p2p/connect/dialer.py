@@ -21,6 +21,9 @@ STAGGER = 0.3
 RELAY_AFTER = 1.0
 """Seconds to try the peer's own addresses before also asking a relay."""
 
+MAX_DIALS = 3
+"""How often one caller dials a peer whose new connections end before they can be used."""
+
 FAILURE_CACHED = 1.0
 ATTEMPTS_KEPT = 1024
 REFUSED = ("wrong-key", "old-key", "version", "banned")
@@ -58,19 +61,29 @@ class Dialer:
 
         A failure is remembered for `FAILURE_CACHED` seconds.
         """
-        session = self._sessions.get(peer)
-        if session and session.alive:
-            return session
+        session = await self._live_session(peer)
         if session:
+            return session
+        for _ in range(MAX_DIALS):
+            failure = await self.dial(peer, cached=FAILURE_CACHED)
+            session = await self._live_session(peer)
+            if session:
+                return session
+            if failure:
+                raise PeerUnreachable(f"cannot reach {peer}: {failure}")
+        raise PeerUnreachable(f"cannot reach {peer}: each new connection to it ends at once")
+
+    async def _live_session(self, peer: str) -> Session | None:
+        """Return the peer's session. If one has just lost its last connection, let it end first."""
+        while (session := self._sessions.get(peer)) and not session.alive:
             await session.ended.wait()
-        failure = await self.dial(peer, cached=FAILURE_CACHED)
-        session = self._sessions.get(peer)
-        if session is None:
-            raise PeerUnreachable(f"cannot reach {peer}: {failure or 'it went away'}")
         return session
 
     async def dial(self, peer: str, *, cached: float = 0.0) -> DialFailed | None:
-        """Try to connect to `peer`. Returns None once it is admitted, else the failure."""
+        """Try to connect to `peer`. Returns None once it is admitted, else the failure.
+
+        The new connection may already have ended when this returns.
+        """
         attempt = self._attempts.get(peer)
         if attempt and attempt.done.is_set():
             if trio.current_time() < attempt.failed_at + cached:
@@ -123,10 +136,11 @@ class Dialer:
                 await tried.wait()
             if not _refusals(failures):
                 await self._try_relays(peer, from_relays, nursery.cancel_scope)
-        if peer in self._sessions.peers():
+        # A dial that succeeded is no failure to remember, even if its connection is gone again.
+        was_admitted = nursery.cancel_scope.cancel_called
+        if was_admitted or peer in self._sessions.peers():
             return None
-        known = "it went away again" if self._book.addresses(peer) else "no address of it is known"
-        failures += from_relays or [DialFailed("unreachable", known)]
+        failures += from_relays or [DialFailed("unreachable", "no address of it is known")]
         return (_refusals(failures) or failures)[0]
 
     async def _try_addresses(

@@ -124,6 +124,8 @@ class Sessions:
         if session and session.instance != connection.instance:
             for old in tuple(session.connections):
                 old.muxer.abort("the peer restarted")
+        # Callers already wait for the end of a session that has lost its last connection.
+        if session and not session.alive:
             self._end(session)
             session = None
         if session is None:

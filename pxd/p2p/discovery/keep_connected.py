@@ -99,6 +99,9 @@ class KeepConnected:
                 continue
             failure = await self._dialer.dial(target.peer)
             if failure is None:
+                if self._sessions.get(target.peer) is None:
+                    # The peer hung up at once, and may do so every time.
+                    await trio.sleep(self._rng.uniform(0, FIRST_DELAY))
                 continue
             target.refused = failure.reason in REFUSED
             delay = backoff.next()

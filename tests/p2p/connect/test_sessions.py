@@ -176,3 +176,30 @@ async def test_a_second_connection_makes_a_dead_first_one_be_found_out(nodes: No
     await eventually(lambda: not session.streams, within=2)
     assert a._sessions.get(b.peer_id) is session
     assert await a.call(b.peer_id, ECHO, Text("still here"), timeout=5) == Text("still here")
+
+
+async def test_a_call_dials_again_if_a_new_connection_is_reset_at_once(nodes: Nodes) -> None:
+    a = await nodes.start()
+    b = nodes.make(a)
+    was_reset = trio.Event()
+
+    def reset_once(peer: str, is_up: bool) -> None:
+        if is_up and not was_reset.is_set():
+            b._sessions.get(peer).connection.muxer.abort("a NAT has reset it")
+            was_reset.set()
+
+    b.on_peer(reset_once)
+    await nodes.run(b)
+    assert await b.call(a.peer_id, ECHO, Text("hi"), timeout=15) == Text("hi")
+    assert was_reset.is_set()
+
+
+async def test_a_call_uses_a_connection_that_arrives_as_the_last_one_ends(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a = await nodes.start()
+    b = await nodes.start(a)
+    # The peer's new connection arrives before the old one's task has cleaned up.
+    monkeypatch.setattr(a._sessions, "remove", lambda session, connection: None)
+    a._sessions.get(b.peer_id).connection.muxer.abort("a NAT has reset it")
+    assert await a.call(b.peer_id, ECHO, Text("hi"), timeout=15) == Text("hi")
