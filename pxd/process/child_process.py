@@ -16,6 +16,7 @@ import psutil
 import trio
 
 import pxd
+from pxd.process.scratch import private_temporary_directory
 from pxd.process.worker_socket import socket_pair
 
 log = logging.getLogger("pxd.executors")
@@ -213,7 +214,7 @@ def worker_environment() -> dict[str, str]:
     """The daemon's environment without its secrets, changed to find the same pxd package and never
     use the network."""
     search = [str(PACKAGE_ROOT), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    return {
+    environment = {
         **{name: value for name, value in os.environ.items() if name not in _SECRETS},
         "PYTHONPATH": os.pathsep.join(search),
         "HF_HUB_OFFLINE": "1",
@@ -227,3 +228,9 @@ def worker_environment() -> dict[str, str]:
         # fall asleep between the products of one token.
         "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", "30000"),
     }
+    try:
+        environment["TMPDIR"] = str(private_temporary_directory())
+    except OSError as error:
+        # Most workers need no temporary files, and must still start when the disk is full.
+        log.debug("workers get no private temporary directory: %s", error)
+    return environment

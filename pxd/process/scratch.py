@@ -8,7 +8,9 @@ import logging
 import os
 import secrets
 import shutil
+import stat
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 log = logging.getLogger("pxd.executors")
@@ -29,6 +31,32 @@ def own_directory() -> Path:
     directory = Path(os.environ.get(VARIABLE) or tempfile.gettempdir())
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     return directory
+
+
+def private_temporary_directory() -> Path:
+    """Return a lasting directory for temporary files that only this user can write to.
+
+    MLX compiles kernels into `$TMPDIR/mlx`, and loads those that it finds there. In a shared
+    directory, the first user would lock out all others, or could make them run any code.
+
+    Raises:
+        OSError: The system's temporary directory accepts no files.
+    """
+    root = Path(tempfile.gettempdir())
+    if _is_private_directory(root):
+        return root
+    directory = root / f"pxd-tmp-{os.getuid()}"
+    with suppress(FileExistsError):
+        directory.mkdir(mode=0o700)
+    if _is_private_directory(directory):
+        return directory
+    # Somebody else has taken the name.
+    return Path(tempfile.mkdtemp(prefix=f"{directory.name}-"))
+
+
+def _is_private_directory(path: Path) -> bool:
+    status = path.lstat()
+    return status.st_uid == os.getuid() and stat.filemode(status.st_mode) == "drwx------"
 
 
 def remove(directory: Path) -> None:
