@@ -13,7 +13,7 @@ ROOT = Path(__file__).parent.parent
 MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
-    "__init__ version docs",
+    "__init__ version docs install_advice",
     "wire settings identity hardware patches units",
     "cluster planning engine",
     "control",

@@ -24,6 +24,7 @@ from transformers.integrations.gguf.gguf_tokenizer_mapping import (
     convert_gguf_tokenizer,
 )
 
+from pxd.install_advice import how_to_add
 from pxd.models.config import Config, read_json
 from pxd.models.encoders import task_of
 from pxd.models.errors import ModelError
@@ -67,7 +68,7 @@ def load_gguf_tokenizer(directory: Path) -> Any:
         if not has_llama_cpp:
             raise ModelError(
                 f"only llama.cpp knows its tokenizer ({kind!r:.40}, {values.get('pre')!r:.40}); "
-                "add that with `scripts/install llama.cpp`, or ask a node that has it"
+                f"{how_to_add('llama.cpp')}, or ask a node that has it"
             )
         from pxd.chat.llama_cpp_tokenizer import LlamaCppTokenizer
 

@@ -14,6 +14,7 @@ from pxd.cli.options import CommandError, fail, print_wrapped, with_examples
 from pxd.cli.service_managers import service_manager
 from pxd.cli.start import SINGLE_FILE
 from pxd.cli.stop import stop
+from pxd.install_advice import is_from_installer
 from pxd.models.disk_usage import files_below, freeable_bytes
 from pxd.settings import SERVICE_DATA_DIR
 from pxd.views.formats import gib
@@ -34,7 +35,7 @@ UNINSTALL_HELP = with_examples(
 def _home() -> Path:
     """The directory that belongs to pxd alone. Raises `CommandError`."""
     home = Path(sys.prefix).resolve().parent
-    if not (SINGLE_FILE or (home / "source").exists()):
+    if not (SINGLE_FILE or is_from_installer()):
         raise CommandError(
             f"{sys.prefix} was not created by pxd's installer; use the tool that you installed it "
             "with"

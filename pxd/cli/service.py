@@ -27,6 +27,7 @@ from pxd.cli.start import (
     hide,
     parameters,
 )
+from pxd.install_advice import is_from_wheel
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
 
 INSTALL_HELP = with_examples(
@@ -65,6 +66,8 @@ def install(context: typer.Context, **options: Any) -> None:
         remedy = "install pxd with `sudo scripts/install`"
         if SINGLE_FILE:
             remedy = "move it to /usr/local/bin"
+        elif is_from_wheel():
+            remedy = "install pxd in a directory that all users can read, such as /opt"
         fail(f"the service would not be able to read {command[0]}; {remedy}")
     manager = service_manager()
     if not manager.definition.exists():

@@ -10,6 +10,7 @@ from pxd.executors.environments import is_installed, python_for
 from pxd.executors.executor_choice import missing_for_images
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.unusable_gpu import ADD_LLAMA_CPP, explain_unused
+from pxd.install_advice import how_to_add
 from pxd.units import layer_range
 from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
@@ -79,7 +80,7 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
 
 def images(device: Device | None) -> list[Finding]:
     """Say what to install if this node's executor takes no images."""
-    remedy = "add it with `scripts/install vlm`, then `pxd restart`"
+    remedy = f"{how_to_add('vlm')}, then run `pxd restart`"
     return [
         findings.warning(
             "engine", f"{kind} lacks {missing}, so models here cannot see images", remedy

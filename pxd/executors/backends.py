@@ -8,6 +8,7 @@ from pxd.cluster.records import Device
 from pxd.executors.kv_offload_thread import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import without_compiler
+from pxd.install_advice import how_to_add
 from pxd.patches import with_torch
 from pxd.process.lean_imports import import_quickly
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
@@ -60,8 +61,8 @@ class Backend:
             raise ModelRefused(f"pxd runs no encoders on {kind.title}")
         if not with_torch():
             raise ModelRefused(
-                f"{kind.title} has no code for {family} encoders, but PyTorch has: add it with "
-                "`scripts/install torch`, then `pxd restart`"
+                f"{kind.title} has no code for {family} encoders, but PyTorch has: "
+                f"{how_to_add('torch')}, then run `pxd restart`"
             )
         return Backend("torch")
 

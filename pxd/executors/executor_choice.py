@@ -28,6 +28,7 @@ from pxd.executors.environments import (
 )
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device
+from pxd.install_advice import how_to_add
 from pxd.settings import ExecutorChoice, Settings
 
 
@@ -82,9 +83,7 @@ async def choose_executor(
     kinds = installed_kinds()
     if wanted != "auto":
         if wanted not in kinds and not is_installed(wanted):
-            raise ExecutorError(
-                f"the {wanted} engine is not installed; `scripts/install {wanted}` adds it"
-            )
+            raise ExecutorError(f"the {wanted} engine is not installed; {how_to_add(wanted)}")
         kinds = (wanted,)
     elif sys.platform == "darwin" and "mlx" in kinds:
         kinds = ("mlx",)

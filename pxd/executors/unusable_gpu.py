@@ -2,20 +2,19 @@
 
 import os
 import shutil
-import sys
 from importlib import metadata
-from pathlib import Path
 
 from pxd import hardware
 from pxd.executors.environments import is_in_this_environment
 from pxd.executors.protocol import GpuUnusable
+from pxd.install_advice import how_to_add, is_from_installer, is_from_wheel
 
 REQUIRED = "PXD_NEEDS_GPU"
 """The daemon sets this variable for workers that must not compute on the CPU."""
 UNUSED_GPU, LOST_GPU = "unused GPU", "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
 ACCEPT = "`pxd start --devices cpu` runs without the GPU"
-ADD_LLAMA_CPP = "`scripts/install llama.cpp` installs the right build for this machine"
+ADD_LLAMA_CPP = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
 _MAX_REASON = 300
 
 
@@ -40,16 +39,19 @@ def expected_maker() -> str:
 
 def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
     """Why the GPU of `maker` is idle, and what to do. `failure` is what the executors said."""
-    installed = (Path(sys.prefix).resolve().parent / "source").exists()
-    install = "`pxd update`" if installed else "`scripts/install`"
+    install = "run `scripts/install`"
+    if is_from_installer():
+        install = "run `pxd update`"
+    elif is_from_wheel():
+        install = how_to_add("torch")
     if maker == "NVIDIA" and not hardware.nvidia_driver():
         why = "`nvidia-smi` cannot reach it"
-        return why, f"restart the machine or install its driver, then run {install}"
+        return why, f"restart the machine or install its driver, then {install}"
     release = metadata.version("torch") if is_in_this_environment("torch") else ""
     if release and not release.endswith("+cpu"):
         why = failure[: 2 * _MAX_REASON] or f"PyTorch {release} does not find it"
-        return why, f"{install} installs a matching PyTorch, or tells you which driver it needs"
+        return why, f"to get a PyTorch that matches the driver, {install}"
     why = f"PyTorch {release} is for CPUs only" if release else "PyTorch is not installed"
     if maker == "AMD" and shutil.which("rocm_agent_enumerator") is None:
-        return why, f"install ROCm, if it supports this GPU, then run {install}"
-    return why, f"{install} installs PyTorch for it"
+        return why, f"install ROCm, if it supports this GPU, then {install}"
+    return why, f"to get PyTorch for it, {install}"

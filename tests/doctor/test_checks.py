@@ -345,7 +345,7 @@ def test_executors(monkeypatch: pytest.MonkeyPatch) -> None:
         ("", "NVIDIA", "PyTorch is not installed", "scripts/install"),
         ("2.13.0+cpu", "NVIDIA", "PyTorch 2.13.0+cpu is for CPUs only", "scripts/install"),
         ("2.13.0+cpu", "AMD", "PyTorch 2.13.0+cpu is for CPUs only", "install ROCm"),
-        ("2.13.0+cu130", "NVIDIA", "does not find it", "tells you which driver"),
+        ("2.13.0+cu130", "NVIDIA", "does not find it", "matches the driver"),
     ],
 )
 def test_a_gpu_that_computes_nothing(

@@ -7,6 +7,7 @@ from typing import Any
 
 from pxd.executors.mlx import patches
 from pxd.executors.protocol import ExecutorError
+from pxd.install_advice import how_to_add
 from pxd.models.config import Config
 
 [RELEASE] = patches.CHECKED_ON["mlx-vlm"]
@@ -45,8 +46,8 @@ def import_vlm(module: str, kind: str) -> Any:
     """Import a module that needs mlx-vlm, for a model of a `kind`. Raises `ExecutorError`."""
     if not has_vlm():
         raise ExecutorError(
-            f"MLX needs mlx-vlm {RELEASE} for this {kind} model; install it with "
-            "`scripts/install vlm`, then `pxd restart`"
+            f"MLX needs mlx-vlm {RELEASE} for this {kind} model; "
+            f"{how_to_add('vlm')}, then run `pxd restart`"
         )
     patches.postpone_vlm()
     return import_module(module)

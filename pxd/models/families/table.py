@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from pxd.install_advice import how_to_add
 from pxd.models.families.record import Family, SglangModel, VisionTraits, YarnLimits
 
 _TO_128K, _TO_1M = YarnLimits(32_768, 131_072), YarnLimits(262_144, 1_010_000)
@@ -9,7 +10,8 @@ _QWEN3_YARN = {32_768: _TO_128K, 40_960: _TO_128K}
 """Its context is longer than its trained length, to allow for output."""
 _NO_STAGES = "SGLang cannot split it into stages"
 _ONLY_MLX = (
-    "runs only on MLX: use Macs, or on a CPU `scripts/install vlm` and `pxd start --executor mlx`"
+    f"runs only on MLX: use Macs, or on a CPU {how_to_add('vlm')} "
+    "and use `pxd start --executor mlx`"
 )
 
 _QWEN2_VL = Family(vision=VisionTraits(mrope_section=(16, 24, 24)), torch_runs="whole")

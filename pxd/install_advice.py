@@ -1,0 +1,29 @@
+"""Tells users how to add to pxd, in the terms of the way they installed it."""
+
+import os
+import sys
+from pathlib import Path
+
+_ROOT = Path(__file__).resolve().parent.parent
+
+
+def is_from_installer() -> bool:
+    """Whether `scripts/install` made this environment, so that `pxd update` works."""
+    return (Path(sys.prefix).resolve().parent / "source").exists()
+
+
+def is_from_wheel() -> bool:
+    """Whether a package manager such as pip or uv installed pxd, without the clone's scripts."""
+    is_single_file = "PXD_FILE" in os.environ
+    is_clone = (_ROOT / "scripts/install").exists()
+    return not (is_from_installer() or is_single_file or is_clone)
+
+
+def how_to_add(component: str) -> str:
+    """Return the instruction that adds an engine, or `vlm`, as the middle of a sentence."""
+    if not is_from_wheel():
+        return f"run `scripts/install {component}`"
+    if component == "mlx":
+        return "reinstall pxd with its dependencies"
+    extra = component.replace(".", "-")
+    return f"reinstall pxd with the extra `{extra}` (see `pxd help faq`)"
