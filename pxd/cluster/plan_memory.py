@@ -78,7 +78,7 @@ def planned_tokens(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[S
     for stage in pipeline.stages:
         whole = sizes_of(model) if stage.other_ranks else None
         for rank, sizes in rank_sizes(model, whole, stage):
-            yield rank, _tokens(sizes.model if sizes else model.cost, rank)
+            yield rank, rank.context or _tokens(sizes.model if sizes else model.cost, rank)
 
 
 def _tokens(cost: ModelCost | None, stage: StagePlan) -> int:

@@ -74,6 +74,8 @@ class StagePlan(msgspec.Struct, frozen=True):
     other_ranks: Annotated[tuple[RankPlan, ...], msgspec.Meta(max_length=MAX_RANKS - 1)] = ()
     """Ranks 1 and up, if it is a group. The head and the other stages do not see them."""
     collective: CollectiveKind = "tls"
+    context: Count = 0
+    """On llama.cpp, the tokens for which it allocates its KV cache. `kv_bytes` are then a limit."""
 
     @property
     def ranks(self) -> tuple[RankPlan, ...]:

@@ -168,6 +168,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Known once it has loaded."""
     kv_bytes: Count = 0
     """The planned size that its `kv_tokens` result from. It lags behind a new plan."""
+    context: Count = 0
+    """The same for `StagePlan.context`."""
     restarts: Count = 0
     """How often its executor died."""
     hangs: Count = 0

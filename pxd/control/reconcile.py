@@ -10,7 +10,8 @@ from pxd.cluster.pipeline_status import resumes
 from pxd.cluster.plan_acceptance import model_flaw
 from pxd.cluster.plan_memory import Reservations, usable_bytes
 from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
-from pxd.control.capacity import Capacity
+from pxd.control.allocated_context import with_allocated_context, with_headroom
+from pxd.control.capacity import Capacity, Needs
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.inputs import placements_before
@@ -62,7 +63,7 @@ def _plan(
     models = roll_out(models, snapshot, timers, owner_waits=owner_waits)
     _remember(memory, models, described)
     queries = frozenset(query for each in described.values() for query in each.queries)
-    return _completed(models, snapshot), residents.pending, queries
+    return _completed(models, residents.needs, snapshot), residents.pending, queries
 
 
 def _candidates(snapshot: Snapshot) -> list[str]:
@@ -82,9 +83,11 @@ def _place(residents: Residents, capacity: Capacity, snapshot: Snapshot) -> dict
         name: max(tokens, min(snapshot.use(name).tokens, capacity.context(name)))
         for name, tokens in needs.items()
     }
-    plans = capacity.plan(recent, now=True)
-    if not all(plan.pipelines for plan in plans.values()):
-        plans = capacity.plan(needs, now=True)
+    ample = {name: with_headroom(snapshot.model(name), tokens) for name, tokens in recent.items()}
+    for contexts in (ample, recent, needs):
+        plans = capacity.plan(contexts, now=True)
+        if all(plan.pipelines for plan in plans.values()):
+            break
     ending = tuple(m.name for m in snapshot.models if m.name not in plans and m.all_pipelines)
     placed = {}
     for name, plan in plans.items():
@@ -106,7 +109,7 @@ def _without_spec(name: str, description: Description) -> ModelPlan:
     )
 
 
-def _completed(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
+def _completed(models: Sequence[ModelPlan], needs: Needs, snapshot: Snapshot) -> list[ModelPlan]:
     """Give the memory that is left to the KV caches, and add what only nodes need to know."""
     records = [member.record for member in snapshot.members.values()]
     copies = Reservations({record.id: record.copy_bytes for record in records})
@@ -114,7 +117,7 @@ def _completed(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPla
     sources = held | dict(snapshot.choice.sources)
     return [
         replace(
-            model,
+            with_allocated_context(model, snapshot.model(model.name), needs.get(model.name, 0)),
             source=sources.get(model.name, ""),
             resumes=resumes(model, snapshot.model(model.name), snapshot.members),
         )

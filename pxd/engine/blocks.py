@@ -52,6 +52,12 @@ class BlockHashes:
             self._hashes.append(hashlib.sha256(parent + part).digest())
         return self._hashes[:count]
 
+    def at(self, tokens: Sequence[int], index: int) -> BlockHash:
+        """Like `of`, for the one block at `index`."""
+        if index >= len(self._hashes):
+            self.of(tokens, index + 1)
+        return self._hashes[index]
+
 
 BLOCK_TOKENS = 64
 
@@ -70,14 +76,16 @@ def whole_blocks(tokens: int) -> int:
 
 
 class BlockPool:
-    """Counts references to blocks 0 to `capacity` - 1, from requests and from copies in flight.
+    """Counts references to `capacity` blocks, from requests and from copies in flight.
 
     The lowest blank block is taken first, so that stages need memory only up to the highest one in
     use. Blocks that were never used cost nothing here.
     """
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(self, capacity: int, first: int = 0) -> None:
+        """Blocks are numbered from `first` on. Only a pool that begins at 0 can be resized."""
         self.capacity = capacity
+        self.first = first
         self._ref_counts: dict[int, int] = {}
         self.excess: set[int] = set()
         """Blocks beyond the capacity that are still held after `resize`."""
@@ -85,7 +93,7 @@ class BlockPool:
         """Blank blocks that have held something. Whoever passes them on removes them."""
         # A heap of the blank blocks below `_next`. The others are blank unless held or idle.
         self._blank: list[int] = []
-        self._next = 0
+        self._next = first
         # Free but cached, in the order of eviction.
         self._idle: OrderedDict[int, None] = OrderedDict()
         self._by_hash: dict[BlockHash, int] = {}
@@ -106,6 +114,11 @@ class BlockPool:
         return len(self._idle)
 
     @property
+    def blank(self) -> int:
+        """The number of blocks that can be allocated without evicting any."""
+        return self.free - self.idle
+
+    @property
     def cached(self) -> int:
         """The number of blocks that `find` may return, held or not."""
         return len(self._by_hash)
@@ -119,7 +132,7 @@ class BlockPool:
             raise ValueError(f"{count} blocks wanted, but only {self.free} are free")
         blocks = []
         for _ in range(count):
-            if self.free > self.idle:
+            if self.blank > 0:
                 block = self._take_blank()
             else:
                 block, _ = self._idle.popitem(last=False)
@@ -175,7 +188,7 @@ class BlockPool:
 
     def next_evicted(self, count: int) -> list[tuple[int, BlockHash]]:
         """The cached blocks that allocating `count` blocks would evict."""
-        idle = islice(self._idle, max(0, count - (self.free - self.idle)))
+        idle = islice(self._idle, max(0, count - self.blank))
         return [(block, self._hash_of[block]) for block in idle]
 
     def find(self, hashes: Iterable[BlockHash]) -> list[int]:
@@ -217,7 +230,8 @@ class BlockPool:
         """Cache a held block, once every stage has filled it. The first of equals stays."""
         if block not in self._ref_counts:
             raise ValueError(f"nobody holds block {block}")
-        if block_hash not in self._by_hash and block not in self._hash_of and block < self.capacity:
+        is_new = block_hash not in self._by_hash and block not in self._hash_of
+        if is_new and block < self.first + self.capacity:
             self._by_hash[block_hash] = block
             self._hash_of[block] = block_hash
 
@@ -228,6 +242,19 @@ class BlockPool:
             del self._idle[block]
             self.forget(block)
             self._make_blank(block)
+
+    def discard(self, block_hash: BlockHash) -> None:
+        """Remove the block with this hash from the cache, even if it is held."""
+        self.evict(block_hash)
+        if (block := self.block_of(block_hash)) is not None:
+            self.forget(block)
+
+    def evict_oldest(self, hashes: Collection[BlockHash]) -> None:
+        """Evict the least recently used free block that has one of these hashes, if any."""
+        for block in self._idle:
+            if self._hash_of[block] in hashes:
+                self.evict(self._hash_of[block])
+                return
 
     def touch(self, blocks: Sequence[int]) -> None:
         """Mark cached blocks as just used, so that others are evicted first."""

@@ -1,6 +1,7 @@
 """Divides the memory of a stage's KV cache between blocks and the state of running requests.
 
-Live state lies outside the pool of blocks, on every executor. Checkpoints of it take free blocks.
+Live state lies outside the pool of blocks, on every executor. Checkpoints of it take free blocks,
+except on llama.cpp, which divides the memory beyond its context by itself.
 """
 
 from typing import NamedTuple
@@ -8,7 +9,7 @@ from typing import NamedTuple
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 
 MAX_RUNNING = 255
-"""llama.cpp has 256 sequences, and health checks need one."""
+"""The max requests that a pipeline runs at once."""
 
 
 class CacheSizes(NamedTuple):

@@ -39,6 +39,15 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     state_blocks: Annotated[Count, max] = 0
     """How many blocks a `pxd.wire.StateCheckpoint` fills. Live state takes none: there is memory
     for `max_requests` states, snapshots for draft tokens included."""
+    host_checkpoints: Annotated[Count, lowest_limit] = 0
+    """How many checkpoints the host's memory holds; 0 if they take blocks of the KV cache."""
+    whole_checkpoints: Annotated[bool, any] = False
+    """Whether a checkpoint also holds all KV before it, because sequences can only be copied whole.
+    It then fills one more block for each block of KV, and requests have no other prefix hits."""
+    max_branches: Annotated[Count, lowest_limit] = 0
+    """How many different blocks the prefix cache may hold at one position; 0 for no limit."""
+    cache_generation: Annotated[Count, sum] = 0
+    """How often the KV cache was rebuilt. It loses its content then, so the session ends."""
     max_requests: Annotated[Count, lowest_limit] = 0
     """How many requests may run at once; 0 if only blocks limit that."""
     step_tokens: Annotated[Count, lowest_limit] = 0

@@ -4,9 +4,11 @@ The head does the bookkeeping for all stages, which mirror its block numbers. A 
 through `allocate`, then `append_slot`, `rollback` and `commit` with each step, and finally `free`.
 
 If the model has state, a sequence can start only from a checkpoint (`state_checkpoints.py`). These
-are blocks of the same pool with hashes of their own, so they are evicted and offloaded like KV.
+are blocks with hashes of their own, so they are evicted and offloaded like KV. They come from the
+same pool, or from a second one if the stages keep checkpoints on their hosts.
 """
 
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from itertools import islice
 
@@ -38,6 +40,9 @@ STORED_CHECKPOINTS = 2
 MAX_PADDING_SHARE = 0.25
 """Cached prefixes give up at most this share of the pool for the padding of batches."""
 
+FIRST_HOST_BLOCK = 1 << 30
+"""The blocks of host checkpoints are numbered from here on, above those of any KV cache."""
+
 
 class KVCacheManager:
     """A block becomes a prefix hit only after every stage has computed all of it, and never holds
@@ -47,8 +52,14 @@ class KVCacheManager:
     def __init__(self, config: SchedulerConfig) -> None:
         self._config, self._capabilities = config, config.capabilities
         self.pool = BlockPool(config.capabilities.kv_tokens // BLOCK_TOKENS)
+        self.checkpoint_pool = self.pool
+        if count := config.capabilities.host_checkpoints:
+            num_blocks = count * self._checkpoint_size(self.pool.capacity)
+            self.checkpoint_pool = BlockPool(num_blocks, FIRST_HOST_BLOCK)
         slots = config.capabilities.offload_slots if config.capabilities.prefix_cache else 0
-        self.offload = OffloadManager(self.pool, slots=slots, stages=config.stages)
+        self.offload = OffloadManager(
+            self.pool, self.checkpoint_pool, slots=slots, stages=config.stages
+        )
         # Sequences that wait for their turn to load offloaded blocks, and those that are loading.
         self._to_load: dict[int, Sequence] = {}
         self._loading: dict[int, Sequence] = {}
@@ -58,6 +69,16 @@ class KVCacheManager:
         """By block, where the stages still have its content."""
         # Whether an allocation has failed in this step.
         self._exhausted = False
+        # Whether this step may offload, and the blocks that it must offload to make room.
+        self._may_store = False
+        self._victims: list[BlockHash] = []
+        # By position, the blocks that were cached there; see `Capabilities.max_branches`.
+        self._branches: defaultdict[int, set[BlockHash]] = defaultdict(set)
+
+    @property
+    def awaits_store(self) -> bool:
+        """Whether an allocation in this step waits until the blocks that it evicts are stored."""
+        return bool(self._victims)
 
     @property
     def capacity(self) -> int:
@@ -90,76 +111,135 @@ class KVCacheManager:
     def allocate(self, sequence: Sequence, watermark: int = 0) -> bool:
         """Give a sequence the blocks for its known tokens, starting with its prefix hits.
 
-        Returns False, and allocates nothing, unless `watermark` blocks would stay free.
+        Returns False, and allocates nothing, if fewer than `watermark` blocks would stay free, or
+        if it `awaits_store`.
         """
-        hashes, matched = self._prefix_hashes(sequence), self.longest_prefix(sequence)
-        pool, shares, size = (
-            self.pool,
-            self._capabilities.shares_blocks,
-            self._capabilities.state_blocks,
-        )
-        restore_at, checkpoint = self._find_checkpoint(sequence, len(matched)) if size else (0, [])
-        hits = matched[:restore_at] if size else matched
-        for_load = size if restore_at and not checkpoint else 0
-        reused = [block for block in hits if shares or pool.ref_count(block) == 0]
-        copied = [block for block in hits if not shares and pool.ref_count(block) > 0]
-        needed = blocks_for(sequence.num_known) - len(reused)
-        idle = sum(pool.ref_count(block) == 0 for block in (*reused, *checkpoint))
-        if needed + for_load + watermark > pool.free - idle:
+        pool = self.pool
+        matched = self.longest_prefix(sequence)
+        start = len(matched)
+        checkpoint: list[int] = []
+        num_to_load = 0
+        if self._capabilities.state_blocks:
+            start, checkpoint = self._find_checkpoint(sequence, len(matched))
+            if start and not checkpoint:
+                num_to_load = self._checkpoint_size(start)
+        hits = [] if self._capabilities.whole_checkpoints else matched[:start]
+        copied = []
+        if not self._capabilities.shares_blocks:
+            copied = [block for block in hits if pool.ref_count(block) > 0]
+        in_place = set(hits).difference(copied)
+        num_fresh = blocks_for(sequence.num_known) - len(in_place)
+        if not self._hold_if_room(hits, checkpoint, num_fresh, num_to_load, watermark):
             self._exhausted = True
             return False
-        for block in (*reused, *copied, *checkpoint):
-            pool.hold(block)
-        fresh = pool.allocate(needed)
-        in_place = set(reused)
+        fresh = pool.allocate(num_fresh)
         sequence.blocks = [block if block in in_place else fresh.pop() for block in hits]
         sequence.blocks += reversed(fresh)
-        sequence.hits, sequence.pinned = tuple(hits), copied
-        _skip_cached(sequence, len(hits))
+        sequence.hits = tuple(hits)
+        sequence.pinned = copied
+        _skip_cached(sequence, start if self._capabilities.whole_checkpoints else len(hits))
         # Copies need not be cached while their originals are.
         sequence.num_committed_blocks = len(hits)
         sequence.num_matched = len(matched)
-        self.offload.touch(hashes[: len(hits)])
-        if size:
-            sequence.restore_at, sequence.must_load_checkpoint = restore_at, bool(for_load)
-            sequence.restore_from = checkpoint or pool.allocate(for_load)
+        self.offload.touch(self._prefix_hashes(sequence)[: len(hits)])
+        if self._capabilities.state_blocks:
+            sequence.restore_at = start
+            sequence.must_load_checkpoint = num_to_load > 0
+            sequence.restore_from = checkpoint or self.checkpoint_pool.allocate(num_to_load)
             self._plan_checkpoints(sequence)
         if self._next_load(sequence, 1)[1]:
             self._queue_load(sequence)
         return True
 
+    def _hold_if_room(
+        self,
+        hits: list[int],
+        checkpoint: list[int],
+        num_fresh: int,
+        num_to_load: int,
+        watermark: int,
+    ) -> bool:
+        """Hold `hits` and `checkpoint`, if `num_fresh` blocks for KV and `num_to_load` for a
+        checkpoint can be allocated beside them now."""
+        cached = ((self.pool, hits), (self.checkpoint_pool, checkpoint))
+        # Both pools may be the same one.
+        allocated = Counter({self.pool: num_fresh}) + Counter({self.checkpoint_pool: num_to_load})
+        needed = allocated + Counter({self.pool: watermark})
+        for pool, blocks in cached:
+            needed[pool] += sum(1 for block in blocks if pool.ref_count(block) == 0)
+        if any(count > pool.free for pool, count in needed.items()):
+            return False
+        for pool, blocks in cached:
+            for block in blocks:
+                pool.hold(block)
+        if not any(self._must_store_first(pool, count) for pool, count in allocated.items()):
+            return True
+        for pool, blocks in cached:
+            pool.drop(blocks)
+        return False
+
+    def _must_store_first(self, pool: BlockPool, count: int) -> bool:
+        """Whether allocating `count` blocks would evict some that are worth offloading. `end_step`
+        then stores them."""
+        if not self._may_store or count <= pool.blank:
+            return False
+        if self._capabilities.whole_checkpoints:
+            # Their sizes differ, and a checkpoint is lost with any of its blocks.
+            count += self._checkpoint_size(self.pool.capacity)
+        evicted = (block_hash for _, block_hash in pool.next_evicted(count))
+        victims = list(filter(self.offload.stores_before_eviction, evicted))
+        self._victims += victims
+        return bool(victims)
+
+    def _checkpoint_size(self, position: int) -> int:
+        """How many blocks the checkpoint after `position` blocks fills."""
+        if self._capabilities.whole_checkpoints:
+            return self._capabilities.state_blocks + position
+        return self._capabilities.state_blocks
+
+    def _checkpoint_hashes(
+        self, sequence: Sequence, position: int, count: int = 0
+    ) -> list[BlockHash]:
+        prefix = sequence.hashes.at(sequence.tokens, position - 1)
+        return checkpoint_hashes(prefix, self._checkpoint_size(position), count)
+
     def _find_checkpoint(self, sequence: Sequence, matched: int) -> tuple[int, list[int]]:
         """The position of the last checkpoint whose KV is cached or offloaded, 0 if there is none;
         and its blocks, unless it has to be loaded."""
-        hashes, size = self._prefix_hashes(sequence), self._capabilities.state_blocks
-        if blocks_for(sequence.num_known) + size > self.pool.capacity:
+        num_blocks = blocks_for(sequence.num_known) + self._capabilities.state_blocks
+        if self.checkpoint_pool is self.pool and num_blocks > self.pool.capacity:
             return 0, []  # It could never hold a checkpoint as well.
-        for position in range(matched + len(self.offload.find(hashes[matched:])), 0, -1):
-            if blocks := self._checkpoint_in(self.pool, hashes[position - 1]):
+        hashes = self._prefix_hashes(sequence)
+        last = len(hashes)
+        if not self._capabilities.whole_checkpoints:
+            last = matched + len(self.offload.find(hashes[matched:]))
+        for position in range(last, 0, -1):
+            if blocks := self._checkpoint_in(self.checkpoint_pool, sequence, position):
                 return position, blocks
-            if self._checkpoint_in(self.offload.slots, hashes[position - 1]):
+            if self._checkpoint_in(self.offload.slots, sequence, position):
                 return position, []
         return 0, []
 
-    def _checkpoint_in(self, pool: BlockPool, prefix: BlockHash) -> list[int]:
-        """The blocks or slots of the checkpoint after `prefix`; empty unless all are there."""
-        size = self._capabilities.state_blocks
-        if not pool.find(checkpoint_hashes(prefix, size, count=1)):
+    def _checkpoint_in(self, pool: BlockPool, sequence: Sequence, position: int) -> list[int]:
+        """The blocks or slots of a sequence's checkpoint; empty unless all are there."""
+        if not pool.find(self._checkpoint_hashes(sequence, position, count=1)):
             return []
-        found = pool.find(checkpoint_hashes(prefix, size))
-        return found if len(found) == size else []
+        blocks = pool.find(self._checkpoint_hashes(sequence, position))
+        return blocks if len(blocks) == self._checkpoint_size(position) else []
 
     def _plan_checkpoints(self, sequence: Sequence) -> None:
-        hashes, size = self._prefix_hashes(sequence), self._capabilities.state_blocks
-        tokens, ends, start = sequence.tokens, sequence.request.message_ends, sequence.restore_at
-        if hashes and not isinstance(sequence.request.task, Embed):
+        ends = sequence.request.message_ends
+        start = sequence.restore_at
+        length = len(self._prefix_hashes(sequence))
+        if length and not isinstance(sequence.request.task, Embed):
+            size = self._checkpoint_size(length)
             positions = save_positions(
-                tokens, ends, start=start, matched=sequence.num_matched, state_blocks=size
+                sequence.tokens, ends, start=start, matched=sequence.num_matched, state_blocks=size
             )
             sequence.save_at = outside_images(positions, sequence.images, start)
         # The next conversation will need this one, so it must outlive those of earlier turns.
-        if 0 < (system := first_message_end(tokens, ends)) < start:
-            self.pool.touch(self._checkpoint_in(self.pool, hashes[system - 1]))
+        if 0 < (system := first_message_end(sequence.tokens, ends)) < start:
+            self.checkpoint_pool.touch(self._checkpoint_in(self.checkpoint_pool, sequence, system))
 
     def awaits_prefix(self, sequence: Sequence) -> bool:
         """Whether a new sequence should wait because another one is computing its prefix.
@@ -206,19 +286,77 @@ class KVCacheManager:
         self.pool.drop(sequence.pinned)
         sequence.pinned = []
 
+    def awaits_checkpoint_room(self, sequence: Sequence, count: int) -> bool:
+        """Whether a row of `count` tokens ends at a host checkpoint, and has to wait until
+        offloading has made room for that."""
+        pool = self.checkpoint_pool
+        if pool is self.pool or not sequence.save_at:
+            return False
+        position = sequence.save_at[0]
+        size = self._checkpoint_size(position)
+        if sequence.num_sent + count < position * BLOCK_TOKENS or size <= pool.blank:
+            return False
+        num_replaced = sum(map(self._checkpoint_size, self._replaced_by(sequence, position)))
+        is_copying = max(self.offload.held_blocks(), default=0) >= pool.first
+        must_wait = is_copying or self._must_store_first(pool, size - num_replaced)
+        self._exhausted |= must_wait
+        return must_wait
+
     def add_checkpoints(self, sequence: Sequence, step: PlannedStep) -> None:
         """Restore and save state as the sequence's row, just added to `step`, needs it. A save is
         left out if there is no room."""
-        number, size = sequence.number, self._capabilities.state_blocks
         if sequence.restore_at:
-            position, sequence.restore_at = sequence.restore_at * BLOCK_TOKENS, 0
-            step.restores.append(StateCheckpoint(number, position, tuple(sequence.restore_from)))
-        if sequence.save_at and sequence.save_at[0] * BLOCK_TOKENS == sequence.num_sent:
-            position = sequence.save_at.pop(0)
-            prefix = self._prefix_hashes(sequence)[position - 1]
-            if self.pool.free >= size and not self._checkpoint_in(self.pool, prefix):
-                blocks = sequence.saving[position] = self.pool.allocate(size)
-                step.saves.append(StateCheckpoint(number, sequence.num_sent, tuple(blocks)))
+            tokens = sequence.restore_at * BLOCK_TOKENS
+            step.restores.append(
+                StateCheckpoint(sequence.number, tokens, tuple(sequence.restore_from))
+            )
+            sequence.restored_at = sequence.restore_at
+            sequence.restore_at = 0
+        if not sequence.save_at or sequence.save_at[0] * BLOCK_TOKENS != sequence.num_sent:
+            return
+        pool = self.checkpoint_pool
+        position = sequence.save_at.pop(0)
+        size = self._checkpoint_size(position)
+        if self._checkpoint_in(pool, sequence, position):
+            return
+        if pool is not self.pool and size > pool.blank:
+            self._replace_checkpoints(sequence, position)
+        if size <= pool.free:
+            blocks = sequence.saving[position] = pool.allocate(size)
+            step.saves.append(StateCheckpoint(sequence.number, sequence.num_sent, tuple(blocks)))
+
+    def _replaced_by(self, sequence: Sequence, position: int) -> list[int]:
+        """The positions of the sequence's own host checkpoints that make room for a new one.
+
+        The pool may hold only a few. So a conversation takes at most half of it from others.
+        """
+        pool = self.checkpoint_pool
+        saved = [
+            earlier
+            for earlier in range(1, position)
+            if earlier in sequence.saving or self._checkpoint_in(pool, sequence, earlier)
+        ]
+        system = first_message_end(sequence.tokens, sequence.request.message_ends)
+        saved.sort(key=lambda earlier: earlier == system)
+        size = self._checkpoint_size(position)
+        share = size + sum(map(self._checkpoint_size, saved))
+        excess = min(size - pool.blank, share - pool.capacity // 2)
+        replaced = []
+        while saved and excess > 0:
+            replaced.append(saved.pop(0))
+            excess -= self._checkpoint_size(replaced[-1])
+        return replaced
+
+    def _replace_checkpoints(self, sequence: Sequence, position: int) -> None:
+        """Free the blocks of `_replaced_by`. Stages run steps in order, and restore before they
+        save, so this includes blocks that steps in flight use."""
+        pool = self.checkpoint_pool
+        pool.drop(sequence.restore_from)
+        sequence.restore_from = []
+        for earlier in self._replaced_by(sequence, position):
+            pool.drop(sequence.saving.pop(earlier, []))
+            for block_hash in self._checkpoint_hashes(sequence, earlier):
+                pool.evict(block_hash)
 
     def rollback(self, sequence: Sequence, count: int) -> None:
         """Roll back the last `count` tokens sent. The sequence keeps its blocks; its next row
@@ -233,16 +371,30 @@ class KVCacheManager:
             hashes = sequence.hashes.of(sequence.tokens, full)
             for index in range(first, full):
                 self._register(sequence.blocks[index], hashes[index])
+                self._limit_branches(index, hashes[index])
             self._stop_computing(sequence, hashes[first:])
             sequence.num_committed_blocks = full
-        if sequence.restore_from and not sequence.restore_at:
-            self.pool.drop(sequence.restore_from)
+        if sequence.restored_at:
+            sequence.restored_at = 0
+            self.checkpoint_pool.drop(sequence.restore_from)
             sequence.restore_from = []
         if blocks := sequence.saving.pop(full, []):
-            hashes = checkpoint_hashes(self._prefix_hashes(sequence)[full - 1], len(blocks))
+            hashes = self._checkpoint_hashes(sequence, full)
             for block, block_hash in zip(blocks, hashes, strict=True):
-                self._register(block, block_hash)
-            self.pool.drop(blocks)
+                # What is left of an earlier save must not become a part of this one.
+                self.checkpoint_pool.discard(block_hash)
+                self.checkpoint_pool.register(block, block_hash)
+            self.checkpoint_pool.drop(blocks)
+
+    def _limit_branches(self, position: int, block_hash: BlockHash) -> None:
+        """Count a block that is cached at `position`, and keep to `Capabilities.max_branches`."""
+        if not (limit := self._capabilities.max_branches):
+            return
+        hashes = self._branches[position]
+        hashes -= {cached for cached in hashes if self.pool.block_of(cached) is None}
+        hashes.add(block_hash)
+        for _ in range(len(hashes) - limit):
+            self.pool.evict_oldest(hashes)
 
     def _register(self, block: int, block_hash: BlockHash) -> None:
         if self._capabilities.state_blocks:
@@ -253,13 +405,16 @@ class KVCacheManager:
 
     def invalidate(self, sequence: Sequence) -> None:
         """Remove a sequence's blocks from the prefix cache: a stage has lost their content."""
-        for block in (*sequence.blocks, *sequence.restore_from):
+        for block in sequence.blocks:
             self.pool.forget(block)
+        if sequence.restored_at:
+            for block_hash in self._checkpoint_hashes(sequence, sequence.restored_at):
+                self.checkpoint_pool.discard(block_hash)
 
     def free(self, sequence: Sequence) -> None:
         """Free a sequence's blocks. Committed ones stay cached until they are evicted."""
         if self.offload.slots.capacity and not isinstance(sequence.request.task, Embed):
-            self.offload.used(self._needed_to_continue(sequence))
+            self._offer_for_offloading(sequence)
         uncommitted = self._prefix_hashes(sequence)[sequence.num_committed_blocks :]
         self._stop_computing(sequence, uncommitted)
         self._to_load.pop(sequence.number, None)
@@ -268,29 +423,36 @@ class KVCacheManager:
         self.pool.drop(sequence.blocks)
         sequence.pinned, sequence.blocks = [], []
         for blocks in (sequence.restore_from, *sequence.saving.values()):
-            self.pool.drop(blocks)
+            self.checkpoint_pool.drop(blocks)
         sequence.restore_from, sequence.saving, sequence.save_at = [], {}, []
-        sequence.restore_at, sequence.must_load_checkpoint = 0, False
+        sequence.restore_at = sequence.restored_at = 0
+        sequence.must_load_checkpoint = False
 
-    def _needed_to_continue(self, sequence: Sequence) -> list[BlockHash]:
-        """The hashes of the blocks that a conversation's next turn will look for, by position."""
-        hashes = sequence.hashes.of(sequence.tokens, sequence.num_committed_blocks)
-        if not (size := self._capabilities.state_blocks):
-            return hashes
-        pools = self.pool, self.offload.slots
+    def _offer_for_offloading(self, sequence: Sequence) -> None:
+        """Have the blocks stored that the conversation's next turn will look for."""
+        length = sequence.num_committed_blocks
+        hashes = sequence.hashes.of(sequence.tokens, length)
+        if not self._capabilities.state_blocks:
+            self.offload.used(hashes, length)
+            return
+        pools = self.checkpoint_pool, self.offload.slots
         saved = [
             position
-            for position, prefix in enumerate(hashes, 1)
-            if any(self._checkpoint_in(pool, prefix) for pool in pools)
+            for position in range(1, length + 1)
+            if any(self._checkpoint_in(pool, sequence, position) for pool in pools)
         ]
         system = first_message_end(sequence.tokens, sequence.request.message_ends)
         needed: list[BlockHash] = []
         start = 0
         for position in saved:
-            if position == system or position in saved[-STORED_CHECKPOINTS:]:
-                needed += (*hashes[start:position], *checkpoint_hashes(hashes[position - 1], size))
-                start = position
-        return needed
+            if position != system and position not in saved[-STORED_CHECKPOINTS:]:
+                self.offload.skip(self._checkpoint_hashes(sequence, position))
+                continue
+            if not self._capabilities.whole_checkpoints:
+                needed += hashes[start:position]
+            needed += self._checkpoint_hashes(sequence, position)
+            start = position
+        self.offload.used(needed, length)
 
     def _blocks_in(self, nbytes: int) -> int:
         return min(max(1, nbytes // (self._capabilities.slot_bytes or 1)), MAX_STEP_BLOCKS)
@@ -307,6 +469,8 @@ class KVCacheManager:
             limit = min(ahead, self._blocks_in(MAX_COPY_BYTES))
             step.store = self.offload.store(limit, ahead + blank)
         self._exhausted = False
+        self._may_store = may_store and not self.offload.restoring
+        self._victims = []
 
     def _padding(self, running: Collection[Sequence]) -> int:
         """How many blocks to keep blank. Stages that cannot share blocks pad a batch to its longest
@@ -319,8 +483,9 @@ class KVCacheManager:
         return min(sum(width - size if width - size <= limit else 2 for size in sizes), limit)
 
     def add_evicted(self, step: PlannedStep) -> None:
-        """Let such stages know which blocks have become blank, with a step that will be sent."""
-        if not self._capabilities.shares_blocks:
+        """Add the blocks that have become blank to a step that will be sent, if they would
+        otherwise take the stages' memory or branches."""
+        if not self._capabilities.shares_blocks or self._capabilities.max_branches:
             step.evicted = tuple(islice(self.pool.blanked, MAX_EVICTED))
             self.pool.blanked.difference_update(step.evicted)
 
@@ -357,12 +522,15 @@ class KVCacheManager:
         if self._capabilities.state_blocks:
             hashes = hashes[: sequence.restore_at]
         if first == sequence.restore_at and sequence.must_load_checkpoint:
-            return sequence.restore_from, self._checkpoint_in(self.offload.slots, hashes[-1])
+            return sequence.restore_from, self._checkpoint_in(self.offload.slots, sequence, first)
         slots = self.offload.find(hashes[first : first + limit])
         return sequence.blocks[first : first + len(slots)], slots
 
     def end_step(self, step: PlannedStep, *, idle: bool) -> None:
-        """Add lost copies to a step. If the pipeline is `idle`, offload blocks ahead of time."""
+        """Add to a step the stores that requests wait for, and lost copies. If the pipeline is
+        `idle`, offload blocks ahead of time."""
+        if self._victims and not step.store:
+            step.store = self.offload.store_victims(self._victims, self._blocks_in(MAX_COPY_BYTES))
         if step.rows or self._exhausted:
             # Avoid resending these in a step of their own: a stage in trouble would fail it again
             # at once.

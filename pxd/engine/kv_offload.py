@@ -5,8 +5,8 @@ on every stage. A copy is one event, done when all stages have reported it; its 
 held until then. Modelled on vLLM's simple CPU offload scheduler.
 
 The blocks of ended requests are stored while the pipeline is idle, the latest request's first. A
-busy one stores only blocks that are about to be evicted, and that several requests have used, as
-with vLLM's `store_threshold`.
+busy one stores only blocks that are about to be evicted, and only if they belong to a long
+conversation or, as with vLLM's `store_threshold`, if several requests have used them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,6 +17,9 @@ import msgspec
 
 from pxd.engine.blocks import BlockHash, BlockPool
 from pxd.wire import BlockCopy
+
+LONG_CONVERSATION_BLOCKS = 32
+"""A conversation of so many blocks takes far longer to compute again than to store."""
 
 
 class LoadPart(msgspec.Struct, frozen=True):
@@ -44,20 +47,24 @@ class _Event:
 
 
 class OffloadManager:
-    """Manages `slots` slots on each of `stages` stages, for the blocks of `device`.
+    """Manages `slots` slots on each of `stages` stages, for the blocks of `device`
+    and of the pool of `host` checkpoints.
 
     With no slots, nothing is done.
     """
 
-    def __init__(self, device: BlockPool, *, slots: int = 0, stages: int = 1) -> None:
+    def __init__(
+        self, device: BlockPool, host: BlockPool | None = None, *, slots: int = 0, stages: int = 1
+    ) -> None:
         self.slots = BlockPool(slots)
         self._device = device
+        self._host = host or device
         self._stages = range(stages)
         # What each stage's slots held when the session began; all report before anything is stored.
         self._found: dict[int, Mapping[int, BlockHash]] = {}
         # The blocks that were used since the last idle time, in the order of eviction from slots.
         self._recent: dict[BlockHash, None] = {}
-        # Those of them that wait for a slot, and whether they were used again meanwhile.
+        # Those of them that wait for a slot, and whether even a busy pipeline stores them.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
         self.num_written = 0
@@ -105,17 +112,23 @@ class OffloadManager:
                 }
             )
 
-    def used(self, hashes: Sequence[BlockHash]) -> None:
-        """Note the blocks of a request that has ended, each before those that need it."""
+    def used(self, hashes: Sequence[BlockHash], length: int = 0) -> None:
+        """Note the blocks of a request that has ended, each before those that need it. `length` is
+        the request's length, in blocks."""
         hashes = hashes[: self.slots.capacity]
         self.touch(hashes)
         for block_hash in reversed(hashes):
             self._recent.pop(block_hash, None)
             self._recent[block_hash] = None
             if self.slots.block_of(block_hash) is None:
-                self._unstored[block_hash] = self._unstored.pop(block_hash, None) is not None
-        for block_hash in [*islice(self._recent, max(0, len(self._recent) - self.slots.capacity))]:
-            del self._recent[block_hash]
+                is_reused = self._unstored.pop(block_hash, None) is not None
+                self._unstored[block_hash] = is_reused or length >= LONG_CONVERSATION_BLOCKS
+        self.skip([*islice(self._recent, max(0, len(self._recent) - self.slots.capacity))])
+
+    def skip(self, hashes: Iterable[BlockHash]) -> None:
+        """Do not store these blocks, unless a request uses them again."""
+        for block_hash in hashes:
+            self._recent.pop(block_hash, None)
             self._unstored.pop(block_hash, None)
 
     def touch(self, hashes: Iterable[BlockHash]) -> None:
@@ -135,7 +148,17 @@ class OffloadManager:
         return self._store(wanted, limit - len(self._storing), leaving=True)
 
     def stores_before_eviction(self, block_hash: BlockHash) -> bool:
-        return self._unstored.get(block_hash, False)
+        """Whether a block has yet to be stored, and is worth that even in a busy pipeline."""
+        return self._unstored.get(block_hash, False) and not self._has_slot(block_hash)
+
+    def _has_slot(self, block_hash: BlockHash) -> bool:
+        return block_hash in self._storing or self.slots.block_of(block_hash) is not None
+
+    def store_victims(self, hashes: Iterable[BlockHash], limit: int) -> BlockCopy | None:
+        """Store up to `limit` blocks that a request waits to evict, after earlier stores."""
+        if self._storing:
+            return None
+        return self._store(filter(self.stores_before_eviction, hashes), limit, leaving=True)
 
     def store_ahead(self, limit: int) -> BlockCopy | None:
         """Choose up to `limit` blocks to store with a step that computes nothing.
@@ -152,7 +175,8 @@ class OffloadManager:
         while self._recent and len(chosen) < limit:
             block_hash = next(iter(self._recent))
             del self._recent[block_hash]
-            block, slot = self._device.block_of(block_hash), self.slots.block_of(block_hash)
+            block = self._block_of(block_hash)
+            slot = self.slots.block_of(block_hash)
             if block is not None and slot is not None:
                 self.slots.hold(slot)
                 chosen.append((block, slot, block_hash))
@@ -165,9 +189,8 @@ class OffloadManager:
             if len(chosen) >= limit or not self.slots.free:
                 break
             del self._unstored[block_hash]
-            block = self._device.block_of(block_hash)
-            is_stored = block_hash in self._storing or self.slots.block_of(block_hash) is not None
-            if block is not None and not is_stored:
+            block = self._block_of(block_hash)
+            if block is not None and not self._has_slot(block_hash):
                 chosen.append((block, self.slots.allocate(1)[0], block_hash))
         self.num_written += len(chosen)
         return self._send_store(chosen, leaving=leaving)
@@ -184,7 +207,7 @@ class OffloadManager:
             return None
         blocks, slots, hashes = zip(*chosen, strict=True)
         for block in blocks:
-            self._device.hold(block)
+            self._pool_of(block).hold(block)
         self._storing.update(hashes)
         return self._send(_Event(BlockCopy(0, blocks, slots, hashes, is_refresh), leaving=leaving))
 
@@ -193,13 +216,13 @@ class OffloadManager:
         blocks = tuple(block for part in parts for block in part.blocks)
         slots = tuple(slot for part in parts for slot in part.slots)
         for block in blocks:
-            self._device.hold(block)
+            self._pool_of(block).hold(block)
         for slot in slots:
             self.slots.hold(slot)
         return self._send(_Event(BlockCopy(0, blocks, slots), parts))
 
     def held_blocks(self) -> set[int]:
-        """The device's blocks that unfinished copies read or fill."""
+        """The blocks that unfinished copies read or fill."""
         return {block for entry in self._all() for block in entry.copy.blocks}
 
     def num_loading(self) -> int:
@@ -219,7 +242,7 @@ class OffloadManager:
         if entry.copy.hashes:
             self._stored(entry)
             return []
-        self._device.drop(entry.copy.blocks)
+        self._drop(entry.copy.blocks)
         if not entry.parts:
             # The load was sent again after its requests had gone; some stages call that a failure.
             entry.failed.clear()
@@ -246,6 +269,17 @@ class OffloadManager:
         self._lost.remove(entry)
         return self._send(entry)
 
+    def _pool_of(self, block: int) -> BlockPool:
+        return self._host if block >= self._host.first else self._device
+
+    def _block_of(self, block_hash: BlockHash) -> int | None:
+        block = self._device.block_of(block_hash)
+        return self._host.block_of(block_hash) if block is None else block
+
+    def _drop(self, blocks: Sequence[int], *, soon: bool = False) -> None:
+        for block in reversed(blocks):
+            self._pool_of(block).drop([block], soon=soon)
+
     def _all(self) -> Iterator[_Event]:
         yield from self._events.values()
         yield from self._lost
@@ -264,7 +298,7 @@ class OffloadManager:
                 self.slots.register(slot, block_hash)
         self._release_slots(entry)
         # Those that were about to be evicted stay next in line.
-        self._device.drop(entry.copy.blocks, soon=entry.leaving)
+        self._drop(entry.copy.blocks, soon=entry.leaving)
 
     def _release_slots(self, entry: _Event) -> None:
         for slot in entry.failed:

@@ -99,6 +99,7 @@ class Sequence:
 
     # Only if the model has state. Positions are counted in blocks.
     restore_at: int = 0  # the position of the checkpoint to start from, until its first row
+    restored_at: int = 0  # the same position, while that row is in flight
     restore_from: list[int] = field(default_factory=list)  # its blocks, held until that row is done
     must_load_checkpoint: bool = False  # these blocks have yet to be filled from offloaded ones
     has_snapshot: bool = False  # the stages keep its state from before its last draft tokens

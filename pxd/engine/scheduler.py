@@ -330,6 +330,8 @@ class Scheduler:
         while (first := self._waiting.first()) is not None:
             sequence = first
             if not self._allocate(first):
+                if self.kv_cache.awaits_store:
+                    return
                 # A tenant whose request does not fit must not block one that was served less.
                 sequence = self._waiting.least_served(first)
                 victims = self._victims_for(sequence)
@@ -454,7 +456,7 @@ class Scheduler:
         decodes = len(step.rows)
         max_scored = min(MAX_SCORED, self.config.step_samples - len(step.tokens))
         for sequence, count in prefill_chunks(prompts, work, tokens, self.config.prefill_chunk):
-            if not step.accepts(sequence):
+            if not step.accepts(sequence) or self.kv_cache.awaits_checkpoint_room(sequence, count):
                 continue
             if sequence.prefill_left > 0 and len(self._running) == 1:
                 self._add_row(step, sequence, self._lone_chunk(sequence, count))

@@ -19,6 +19,7 @@ from pxd.executors.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.cache_budget import CacheBudget
 from pxd.executors.fast_paths import fast_paths, forget_fast_paths
+from pxd.executors.host_checkpoints import HostCheckpoints
 from pxd.executors.kv_offload import KVOffloader, open_offloader
 from pxd.executors.kv_offload_files import SlotFiles
 from pxd.executors.kv_offload_thread import Report
@@ -26,6 +27,7 @@ from pxd.executors.mtp import MtpDrafter
 from pxd.executors.probe import probe_step, prompt_step
 from pxd.executors.protocol import (
     CacheSize,
+    CacheTarget,
     ExecutorError,
     LoadSpec,
     MemoryReport,
@@ -92,6 +94,8 @@ class Engine:
         self._mtp: MtpDrafter | None = None
         self._session = _NO_SESSION
         self._cache_limits: CacheLimits | None = None
+        self._cache_generation = 0
+        self._lost_session = _NO_SESSION  # whose KV the last `rebuild` has discarded
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
@@ -103,7 +107,7 @@ class Engine:
         self._sampler = Sampler(
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
         )
-        self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
+        self._checkpoints = self._open_checkpoints(runner)
         self._async = self._open_async(runner, self._sampler)
         if runner.config.mtp_head is not None:
             self._mtp = MtpDrafter(runner.config.mtp_head, self._sampler)
@@ -112,7 +116,16 @@ class Engine:
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
             )
         self._budget = CacheBudget(runner.kv_cache, spec.kv_bytes, spec.min_working_bytes)
-        cache, files = runner.kv_cache.spec, self.offload_files
+        return self._info(runner, spec.kv_bytes)
+
+    def _open_checkpoints(self, runner: ModelRunner) -> StateCheckpoints:
+        if runner.kv_cache.spec.capabilities.host_checkpoints:
+            return HostCheckpoints(runner.kv_cache, self._requests)
+        return StateCheckpoints(runner.kv_cache, self._requests)
+
+    def _info(self, runner: ModelRunner, kv_bytes: int) -> StageInfo:
+        cache = runner.kv_cache.spec
+        files = self.offload_files
         capabilities = replace(
             cache.capabilities,
             state_blocks=cache.state_blocks,
@@ -120,10 +133,12 @@ class Engine:
             slot_bytes=files.slot_bytes if files else 0,
             takes_images=runner.config.takes_images,
             has_mtp=self._mtp is not None,
+            cache_generation=self._cache_generation,
         )
         return StageInfo(
             capabilities=capabilities,
-            clipped=self._budget.is_clipped(spec.kv_bytes),
+            clipped=self._budget.is_clipped(kv_bytes),
+            allocated_bytes=cache.allocated_bytes,
             fast_paths=fast_paths(),
         )
 
@@ -144,6 +159,8 @@ class Engine:
         runner = self._loaded()
         if self._async is not None:
             self._async.expect(step, body)
+        if step.session == self._lost_session:
+            raise StepRejected("session-closed", "its KV cache was rebuilt with another size")
         if step.session != self._session:
             self._start_session(runner, step)
         self.release(step.releases)
@@ -202,6 +219,29 @@ class Engine:
                     self.release([number])
         return size
 
+    def rebuild(self, target: CacheTarget) -> StageInfo:
+        """Replace a KV cache that cannot be resized with an empty one. The weights stay loaded, and
+        further steps of the current session are rejected.
+
+        Raises:
+            ExecutorError: The stage has to be loaded again.
+        """
+        runner = self.runner
+        if runner is None or runner.config.rebuild_cache is None:
+            raise ExecutorError("there is no KV cache to rebuild")
+        # Session 0 belongs to no head: it ends the last one, and runs health checks.
+        if self._session > 0:
+            self._lost_session = self._session
+        self._end_session(runner)
+        self.runner = None  # If this fails, no step may reach the cache that it has freed.
+        runner.config.rebuild_cache(target)
+        self.runner = runner
+        self._cache_generation += 1
+        self._checkpoints = self._open_checkpoints(runner)
+        if self._offloader is not None:
+            self._offloader.attach(runner.kv_cache, self._checkpoints)
+        return self._info(runner, target.kv_bytes)
+
     def skip_to(self, layer: int) -> None:
         """Run only layers [layer, end) in later steps, and forget all requests.
 
@@ -215,8 +255,14 @@ class Engine:
         self._session = _NO_SESSION
 
     def memory(self) -> MemoryReport:
-        held, kept = self.runner.kv_cache.usage() if self.runner is not None else (0, 0)
-        return MemoryReport(requests=len(self._requests), held=held, kept=kept)
+        if self.runner is None:
+            return MemoryReport(requests=0)
+        cache = self.runner.kv_cache
+        held, kept = cache.usage()
+        free_bytes = 0 if cache.spec.allocated_bytes is None else cache.free_memory()
+        return MemoryReport(
+            requests=len(self._requests), held=held, kept=kept, free_bytes=free_bytes
+        )
 
     def probe(self) -> StepOutput:
         """Run `probe_step` like any other step, but isolated from all requests and their KV.

@@ -72,7 +72,8 @@ class Fallbacks:
         """The `disabled` fast paths are always left out."""
         self._disabled = {name: FastPath(name, "turned off by --disable") for name in disabled}
         if not speculates:
-            self._disabled["mtp"] = FastPath("mtp", "--speculate is off")
+            for name in ("mtp", "state-snapshots"):
+                self._disabled[name] = FastPath(name, "--speculate is off")
         self._histories: dict[str, _History] = {}
         self._planned: set[str] = set()
 

@@ -63,6 +63,11 @@ class KVOffloader:
         self._thread = CopyThread(files, report)
         self._requests = requests
 
+    def attach(self, cache: KVCache, checkpoints: StateCheckpoints) -> None:
+        """Go on with a rebuilt cache, whose blocks have the same format."""
+        self._cache = cache
+        self._checkpoints = checkpoints
+
     def store(self, step: Step, copy: BlockCopy) -> None:
         """Read blocks now, and start to write them to their slots."""
         contents, failed, files = [], [], self.files
@@ -107,7 +112,9 @@ class KVOffloader:
             whole = first == 0 and len(slots) == len(state.state_blocks)
             if in_order and (whole if is_state else state.seq_len == first * BLOCK_TOKENS):
                 index = state.seq_len // BLOCK_TOKENS
-                loads.append(SlotLoad(request, state, index, slots, is_state))
+                loads.append(
+                    SlotLoad(request, state, index, slots, is_state, self._checkpoints.is_intact)
+                )
             else:
                 failed += slots
         self._thread.load(_report_of(step, copy, failed), loads)

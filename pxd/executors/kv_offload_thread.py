@@ -35,6 +35,7 @@ class SlotLoad(msgspec.Struct, frozen=True):
     index: int
     slots: tuple[int, ...]
     is_checkpoint: bool = False
+    is_intact: Callable[[Sequence[Buffer]], bool] = lambda _: True
 
 
 LoadedSlots = tuple[SlotLoad, Sequence[Buffer]]
@@ -96,8 +97,12 @@ class CopyThread:
             reads = [(slot, self._pool.submit(self._files.read, slot)) for slot in load.slots]
             if unreadable := self._failed(reads):
                 failed += unreadable
+                continue
+            data = [read.result() for _, read in reads]
+            if load.is_checkpoint and not load.is_intact(data):
+                failed += load.slots
             else:
-                self._loaded.put((load, [read.result() for _, read in reads]))
+                self._loaded.put((load, data))
         self._report(msgspec.structs.replace(done, failed=tuple(failed)))
 
     def _failed(self, copies: Sequence[tuple[int, Future[Any]]]) -> list[int]:

@@ -3,6 +3,7 @@
 The daemon's side of that process is `worker_process.py`; `engine.py` runs inside it.
 """
 
+import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -73,6 +74,15 @@ class Findings(msgspec.Struct, frozen=True):
     outcomes: dict[str, bytes] = {}
 
 
+class CacheTarget(NamedTuple):
+    """What the plan asks of a KV cache that is allocated all at once, as llama.cpp's is."""
+
+    kv_bytes: int = 0  # a limit, of which it takes what is useful
+    context: int = 0  # the tokens that one request should be able to have
+    min_context: int = 0  # with memory for fewer tokens, it fails instead of offering those
+    host_bytes: int = sys.maxsize  # what a graphics card's host adds to that limit, for checkpoints
+
+
 class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Says which layers of which model an executor loads."""
 
@@ -82,6 +92,9 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""  # which the directory's `ModelDescription` must have, unless empty
     variant: ModelVariant = DEFAULT_VARIANT
     kv_bytes: int = 0  # for the KV caches of all requests together
+    context: int = 0  # for this and the next two, see `CacheTarget`
+    min_context: int = 0
+    host_bytes: int = sys.maxsize
     has_mtp_memory: bool = True  # the plan has counted the MTP head
     host_layers: int = 0  # how many of the first layers keep their routed experts on the host
     working_bytes: int = 0  # for one step, beside weights and KV; 0 sets no limit
@@ -94,6 +107,10 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     findings: Findings = Findings()  # of an earlier load of the same
     left_out: tuple[FastPath, ...] = ()  # neither tried nor used
     is_memory_promised: bool = False  # see `stage_memory.host_memory`
+
+    @property
+    def cache_target(self) -> CacheTarget:
+        return CacheTarget(self.kv_bytes, self.context, self.min_context, self.host_bytes)
 
     @property
     def scratch_bytes(self) -> int:
@@ -111,6 +128,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     capabilities: Capabilities
     clipped: bool = False  # see `CacheSize`
+    allocated_bytes: Count | None = None  # see `CacheSpec`
     fast_paths: tuple[FastPath, ...] = ()
     findings: Findings = Findings()
 
@@ -130,6 +148,7 @@ class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
     requests: int  # open requests
     held: Count = 0  # blocks of those requests
     kept: Count = 0  # blocks of requests that have ended
+    free_bytes: Count = 0  # of the device, if the cache was allocated all at once
 
 
 class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):

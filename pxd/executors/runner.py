@@ -3,6 +3,7 @@
 `pxd.executors.engine.Engine` calls both, from one thread, and has checked every step before.
 """
 
+import math
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -18,12 +19,16 @@ from pxd.engine.cache_sizes import CacheSizes
 from pxd.engine.capabilities import Capabilities
 from pxd.executors.array_ops import Array, ArrayOps
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
+from pxd.executors.protocol import CacheTarget
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import Buffer, DType, Row, Step, Tensor
 
 Indices = NDArray[np.int64]
 
 _NO_INPUTS = Tensor("i32", (0,))
+
+CHECKPOINT_TAG_BYTES = 16
+"""What each block of a host checkpoint holds beside state; see `host_checkpoints.py`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,6 +124,9 @@ class CacheSpec(NamedTuple):
     """The size of one block, if there is state; see `CacheSizes`."""
     sizes: CacheSizes | None = None
     """How it divides a budget; None if it cannot be resized."""
+    allocated_bytes: int | None = None
+    """How much of its `kv_bytes` it has taken, if it needs `RunnerConfig.rebuild_cache` to change
+    its size."""
 
     @property
     def num_blocks(self) -> int:
@@ -127,7 +135,10 @@ class CacheSpec(NamedTuple):
     @property
     def state_blocks(self) -> int:
         """How many blocks a checkpoint fills."""
-        return -(-self.state_bytes // self.block_bytes) if self.state_bytes else 0
+        if not self.state_bytes:
+            return 0
+        tag_bytes = CHECKPOINT_TAG_BYTES if self.capabilities.host_checkpoints else 0
+        return math.ceil(self.state_bytes / (self.block_bytes - tag_bytes))
 
     def resized(self, num_blocks: int, max_requests: int) -> "CacheSpec":
         size = {"kv_tokens": num_blocks * BLOCK_TOKENS, "max_requests": max_requests}
@@ -193,7 +204,7 @@ class KVCache(Protocol):
         their memory is freed. Requests that have any in their tables are ended next."""
 
     def free_memory(self) -> int:
-        """Bytes that it could still allocate, if `spec` has `sizes`."""
+        """Bytes that it could still allocate, if `spec` has `sizes` or `allocated_bytes`."""
 
     def scratch(self) -> AbstractContextManager[int]:
         """Act as an empty cache meanwhile, without disturbing any request. Yields the one block
@@ -221,8 +232,8 @@ class StatefulKVCache(KVCache, Protocol):
     """
 
     def read_state(self, request: int) -> Buffer:
-        """A copy of the request's state, as at most `spec.state_bytes` plain bytes. Each value's
-        offset must depend only on the request's length, not on how its tokens were chunked."""
+        """A copy of the request's state, as at most `spec.state_bytes` plain bytes. Without
+        `host_checkpoints`, each value's offset must depend only on the request's length."""
 
     def write_state(self, request: int, data: Buffer) -> None:
         """Set the state of a request that has not run yet to what `read_state` returned at the same
@@ -271,6 +282,8 @@ class RunnerConfig(NamedTuple):
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
     """Asks it to keep the state after each of so many draft tokens of the next batch. If it
     agrees, a `KVCache.truncate` right after that batch rolls back state, too."""
+    rebuild_cache: Callable[[CacheTarget], None] | None = None
+    """Replaces `kv_cache` with an empty one of another size. If it raises, there is none."""
 
 
 class ModelRunner(Protocol):

@@ -66,24 +66,24 @@ class StateCheckpoints:
                 or requests[restore.request].seq_len != restore.position
                 or [self._held.get(block) for block in restore.blocks] != wanted
             ):
-                raise _rejected(restore.request, f"cannot restore position {restore.position}")
+                raise rejected(restore.request, f"cannot restore position {restore.position}")
             waiting.remove(restore.request)
         for row in step.rows:
             if row.request in waiting:
-                raise _rejected(row.request, "has a cached prefix, but no checkpoint for it")
+                raise rejected(row.request, "has a cached prefix, but no checkpoint for it")
         running = {row.request for row in step.rows}
         for save in step.saves:
             self._check_blocks(save.request, save.blocks)
             if save.request not in running or seq_lens[save.request] != save.position:
-                raise _rejected(save.request, f"does not end at position {save.position}")
+                raise rejected(save.request, f"does not end at position {save.position}")
             running.remove(save.request)
 
     def _check_blocks(self, request: int, blocks: Sequence[int]) -> None:
         spec = self._spec
         if len(set(blocks)) != len(blocks) or len(blocks) < spec.state_blocks:
-            raise _rejected(request, f"needs {spec.state_blocks} blocks for its state")
+            raise rejected(request, f"needs {spec.state_blocks} blocks for its state")
         if max(blocks) >= spec.num_blocks:
-            raise _rejected(request, f"has no block {max(blocks)} for its state")
+            raise rejected(request, f"has no block {max(blocks)} for its state")
 
     def open(self, step: Step) -> None:
         """Restore the step's checkpoints, and forget those whose blocks it reuses. Call it after
@@ -126,12 +126,16 @@ class StateCheckpoints:
         _, index = self._held[block]
         return self._cache.read_blocks([block])[0] if index < self._spec.state_blocks else b""
 
+    def is_intact(self, data: Sequence[Buffer]) -> bool:  # noqa: ARG002
+        """Whether blocks that `read` returned belong together. Any thread may ask."""
+        return True
+
     def _forget(self, blocks: Sequence[int]) -> None:
         for block in blocks:
             self._held.pop(block, None)
 
 
-def _rejected(request: int, reason: str) -> StepRejected:
+def rejected(request: int, reason: str) -> StepRejected:
     return StepRejected("bad-step", f"request {request} {reason}", (request,))
 
 

@@ -64,6 +64,7 @@ from pxd.executors.worker_messages import (
     Measured,
     Memory,
     ReadMemory,
+    Rebuild,
     Resize,
     Resized,
     SkipTo,
@@ -95,7 +96,7 @@ PROCESS_GROWTH = 32 << 20
 """What a process takes more when it serves: mostly the pages of libraries that steps use."""
 OVERHEAD_STEP = 8 << 20
 
-_Request = Load | Resize | ReadMemory | Describe | Measure | JoinGroup | LeaveGroup
+_Request = Load | Rebuild | Resize | ReadMemory | Describe | Measure | JoinGroup | LeaveGroup
 
 
 def run_step(
@@ -260,6 +261,12 @@ class Worker:
             case Resize(kv_bytes):
                 memory.trim()  # What steps have freed is working memory, which is counted apart.
                 return Resized(self._engine_or_new().resize(kv_bytes))
+            case Rebuild(target):
+                engine = self._engine_or_new()
+                if isinstance(engine, EncoderEngine):
+                    raise ExecutorError("an encoder has no KV cache")
+                with memory.unpooled():
+                    return Loaded(engine.rebuild(target))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())
             case Describe(path, offload_directory, variant):

@@ -12,7 +12,14 @@ from typing import Annotated
 import msgspec
 
 from pxd.cluster.records import Device
-from pxd.executors.protocol import CacheSize, LoadSpec, MemoryReport, ModelDescription, StageInfo
+from pxd.executors.protocol import (
+    CacheSize,
+    CacheTarget,
+    LoadSpec,
+    MemoryReport,
+    ModelDescription,
+    StageInfo,
+)
 from pxd.wire import (
     DEFAULT_VARIANT,
     CollectiveKind,
@@ -40,6 +47,12 @@ class SkipTo(msgspec.Struct, frozen=True, tag="skip-to"):
     """Sets the first layer that later steps run. A worker that cannot do so exits."""
 
     layer: int
+
+
+class Rebuild(msgspec.Struct, frozen=True, tag="rebuild"):
+    """See `Engine.rebuild`. The reply is `Loaded`."""
+
+    target: CacheTarget
 
 
 class Resize(msgspec.Struct, frozen=True, tag="resize"):
@@ -162,6 +175,7 @@ Command = (
     Load
     | Step
     | SkipTo
+    | Rebuild
     | Resize
     | ReadMemory
     | Check

@@ -27,6 +27,7 @@ from pxd.executors.backends import check_kind
 from pxd.executors.environments import python_for
 from pxd.executors.protocol import (
     CacheSize,
+    CacheTarget,
     ExecutorDied,
     ExecutorError,
     GpuUnusable,
@@ -60,6 +61,7 @@ from pxd.executors.worker_messages import (
     Measured,
     Memory,
     ReadMemory,
+    Rebuild,
     Resize,
     Resized,
     SkipTo,
@@ -279,6 +281,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def resize(self, kv_bytes: int) -> CacheSize:
         return (await self._request(Resize(kv_bytes), Resized)).cache
+
+    async def rebuild(self, target: CacheTarget) -> StageInfo:
+        return (await self._request(Rebuild(target), Loaded)).info
 
     async def memory(self) -> MemoryReport:
         return (await self._request(ReadMemory(), Memory, positions=1)).report

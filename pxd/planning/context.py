@@ -24,7 +24,7 @@ from pxd.planning.fallbacks import (
     with_fewest_cpu_layers,
 )
 from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.model import ModelCost, Placement, PlanSettings
+from pxd.planning.model import AGENT_CONTEXT, ModelCost, Placement, PlanSettings
 from pxd.planning.result import PlanInputs
 from pxd.planning.rough_speed import FastestDevices, Times
 from pxd.planning.working_memory import working_bytes
@@ -35,6 +35,10 @@ BASE_CONTEXT = 32_768
 """So much is planned whatever speed it costs."""
 MAX_SPEED_LOSS = 0.1
 """The part of the speed, of prompts and of decoding, that a longer one may cost unasked."""
+RAM_KINDS = ("cpu", "metal")
+MAX_RAM_CONTEXT = AGENT_CONTEXT
+"""llama.cpp holds its whole context from the load on. On these devices that is the owner's RAM, so
+a longer one needs `--context`."""
 
 
 def settings_for(model: ModelCost, requested: int = 0) -> PlanSettings:
@@ -57,6 +61,9 @@ def with_context(inputs: PlanInputs) -> PlanInputs:
     if eased != inputs:
         # Each further token pushes weights out of a GPU.
         high = min(high, BASE_CONTEXT)
+    if inputs.model.gguf and high > max(low, MAX_RAM_CONTEXT):
+        gpus = tuple(offer for offer in inputs.offers if offer.kind not in RAM_KINDS)
+        high = max_context(replace(inputs, offers=gpus), MAX_RAM_CONTEXT, high) or MAX_RAM_CONTEXT
     if high > low:
         low = _worth_its_speed(eased, low, high) or max_context(eased, low, high) or low
     return with_fewest_cpu_layers(for_tokens(eased, low))

@@ -70,6 +70,7 @@ def holds_model(inputs: PlanInputs) -> bool:
 def _with_host(gpu: NodeOffer, host: NodeOffer, gpus: int, model: ModelCost) -> NodeOffer:
     """A GPU with its share of the host's memory, as fast as if all routed experts were there."""
     memory = (host.memory - host.taken - host.reserved) // gpus - host.overhead
+    memory -= sum(model.state_bytes)  # The host also holds the GPU's checkpoints.
     experts = [each for each in model.experts if each is not None]
     routed = sum(each.active * each.bytes_each for each in experts)
     dense = max(0, sum(model.layer_bytes) - sum(each.total * each.bytes_each for each in experts))

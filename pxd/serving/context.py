@@ -7,6 +7,7 @@ import msgspec
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plan_memory import planned_tokens
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
+from pxd.control.allocated_context import context_limit
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.cluster import Cluster
@@ -46,8 +47,10 @@ def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> tup
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
         held = report.capabilities.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
-        follows = held and report and report.kv_bytes == stage.kv_bytes
-        then = min(then, held if follows else planned)
+        follows = (
+            held and report and (report.kv_bytes, report.context) == (stage.kv_bytes, stage.context)
+        )
+        then = min(then, held if follows else planned, stage.context or then)
         now = min(now, then, held or then)
     return now, then
 
@@ -75,6 +78,9 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     if clipped := _clipped_nodes(model, members, tokens):
         why = f"Too little memory is free on {clipped}, so the context is {tokens:,} tokens{was}."
         return f"{why}{agents} Close other programs there, or offer less with `--memory`."
+    if any(tokens == context_limit(model, line) for line in model.pipelines):
+        why = f"llama.cpp reserves RAM for all of its context, so the default is {tokens:,} tokens."
+        return f"{why} `{use} N` allows up to {model.max_context:,}."
     # A context within a quarter of what memory allows counts as limited by that.
     price = context_price(model, plan, members, min(model.max_context, tokens * 5 // 4), tokens)
     if price and price.costs_speed and not model.options.context:

@@ -17,7 +17,7 @@ from pxd.engine.image_cache import ImageJob
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits
+from pxd.engine.scheduler_config import StepLimits, Stores
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
@@ -110,6 +110,7 @@ class ScheduledPipeline:
         *,
         drafts: int = 0,
         sampling: SamplingParams = GREEDY,
+        stores: Stores = "all",
         after_step: Callable[[], object] = lambda: None,
         images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
         **request: Any,
@@ -126,8 +127,9 @@ class ScheduledPipeline:
                 )
             )
         in_flight: deque[PlannedStep] = deque()
+        limits = StepLimits(max_draft_tokens=drafts, stores=stores)
         while True:
-            if (step := self.scheduler.schedule(StepLimits(max_draft_tokens=drafts))) is not None:
+            if (step := self.scheduler.schedule(limits)) is not None:
                 in_flight.append(step)
             elif not in_flight and (job := self.scheduler.next_image()):
                 self._encode(job, own_images[job.request.number][job.index][1])
@@ -147,6 +149,7 @@ class ScheduledPipeline:
             else:
                 assert not self.scheduler.requests, "the scheduler is stuck"
                 assert self.scheduler.kv_cache.pool.used == 0, "blocks have leaked"
+                assert self.scheduler.kv_cache.checkpoint_pool.used == 0, "checkpoints have leaked"
                 return list(outputs.values())
 
     def _execute(self, planned: PlannedStep) -> list[SampledToken]:

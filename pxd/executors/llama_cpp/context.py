@@ -2,16 +2,16 @@
 
 import ctypes
 import re
-import tempfile
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.llama_cpp.library import ggml, llama, logged
+from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, logged
+from pxd.executors.llama_cpp.memory import find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.models.rope_scaling import Yarn
-from pxd.process.scratch import own_directory
 from pxd.wire import Buffer
 
 Floats = NDArray[np.float32]
@@ -19,8 +19,6 @@ Integers = NDArray[np.int32]
 
 CELL_PADDING = 256
 """llama.cpp rounds the size of a KV cache up to a multiple of this."""
-STATE_HEADER = 8
-"""The bytes before the content of a saved sequence."""
 _PARTIAL = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
 _COMPUTE_BUFFER = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
@@ -35,6 +33,7 @@ class ContextOptions(NamedTuple):
     flash_attention: bool = True  # where the device has it
     op_offload: bool = True  # whether a GPU computes long batches with the host's weights
     is_mtp: bool = False  # it runs the MTP head instead of the layers
+    feeds_mtp: bool = False  # it provides `LlamaContext.mtp_hidden`
 
 
 class ContextSize(NamedTuple):
@@ -56,7 +55,6 @@ class Batch(NamedTuple):
     outputs: NDArray[np.bool_]  # (tokens,): whose logits are wanted
     rope: Integers | None = None  # (3, tokens): time, row and column; see `stage_header`'s `grids`
     causal: bool = True
-    for_mtp: bool = False  # `LlamaContext.mtp_hidden` is wanted
 
 
 class NoContext(MemoryError):
@@ -70,12 +68,14 @@ class LlamaContext:
         """Raises `NoContext`."""
         self.model, self._options = model, options
         params = llama.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.n_rs_seq = size[:3]
+        params.n_ctx = size.cells
+        params.n_seq_max = size.sequences
+        params.n_rs_seq = size.snapshots
         params.n_batch = params.n_ubatch = size.batch
         params.n_outputs_max = max(size.outputs, size.sequences)
-        params.kv_unified, params.swa_full = True, False
-        if model.architecture == "minimax-m3":  # In a unified cache, its attention would be dense.
-            params.kv_unified, params.n_ctx = False, size.cells * size.sequences
+        # In a unified cache, MiniMax M3's attention would be dense. It runs one sequence.
+        params.kv_unified = size.sequences > 1
+        params.swa_full = False
         params.pooling_type, params.embeddings = options.pooling, bool(options.pooling)
         params.op_offload = options.op_offload
         if not options.flash_attention:
@@ -100,8 +100,24 @@ class LlamaContext:
         """The largest of the devices' buffers for a step."""
         self.memory = llama.llama_get_memory(self.pointer)
         batch = llama.llama_n_ubatch(self.pointer)  # no more than its cells
-        self.size = size._replace(batch=batch, outputs=min(size.outputs, batch))
-        self.can_snapshot = llama.llama_n_rs_seq(self.pointer) > 0
+        snapshots = llama.llama_n_rs_seq(self.pointer)  # none unless the architecture has them
+        self.size = size._replace(
+            snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
+        )
+        if options.feeds_mtp:
+            llama.llama_set_embeddings_nextn(self.pointer, True, False)
+
+    @cached_property
+    def paged_kv(self) -> int | None:
+        """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`."""
+        has_state = self.model.window > 0 or self.model.is_recurrent
+        return find_paged_kv(self.memory, has_state=has_state)
+
+    @property
+    def saved_layout(self) -> str:
+        """What the bytes of `save` depend on, beside the model: values may be transposed."""
+        build = llama.llama_print_system_info().decode()
+        return f"{build} gpu={bool(find_gpus())} flash={self._options.flash_attention}"
 
     def close(self) -> None:
         if getattr(self, "pointer", None):
@@ -136,7 +152,7 @@ class LlamaContext:
         return logits[batch.outputs], normed
 
     def mtp_hidden(self, tokens: int) -> Floats:
-        """What an MTP head takes, ``(tokens, hidden)``, after a batch `for_mtp`."""
+        """What an MTP head takes, ``(tokens, hidden)``, after a batch. Needs `feeds_mtp`."""
         return self._copied(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size)
 
     def pool(self, batch: Batch, width: int) -> list[Floats]:
@@ -169,8 +185,6 @@ class LlamaContext:
             positions = np.concatenate([positions, rows, columns, time])
         if not self._options.pooling:
             llama.llama_set_causal_attn(self.pointer, batch.causal)
-        if batch.for_mtp or batch.outputs.any():  # A change reallocates, so a replay makes none.
-            llama.llama_set_embeddings_nextn(self.pointer, batch.for_mtp, False)
         inputs = np.ascontiguousarray(inputs)
         one_each = np.ones(count, np.int32)
         pointers = batch.sequences.ctypes.data + 4 * np.arange(count, dtype=np.uintp)
@@ -194,58 +208,34 @@ class LlamaContext:
         if not llama.llama_memory_seq_rm(self.memory, sequence, start, -1):
             raise RuntimeError(f"llama.cpp cannot roll back to position {start}")
 
-    def share(self, source: int, target: int, start: int, end: int) -> None:
-        """Add positions [start, end) of one sequence to another, without a copy. That gives the
-        target the source's state, too."""
-        llama.llama_memory_seq_cp(self.memory, source, target, start, end)
+    def remove_kv(self, sequence: int, positions: range) -> None:
+        """Remove positions from a sequence's KV, and leave its windows and recurrent state."""
+        llama.llama_memory_seq_rm(self.paged_kv, sequence, positions.start, positions.stop)
 
-    def size_of(self, sequence: int, *, state_only: bool = False) -> int:
-        flags = _PARTIAL * state_only
-        return int(llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags))
+    def share_kv(self, source: int, target: int, positions: range) -> None:
+        """Add positions of one sequence's KV to another, without a copy and without any state."""
+        llama.llama_memory_seq_cp(self.paged_kv, source, target, positions.start, positions.stop)
 
-    def save(self, sequence: int, *, state_only: bool = False) -> bytearray:
-        """A sequence as bytes: `STATE_HEADER`, its KV, and then its windows and recurrent state."""
-        data = bytearray(self.size_of(sequence, state_only=state_only))
-        arguments = _c_bytes(data), len(data), sequence, _PARTIAL * state_only
-        if llama.llama_state_seq_get_data_ext(self.pointer, *arguments) != len(data):
+    def save(self, sequence: int, *, state_only: bool = False) -> memoryview:
+        """Return a sequence as bytes, or only its windows and recurrent state."""
+        flags = _PARTIAL if state_only else 0
+        size = llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags)
+        data = np.empty(size, np.uint8).data  # NumPy takes huge pages, and does not zero them.
+        written = llama.llama_state_seq_get_data_ext(
+            self.pointer, _c_bytes(data), size, sequence, flags
+        )
+        if not size or written != size:
             raise RuntimeError("llama.cpp cannot save a sequence")
         return data
 
     def load(self, sequence: int, data: Buffer, *, state_only: bool = False) -> None:
         """Replace a sequence, or its state, with what `save` returned. `data` is writable, and may
         be padded."""
-        arguments = _c_bytes(data), len(data), sequence, _PARTIAL * state_only
-        if not llama.llama_state_seq_set_data_ext(self.pointer, *arguments):
-            raise RuntimeError("llama.cpp cannot restore a sequence")
-
-    def resize(self, size: ContextSize) -> None:
-        """Change the size, and keep all sequences, but not their snapshots. If the new size cannot
-        be had, this keeps the old one and raises `NoContext`."""
-        # Through a file, as there may be no memory for both contexts.
-        with tempfile.NamedTemporaryFile(dir=own_directory()) as file:
-            path, data = file.name.encode(), bytearray()
-            if not llama.llama_state_save_file(self.pointer, path, None, 0):
-                file.truncate(0)  # The disk is full.
-                data = bytearray(llama.llama_state_get_size(self.pointer))
-                llama.llama_state_get_data(self.pointer, _c_bytes(data), len(data))
-            old_size = self.size
-            self.close()
-            try:
-                LlamaContext.__init__(self, self.model, size, self._options)
-            except NoContext:
-                LlamaContext.__init__(self, self.model, old_size, self._options)
-                raise
-            finally:
-                self._restore(path, data)
-
-    def _restore(self, path: bytes, data: bytearray) -> None:
-        if not self.pointer or not (
-            llama.llama_state_set_data(self.pointer, _c_bytes(data), len(data))
-            if data
-            else llama.llama_state_load_file(self.pointer, path, None, 0, ctypes.c_size_t())
+        flags = _PARTIAL if state_only else 0
+        if not llama.llama_state_seq_set_data_ext(
+            self.pointer, _c_bytes(data), len(data), sequence, flags
         ):
-            # Every request and prefix is lost, which only a new process makes known to the head.
-            raise SystemExit("llama.cpp's KV cache was lost while it was resized")
+            raise RuntimeError("llama.cpp cannot restore a sequence")
 
 
 def _c_bytes(data: Buffer) -> "ctypes.Array[ctypes.c_uint8]":

@@ -1,14 +1,15 @@
 """Describes a GGUF model with the sizes that llama.cpp reports for it."""
 
+import operator
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions
+from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.mtp_head import mtp_bytes
-from pxd.executors.llama_cpp.sizes import CPU_BATCH, measure_layers
+from pxd.executors.llama_cpp.sizes import measure_layers
 from pxd.executors.llama_cpp.split import EMBEDDING, LM_HEAD, find_splits, stage_header
 from pxd.executors.llama_cpp.vision import why_no_images
 from pxd.executors.model_files import (
@@ -37,16 +38,12 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         files,
         hidden_size=model.hidden_size,
         context=files.context or llama.llama_model_n_ctx_train(model.pointer) or DEFAULT_CONTEXT,
-        kv_bytes_per_token=sizes.token,
-        state_bytes=tuple(2 * state for state in sizes.state),  # with a snapshot
+        kv_bytes_per_token=sizes.planned_token,
+        state_bytes=sizes.planned_state,
         splits=splits,
         why_whole=why_whole,
     )
-    # What a context takes whatever its budget: padding, the spare sequence, and a step's windows.
-    layer_bytes = tuple(
-        weights + CELL_PADDING * token + state + (CPU_BATCH + CELL_PADDING) * window_token
-        for weights, token, state, window_token in zip(files.layer_bytes, *sizes, strict=True)
-    )
+    layer_bytes = tuple(map(operator.add, files.layer_bytes, sizes.planned_overhead))
     lm_head_bytes = files.lm_head_bytes
     if splits and LM_HEAD in header.tensors:
         lm_head_bytes += stage_header(header, splits[-1], files.layers).tensors[EMBEDDING].nbytes

@@ -1,16 +1,14 @@
 """Loads layers of a GGUF model."""
 
 import os
-from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
 
 from pxd.cluster.records import VISION_ENCODER
-from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.fast_paths import is_allowed, record_fast_path, try_fast_path, use_fast_path
-from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions, ContextSize, LlamaContext
-from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
+from pxd.executors.llama_cpp.allocator import ContextAllocator
+from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
 from pxd.executors.llama_cpp.model import (
     Embedding,
@@ -21,7 +19,7 @@ from pxd.executors.llama_cpp.model import (
 )
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead, mtp_bytes
 from pxd.executors.llama_cpp.runner import LlamaRunner
-from pxd.executors.llama_cpp.sizes import measure_layers, with_largest_batch
+from pxd.executors.llama_cpp.sizes import measure_layers
 from pxd.executors.llama_cpp.split import (
     EMBEDDING,
     count_layers,
@@ -38,16 +36,11 @@ from pxd.executors.model_files import (
     vision_to_run,
 )
 from pxd.executors.protocol import DEFAULT_SCRATCH, ExecutorError, LoadSpec, ModelRefused, Progress
-from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits
+from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.unusable_gpu import refuse_cpu
 from pxd.models.gguf.directory import WEIGHTS, read_model
 from pxd.models.gguf.projector import Projector
 from pxd.weights.gguf import GgufHeader
-
-UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "minimax-m3", "moshi", "qwen4exp")
-"""The architectures whose sequences llama.cpp can only copy whole."""
-SEQUENCES, SEQUENCES_WITH_STATE = 8, 2
-"""How many conversations a new context holds. Each state takes memory."""
 
 
 def _with_fast_paths(options: ContextOptions) -> ContextOptions:
@@ -88,7 +81,6 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     options = _with_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
     measured = measure_layers(simulated, options)
-    sizes = CacheSizes(sum(measured.token), 2 * sum(measured.state), simulated.hidden_size)
     on_device = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
     check_fits(on_device, free_memory(), ADVICE)
     has_mtp = False
@@ -106,31 +98,23 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     model = LlamaModel(source, host_layers=spec.host_layers, progress=progress, mtp=has_mtp)
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
-    free = free_memory() - spec.min_working_bytes
-    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, files.context)
     # The rest of the working memory is for frames and sampling.
-    budget = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
-    budget -= mtp_head.compute_bytes if mtp_head else 0
-    image = projector.max_tokens if projector and projector.bidirectional else 0
-
-    @lru_cache
-    def with_batch(size: ContextSize, spare: int = 0) -> ContextSize:
-        return with_largest_batch(simulated, options, size, budget, spare, min_batch=image)
-
-    sequences, layout = min(max_requests, SEQUENCES_WITH_STATE) or SEQUENCES, None
-    if header.architecture in UNDIVIDED:
-        sequences = 1
-    else:
-        # Without a GPU, or with another, values may be stored transposed.
-        layout = llama.llama_print_system_info().decode() + str(bool(find_gpus()))
-        layout += str(options.flash_attention)
-    context = LlamaContext(model, with_batch(ContextSize(CELL_PADDING, 1 + sequences)), options)
-    snapshots = model.is_recurrent and use_fast_path("state-snapshots")
-    capacity = num_blocks, max_requests
-    cache = LlamaKVCache(context, sizes, capacity, with_batch, layout, snapshots=snapshots)
+    compute_bytes = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
+    if mtp_head is not None:
+        compute_bytes -= mtp_head.compute_bytes
+    allocator = ContextAllocator(
+        model,
+        simulated,
+        options._replace(feeds_mtp=mtp_head is not None),
+        measured,
+        compute_bytes=max(0, compute_bytes),
+        min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
+        snapshots=measured.is_paged and measured.can_snapshot and use_fast_path("state-snapshots"),
+    )
     embedding = Embedding(header) if spec.start == 0 and not is_whole else None
     return LlamaRunner(
-        cache,
+        allocator,
+        spec.cache_target,
         layers,
         last=last,
         embedding=embedding,

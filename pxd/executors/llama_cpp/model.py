@@ -117,8 +117,8 @@ def without_tokenizer(header: GgufHeader) -> GgufHeader:
 
 def with_long_rope(header: GgufHeader) -> GgufHeader:
     """Have LongRoPE always use its long factors, as llama.cpp does with the model's full context.
-    It chooses by a context's size, and ours grows during a request. Returns `header` itself for
-    other models."""
+    It chooses by a context's size, which differs between stages and changes with the plan. Returns
+    `header` itself for other models."""
     long = {
         name.replace("_long", "_short"): tensor
         for name, tensor in header.tensors.items()

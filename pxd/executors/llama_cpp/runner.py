@@ -11,14 +11,16 @@ from numpy.typing import NDArray
 from pxd.engine.chunked_prefill import without_short_rest
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.llama_cpp.context import Batch, Floats
-from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
+from pxd.executors.llama_cpp.allocator import ContextAllocator
+from pxd.executors.llama_cpp.context import Batch, Floats, LlamaContext
+from pxd.executors.llama_cpp.kv_cache import SharedPrefixCache
 from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
 from pxd.executors.llama_cpp.sizes import max_batch
 from pxd.executors.model_files import check_skip
 from pxd.executors.numpy_ops import NumpyOps
+from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.threads import ThreadCount, adapted
 from pxd.models.gguf.projector import Projector
@@ -34,7 +36,8 @@ class LlamaRunner:
 
     def __init__(
         self,
-        kv_cache: LlamaKVCache,
+        allocator: ContextAllocator,
+        target: CacheTarget,
         layers: range,
         *,
         last: bool,
@@ -45,9 +48,11 @@ class LlamaRunner:
     ) -> None:
         """A first stage from `stage_header` needs the `embedding`. With a `projector`, it takes
         images."""
-        self.kv_cache, self.ops = kv_cache, NumpyOps()
+        self._allocator = allocator
+        self.kv_cache = allocator.allocate(target)
+        self.ops = NumpyOps()
         self._layers, self._embedding, self._mtp_head = layers, embedding, mtp_head
-        self._context, model = kv_cache.context, kv_cache.context.model
+        model = self._context.model
         self._threads = ThreadCount(count_cores()).half()
         self._has_grids, first = projector is not None and projector.mrope, layers.start == 0
         self.config = RunnerConfig(
@@ -60,7 +65,16 @@ class LlamaRunner:
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
             mtp_head=mtp_head,
             keep_draft_states=self._keep_draft_states,
+            rebuild_cache=self._rebuild_cache,
         )
+
+    @property
+    def _context(self) -> LlamaContext:
+        return self.kv_cache.context
+
+    def _rebuild_cache(self, target: CacheTarget) -> None:
+        self._context.close()  # There may be no memory for two.
+        self.kv_cache = self._allocator.allocate(target)
 
     def input_width(self, _dtype: DType) -> int:
         return self._context.model.hidden_size
@@ -68,7 +82,6 @@ class LlamaRunner:
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Return float32 hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)``."""
         cache, context = self.kv_cache, self._context
-        cache.make_room()
         inputs = from_wire(batch.inputs, batch.body)
         positions = batch.positions.astype(np.int32)
         numbers = np.array([cache.sequence_of(row.request) for row in batch.rows], np.int32)
@@ -81,7 +94,6 @@ class LlamaRunner:
             for part, pooled_row in self._calls(batch):
                 given = inputs[part] if self._embedding is None else self._embedding(inputs[part])
                 call = Batch(given, positions[part], sequences[part], outputs[part])
-                call = call._replace(for_mtp=batch.for_mtp)
                 if self._has_grids:
                     call = call._replace(rope=np.tile(call.positions, (3, 1)))
                 if batch.images is not None:
@@ -103,7 +115,7 @@ class LlamaRunner:
             context.set_threads(count)
 
     def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
-        self.kv_cache.make_room()  # which may change the size of a call
+        assert isinstance(self.kv_cache, SharedPrefixCache), "only that one takes draft tokens"
         return self.kv_cache.keep_draft_states(count, is_one_call=len([*self._calls(batch)]) == 1)
 
     def _calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:

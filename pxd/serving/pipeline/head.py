@@ -2,7 +2,8 @@
 
 A *session* is one incarnation of a pipeline's scheduler. It begins when all stages are ready and
 ends when one no longer is. Every request then goes back to its ingress, which submits it again. The
-stages forget a session when they see the next one. Resizing their KV caches does not end it.
+stages forget a session when they see the next one. Resizing their KV caches does not end it, but
+rebuilding one does.
 """
 
 import logging
@@ -21,7 +22,6 @@ from pxd.cluster.pipeline_status import (
 )
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import KvUsage
-from pxd.engine.capabilities import Capabilities
 from pxd.engine.image_cache import ImageJob
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import NeverFits, Scheduler
@@ -423,11 +423,19 @@ class Head:
                     Failure("session-closed", explain_stages(state.unready)[:MAX_REASON])
                 )
         elif self._scheduler is not None:
-            self._resize(self._scheduler, state.capabilities)
+            self._resize(self._scheduler, state)
 
-    def _resize(self, scheduler: Scheduler, capabilities: Capabilities) -> None:
+    def _resize(self, scheduler: Scheduler, state: PipelineStatus) -> None:
         """Follow the capacity of the stages, which changes with the plan."""
-        kv_tokens, before = capabilities.kv_tokens, scheduler.config.capabilities
+        capabilities = state.capabilities
+        before = scheduler.config.capabilities
+        if capabilities.cache_generation != before.cache_generation:
+            self.close_session(
+                Failure("session-closed", "a KV cache was rebuilt with another size")
+            )
+            self._open_session(state)
+            return
+        kv_tokens = capabilities.kv_tokens
         if (kv_tokens, capabilities.max_requests) == (before.kv_tokens, before.max_requests):
             return
         log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, kv_tokens)

@@ -12,13 +12,15 @@ from typing import Protocol
 import msgspec
 import trio
 
-from pxd.cluster.pipeline_status import pipeline_status
+from pxd.cluster.pipeline_status import head_report, pipeline_status
+from pxd.cluster.plan_memory import all_reservations, usable_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import FETCH_SHARE, Device, FailureCause, LoadStep
 from pxd.engine.capabilities import Capabilities
 from pxd.executors.fallbacks import ExecutorFailure, Outcome, Selection
 from pxd.executors.health_check import agrees
 from pxd.executors.protocol import (
+    CacheTarget,
     ExecutorDied,
     ExecutorError,
     Findings,
@@ -35,6 +37,7 @@ from pxd.models.catalogue import other_files
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.integrity import WeightStamps
+from pxd.planning.model import offer_id
 from pxd.planning.working_memory import working_bytes_on
 from pxd.serving.models.check_results import key_of
 from pxd.serving.models.source import in_thread
@@ -57,6 +60,8 @@ FAILED_CHECK = "its engine failed a health check: "
 CHECK_EVERY_S, CHECK_AFTER_FAILURE_S = 60.0, 1.0
 """The time between two health checks of a stage that is in use, and of one whose steps fail."""
 SHRINK_POLL_S = 0.1
+OFFLOAD_WAIT_S = 10.0
+"""How long the rebuild of a KV cache waits for the head to write recent conversations to disk."""
 WATCH_FILES_S = 1.0
 STEP_FAULTS = ("executor-failed", "not-finite")
 MAX_DETAIL = 1500
@@ -369,6 +374,31 @@ class Supervisor:
         usable = device.offer - record.reserved_on(index) - device.overhead_of(cost.gguf)
         return working_bytes_on(cost, device.kind), max(0, usable)
 
+    def _cache_target(self, stage: StagePlan) -> CacheTarget:
+        plan = self._host.cluster.plan
+        models = plan.models if plan else ()
+        # Options may change while the assignment stays.
+        model = (plan and plan.model(self.assignment.model.name)) or self.assignment.model
+        record = self._host.cluster.record
+        hosts = [
+            offer_id(record.id, index)
+            for index, device in enumerate(record.devices)
+            if not device.has_own_memory
+        ]
+        if hosts:
+            unplanned = usable_bytes([record]) - all_reservations(models)
+            host_bytes = sum(unplanned[host] for host in hosts)
+        elif (limit_gib := self._host.settings.memory) is not None:
+            host_bytes = max(0, int(limit_gib * 2**30) - sum(gpu.offer for gpu in record.devices))
+        else:
+            host_bytes = sys.maxsize
+        return CacheTarget(
+            kv_bytes=stage.kv_bytes,
+            context=stage.context,
+            min_context=stage.context if model.options.context else 0,
+            host_bytes=host_bytes // max(1, len(record.stages)),
+        )
+
     def _key(self, selection: Selection, weights: WeightStamps, working_bytes: int) -> str:
         """Covers all that the stage's `Findings` depend on."""
         assignment, record = self.assignment, self._host.cluster.record
@@ -384,13 +414,17 @@ class Supervisor:
         model, stage = self.assignment.model, self.assignment.stage
         results, key = self._host.models.check_results, self._key(selection, weights, working_bytes)
         earlier = (None if self._is_suspect else await results.get(key, Findings)) or Findings()
+        target = self._cache_target(stage)
         spec = LoadSpec(
             path=str(fetched),
             start=stage.start,
             end=stage.end,
             fingerprint=model.spec.fingerprint,
             variant=model.variant,
-            kv_bytes=stage.kv_bytes,
+            kv_bytes=target.kv_bytes,
+            context=target.context,
+            min_context=target.min_context,
+            host_bytes=target.host_bytes,
             has_mtp_memory=model.spec.cost.mtp_bytes > 0,
             host_layers=stage.host_layers,
             working_bytes=working_bytes,
@@ -438,6 +472,7 @@ class Supervisor:
             progress=1.0,
             capabilities=info.capabilities,
             kv_bytes=spec.kv_bytes,
+            context=spec.context,
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,
         )
@@ -458,7 +493,10 @@ class Supervisor:
             nursery.start_soon(self._watch_memory, executor)
             if weights.are_mapped:
                 nursery.start_soon(self._watch_files, weights)
-            nursery.start_soon(self._follow_budget, executor, info.clipped)
+            if info.allocated_bytes is None:
+                nursery.start_soon(self._follow_budget, executor, info.clipped)
+            else:
+                nursery.start_soon(self._rebuild_as_needed, executor, info)
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
@@ -499,7 +537,72 @@ class Supervisor:
                 kv_tokens=size.kv_tokens,
                 max_requests=size.max_requests,
             )
-            self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes)
+            context = self.assignment.stage.context
+            self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes, context=context)
+
+    async def _rebuild_as_needed(self, executor: WorkerExecutor, info: StageInfo) -> None:
+        """Keep a KV cache that cannot be resized in step with the plan."""
+        try:
+            while True:
+                await self._wait_until_unsuitable(executor, info)
+                await self._wait_for_offloading()
+                target = self._cache_target(self.assignment.stage)
+                log.info(
+                    "stage %s rebuilds its KV cache for %d tokens", self.assignment, target.context
+                )
+                info = await executor.rebuild(target)
+                self.replied_at = trio.current_time()
+                self._memory_changed = True
+                before = self._reporter.report.capabilities
+                capabilities = msgspec.structs.replace(
+                    info.capabilities,
+                    step_tokens=before.step_tokens,
+                    step_samples=before.step_samples,
+                )
+                self._reporter.set(
+                    capabilities=capabilities, kv_bytes=target.kv_bytes, context=target.context
+                )
+        except ExecutorDied:
+            return  # `_serve` notices it too.
+        except ExecutorError as error:
+            log.warning("stage %s is reloading: %s", self.assignment, error)
+            self.reload("with another KV cache")
+
+    async def _wait_until_unsuitable(self, executor: WorkerExecutor, info: StageInfo) -> None:
+        """Return once the plan takes memory that the KV cache holds, or needs a longer context. If
+        other programs have cut its context short, also once they have freed memory."""
+        allocated = info.allocated_bytes or 0
+        tokens = info.capabilities.kv_tokens
+        built_for = max(tokens, self._reporter.report.context)
+        free_at_first = (await executor.memory()).free_bytes
+        while True:
+            self._budget_changed = trio.Event()
+            stage = self.assignment.stage
+            is_short = tokens < stage.context
+            if 0 < stage.kv_bytes < allocated or stage.context > built_for:
+                return
+            if is_short and self._cache_target(stage).min_context:
+                return
+            self._reporter.set(kv_bytes=stage.kv_bytes, context=stage.context)
+            self.within_budget.set()
+            if is_short:
+                memory = await executor.memory()
+                missing = allocated * (stage.context - tokens) // tokens
+                is_worth_it = memory.free_bytes - free_at_first > min(missing, allocated // 8)
+                if is_worth_it and not memory.requests:
+                    return
+            with trio.move_on_after(MEASURED_EVERY_S if is_short else math.inf):
+                await self._budget_changed.wait()
+
+    async def _wait_for_offloading(self) -> None:
+        cluster = self._host.cluster
+        with trio.move_on_after(OFFLOAD_WAIT_S):
+            while True:
+                changed = cluster.changed.event
+                head = head_report(self.assignment.pipeline, cluster.members)
+                if head is None or not head.offloading:
+                    return
+                await changed.wait()
 
     async def _watch_files(self, weights: WeightStamps) -> None:
         """Check the files at the first step after a pause, and then once a second."""

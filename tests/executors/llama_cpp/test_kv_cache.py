@@ -4,43 +4,52 @@ import random
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 pytest.importorskip("llama_cpp")
 
+from pxd.engine import kv_offload
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.backends import Backend
-from pxd.executors.llama_cpp import loader
 from pxd.executors.llama_cpp.context import (
     Batch,
     ContextOptions,
     ContextSize,
     LlamaContext,
-    NoContext,
 )
 from pxd.executors.llama_cpp.model import LlamaModel
-from pxd.executors.protocol import StepRejected
+from pxd.executors.protocol import CacheTarget
 from pxd.wire import ModelVariant
-from tests.executors.llama_cpp import tiny
 from tests.executors.llama_cpp.tiny import VOCAB_SIZE, WIDTH, tiny_gguf
-from tests.executors.pipeline import Pipeline
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 
 pytestmark = pytest.mark.slow
 
-LAYERS, KIND = 12, ["llama.cpp"]
-FAMILIES = ["llama", "qwen35moe", "gpt-oss", "gemma4", "qwen3next", "nemotron", "glm-5"]
+LAYERS = 12
+KIND = ["llama.cpp"]
+FAMILIES = [
+    *("llama", "qwen35moe", "gpt-oss", "gemma4", "qwen3next", "nemotron_h", "glm-5"),
+    *("deepseek4", "minimax-m3"),
+]
 END = 1
+SETTINGS = {
+    # Among few keys, rounding would decide which ones an indexer takes.
+    "glm-5": {"attention.indexer.top_k": 1024},
+    "minimax-m3": {"attention.indexer.top_k": 128},
+}
 
 
 def model(family: str, root: Path) -> Path:
-    # Among few keys, rounding would decide which ones an indexer takes.
-    settings = {"attention.indexer.top_k": 1024} if family == "glm-5" else {}
-    return directory_of(tiny_gguf(family, LAYERS, root / family, settings), root / family)
+    file = tiny_gguf(family, LAYERS, root / family, SETTINGS.get(family, {}))
+    return directory_of(file, root / family)
+
+
+def offloading(root: Path) -> dict:
+    return {"offload_bytes": 1 << 28, "offload_directory": str(root / "kv")}
 
 
 def message(seed: int, length: int) -> list[int]:
@@ -50,8 +59,8 @@ def message(seed: int, length: int) -> list[int]:
 class Reference:
     """Scores each answer in an empty context of the whole file, in one call."""
 
-    def __init__(self, path: Path, kv_bits: int = 16) -> None:
-        model, size = LlamaModel([*path.glob("*.gguf")]), ContextSize(768, 1, 0, 768, 768)
+    def __init__(self, path: Path, kv_bits: int = 16, tokens: int = 768) -> None:
+        model, size = LlamaModel([*path.glob("*.gguf")]), ContextSize(tokens, 1, batch=tokens)
         self._context = LlamaContext(model, size, ContextOptions(kv_bits))
         self._context.set_threads(1)
 
@@ -68,62 +77,150 @@ class Reference:
         assert np.median(np.abs(np.subtract(output.logprobs, wanted))) < 0.01
 
 
-def caches(pipeline: ScheduledPipeline) -> list:
-    return [engine.runner.kv_cache for engine in pipeline.engines]
-
-
 def bounds_of(path: Path, stages: int) -> list[int]:
     splits = Backend(*KIND).describe(path).splits
     return [0, *splits[len(splits) // 2 :][: stages - 1], LAYERS]
 
 
-@pytest.mark.parametrize("seed", range(6))
+def planned_bytes(path: Path, tokens: int) -> int:
+    """The `kv_bytes` that a plan reserves for all layers."""
+    description = Backend(*KIND).describe(path)
+    sizes = CacheSizes(sum(description.kv_bytes_per_token), sum(description.state_bytes), WIDTH)
+    return sizes.bytes_for(tokens)
+
+
+@pytest.mark.parametrize(
+    ("num_stages", "offloads"),
+    [
+        pytest.param(1, False, id="one-stage"),
+        pytest.param(2, True, id="two-stages-offloading"),
+        pytest.param(3, False, id="three-stages"),
+    ],
+)
 @pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("llama-0", "qwen35moe-1", "gpt-oss-2")
-def test_answers_are_right_with_prefix_hits_drafts_offloading_and_resizing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, seed: int
+@pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three", "deepseek4-two")
+def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
+    tmp_path: Path, family: str, num_stages: int, offloads: bool
 ) -> None:
-    dice, path = random.Random(seed), model(family, tmp_path)
-    monkeypatch.setattr(loader, "SEQUENCES", 2)
-    if seed == 5:
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
-    offloading = {"offload_bytes": seed % 2 << 24, "offload_directory": str(tmp_path / "kv")}
-    pipeline = ScheduledPipeline.load(path, bounds_of(path, 1 + seed % 3), KIND, **offloading)
+    dice = random.Random(f"{family} {num_stages}")
+    path = model(family, tmp_path)
+    options = offloading(tmp_path) if offloads else {}
+    pipeline = ScheduledPipeline.load(path, bounds_of(path, num_stages), KIND, **options)
     texts = [message(0, 300) + message(number, 300) for number in range(1, 6)]
-    pipeline.start(lambda: Guesser(texts[0] * 2), prefill_chunk=dice.choice([100, 2048]))
-    reference, cached = Reference(path), 0
-    for _ in range(10):
-        tokens = dice.choice([1500, 3000, 20_000])
-        pipeline.resize(tokens)
-        prompts = [dice.choice(texts)[: dice.randint(1, 600)] for _ in range(dice.randint(1, 4))]
-        outputs = pipeline.run(prompts, 12, drafts=3, message_ends=frozenset([END]))
-        for prompt, output in zip(prompts, outputs, strict=True):
-            reference.check(prompt, output)
-            cached += output.cached
-        assert pipeline.resize(tokens)
-        for cache in caches(pipeline):
-            assert cache.context.size.cells <= cache.num_blocks * BLOCK_TOKENS + 256
+    reference = Reference(path)
+    drafts = 3 if pipeline.infos[0].capabilities.can_rollback else 0
+    cached = 0
+    for context, checkpoints in ((640, 2), (4096, 8)):
+        target = CacheTarget(1 << 26, context)
+        pipeline.infos = [engine.rebuild(target) for engine in pipeline.engines]
+        pipeline.start(
+            lambda: Guesser(texts[0] * 2),
+            prefill_chunk=dice.choice([100, 2048]),
+            host_checkpoints=checkpoints if pipeline.state_blocks else 0,
+        )
+        for _ in range(5):
+            count = dice.randint(1, 4)
+            prompts = [dice.choice(texts)[: dice.randint(1, 600)] for _ in range(count)]
+            stores = dice.choice(["all", "evicted"])
+            outputs = pipeline.run(
+                prompts, 12, drafts=drafts, stores=stores, message_ends=frozenset([END])
+            )
+            for prompt, output in zip(prompts, outputs, strict=True):
+                reference.check(prompt, output)
+                cached += output.cached
     assert cached > 1000
 
 
-@pytest.mark.parametrize("family", ["llama", "qwen35moe", "gemma4"])
-def test_conversations_outlast_their_sequences_and_a_restart(tmp_path: Path, family: str) -> None:
-    path, prompts = model(family, tmp_path), [message(seed, 300) for seed in range(12)]
-    offloading = {"offload_bytes": 1 << 26, "offload_directory": str(tmp_path / "kv")}
+@pytest.mark.parametrize("family", ["gemma4", "qwen35moe", "deepseek4"])
+@pytest.mark.extended("gemma4")
+def test_a_conversation_is_kept_to_its_last_token_in_the_least_memory(
+    tmp_path: Path, family: str
+) -> None:
+    path = model(family, tmp_path)
+    context = 1536
+    pipeline = ScheduledPipeline.load(
+        path,
+        (0, LAYERS),
+        KIND,
+        context=context,
+        kv_bytes=planned_bytes(path, context),
+        working_bytes=1,
+    )
+    pipeline.start(kv_tokens=context, host_checkpoints=1)
+    prompt = message(0, context - 7 * 100 - 8)
+    [output] = pipeline.run([prompt], 8)
+    for turn in range(1, 8):
+        known = len(prompt)
+        prompt = [*prompt, *output.tokens, *message(turn, 92)]
+        [output] = pipeline.run([prompt], 8, message_ends=frozenset([END]))
+        assert output.cached > known - 128
+    assert len(prompt) + len(output.tokens) == context
+    Reference(path, tokens=context).check(prompt, output)
+
+
+@pytest.mark.parametrize("family", ["llama", "qwen35moe", "gemma4", "deepseek4"])
+@pytest.mark.extended("qwen35moe", "deepseek4")
+def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
+    tmp_path: Path, family: str
+) -> None:
+    path = model(family, tmp_path)
+    prompts = [message(seed, 300) for seed in range(4)]
     reference = Reference(path)
-    for is_restart in (False, True):
-        pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, **offloading)
-        pipeline.start()
-        for prompt in () if is_restart else prompts:
-            pipeline.run([prompt], 1)
-        for prompt in prompts[:3]:
-            [output] = pipeline.run([prompt], 5)
+    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, context=2048, **offloading(tmp_path))
+    pipeline.start(max_requests=1)
+    pipeline.run(prompts, 1)
+    for is_rebuilt in (False, True):
+        if is_rebuilt:
+            pipeline.infos = [pipeline.engines[0].rebuild(CacheTarget(1 << 26, 512))]
+            with pytest.raises(AssertionError, match=r"session-closed.*rebuilt"):
+                pipeline.run(prompts[:1], 1)
+            pipeline.start()
+        for prompt, output in zip(prompts, pipeline.run(prompts, 5), strict=True):
             assert output.cached == 256
             reference.check(prompt, output)
-        # Only running requests make it grow.
-        assert caches(pipeline)[0].context.size.cells < 1000
-        shutil.copytree(tmp_path / "kv", tmp_path / "copy", dirs_exist_ok=True)  # unlocked
-        offloading["offload_directory"] = str(tmp_path / "copy")
+        assert any(step.load for step in pipeline.steps) == is_rebuilt
+
+
+@pytest.mark.parametrize("family", ["qwen35moe", "deepseek4"])
+def test_a_conversation_that_others_push_out_of_a_busy_pipeline_comes_back_from_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
+) -> None:
+    monkeypatch.setattr(kv_offload, "LONG_CONVERSATION_BLOCKS", 8)
+    path = model(family, tmp_path)
+    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, context=768, **offloading(tmp_path))
+    pipeline.start(kv_tokens=768, host_checkpoints=1, step_tokens=BLOCK_TOKENS)
+    prompt = message(0, 700)
+    pipeline.run([prompt, *(message(seed, 450) for seed in range(1, 4))], 2, stores="evicted")
+    [output] = pipeline.run([prompt], 5, stores="evicted")
+    assert output.cached == 640
+    Reference(path).check(prompt, output)
+
+
+def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path) -> None:
+    path = model("qwen35moe", tmp_path)
+    prompt = message(0, 200)
+    for name in ("first", "second"):
+        pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, **offloading(tmp_path / name))
+        pipeline.start()
+        pipeline.run([prompt], 1)
+    last_block = max((tmp_path / "first").glob("kv/*/*"))
+    shutil.copy(last_block, tmp_path / "second" / last_block.relative_to(tmp_path / "first"))
+    for cached in (0, 128):
+        pipeline.start()
+        pipeline.run([prompt], 1)
+        computed = sum(row.count for step in pipeline.steps for row in step.rows)
+        assert computed == len(prompt) - cached
+
+
+def test_more_short_chats_than_llama_cpp_has_sequence_ids(tmp_path: Path) -> None:
+    path = directory_of(tiny_gguf("llama", 1, tmp_path), tmp_path)
+    pipeline = ScheduledPipeline.load(path, (0, 1), KIND, context=32_768)
+    pipeline.start()
+    prompts = [message(seed, BLOCK_TOKENS + 1) for seed in range(300)]
+    pipeline.run(prompts, 2)
+    [output] = pipeline.run([prompts[-100]], 5)
+    assert output.cached == BLOCK_TOKENS
+    Reference(path).check(prompts[-100], output)
 
 
 @pytest.mark.parametrize(
@@ -145,52 +242,6 @@ def test_rejected_draft_tokens_cost_no_second_pass_where_llama_cpp_keeps_their_s
     assert (len(calls) > steps) == replays
 
 
-def test_snapshots_of_large_states_leave_prompts_their_batch_size(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With Qwen3.5's real states, 31 snapshots fit the KV budget, but their buffers do not."""
-    family, heads, inner = tiny.FAMILIES["qwen35"], 32, 4096
-    linear = family.layer(0) | {
-        "attn_qkv": (WIDTH, 2 * inner), "attn_gate": (WIDTH, inner), "ssm_conv1d": (4, 2 * inner),
-        "ssm_dt.bias": (heads,), "ssm_a": (heads,), "ssm_norm": (128,), "ssm_out": (inner, WIDTH),
-        "ssm_alpha": (WIDTH, heads), "ssm_beta": (WIDTH, heads),
-    }  # fmt: skip
-    settings = {"inner_size": inner, "state_size": 128, "time_step_rank": heads, "group_count": 16}
-    wide = family._replace(layer=lambda i: linear if i < 3 else family.layer(i), mtp=None)
-    monkeypatch.setitem(tiny.FAMILIES, "wide", wide)
-    file = tiny_gguf("wide", 4, tmp_path, {f"ssm.{key}": size for key, size in settings.items()})
-    pipeline = ScheduledPipeline.load(
-        directory_of(file, tmp_path), (0, 4), KIND, kv_bytes=700 << 20, working_bytes=108 << 20
-    )
-    context = caches(pipeline)[0].context
-    batch = context.size.batch
-    pipeline.start(lambda: SimpleNamespace(propose=lambda _, count: [5] * count))
-    pipeline.run([message(0, 20)], 36, drafts=31)
-    assert context.size.snapshots > 0
-    assert context.size.batch >= batch
-
-
-def test_a_context_that_cannot_grow_fails_only_the_request_that_needs_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pipeline = Pipeline.load(model("qwen35moe", tmp_path), LAYERS, kinds=KIND)
-    prompt = message(0, 50)
-    wanted = pipeline.generate(prompt, 1)
-    pipeline.prefill(1, prompt)
-    context, create = pipeline.engines[0].runner.kv_cache.context, LlamaContext.__init__
-
-    def refuse_large(self, model, size, options) -> None:
-        if self is context and size.cells > 256:
-            raise NoContext("failed to allocate")
-        create(self, model, size, options)
-
-    monkeypatch.setattr(LlamaContext, "__init__", refuse_large)
-    with pytest.raises(StepRejected) as caught:
-        pipeline.prefill(2, message(1, 900))
-    assert (caught.value.code, caught.value.requests) == ("out-of-memory", (2,))
-    assert list(pipeline.step([(1, 49, prompt[-1:], 1)])) == wanted
-
-
 def test_kv_in_8_bits_takes_about_half_and_has_prefix_hits(tmp_path: Path) -> None:
     path, variant, prompt = model("llama", tmp_path), ModelVariant(kv_bits=8), message(0, 200)
     plain, small = (Backend(*KIND).describe(path, each) for each in (ModelVariant(), variant))
@@ -202,23 +253,9 @@ def test_kv_in_8_bits_takes_about_half_and_has_prefix_hits(tmp_path: Path) -> No
     Reference(path, 8).check(prompt, again)
 
 
-def test_sequences_that_cannot_be_cut_run_one_at_a_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path, prompts = model("qwen35moe", tmp_path), [message(0, 400), message(0, 400)]
-    reference = Reference(path)
-    monkeypatch.setattr(loader, "UNDIVIDED", ["qwen35moe"])
-    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND)
-    pipeline.start()
-    for prompt, output in zip(prompts, pipeline.run(prompts, 5, drafts=3), strict=True):
-        assert not output.cached
-        reference.check(prompt, output)
-    assert max(len(step.rows) for step in pipeline.steps) == 1
-
-
-def test_rope_factors_do_not_change_when_the_context_grows(tmp_path: Path) -> None:
+def test_rope_factors_do_not_depend_on_the_size_of_the_context(tmp_path: Path) -> None:
     file = tiny_gguf("phi3", LAYERS, tmp_path, {"rope.scaling.original_context_length": 300})
     path, prompt = directory_of(file, tmp_path), message(0, 100)
-    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND)
+    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, context=128)
     pipeline.start()
     Reference(path).check(prompt, *pipeline.run([prompt], 20))

@@ -11,9 +11,12 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
+from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp import split
+from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.split import ARCHITECTURES, EMBEDDING, find_splits, stage_header
+from pxd.models.gguf.linked_directory import linked_directory
 from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
@@ -21,6 +24,7 @@ from tests.executors.llama_cpp.plain import PlainLlama, load_stages
 from tests.executors.llama_cpp.tiny import FAMILIES, WINDOW, tiny_gguf
 
 TABLE = Path(split.__file__).with_name("ARCHITECTURES.md")
+SPLIT_FAMILIES = {name: family for name, family in FAMILIES.items() if name != "deepseek4"}
 CHUNKS = (0, WINDOW + 8, 2 * WINDOW + 9, 2 * WINDOW + 10, 2 * WINDOW + 11)
 TOKENS = np.random.default_rng(0).integers(0, 256, CHUNKS[-1]).tolist()
 
@@ -29,6 +33,9 @@ def check_exact(
     file: Path, layers: int, splits: Sequence[Sequence[int]], kv_bits: Any = 16
 ) -> None:
     plain = PlainLlama(file, kv_bits)
+    if Backend("llama.cpp").describe(linked_directory(file, file.parent / "linked")).mtp_bytes:
+        # As `llama-server` with MTP. The last layer then runs all tokens, and rounds otherwise.
+        llama.llama_set_embeddings_nextn(plain.context, True, False)
     expected = [plain.decode(TOKENS[start:end]) for start, end in pairwise(CHUNKS)]
     assert np.isfinite(expected).all()
     for cuts in splits:
@@ -40,7 +47,7 @@ def check_exact(
 
 @pytest.mark.extended("gemma4-experts-16", "glm4moe-16", "nemotron_h_moe-8")
 @pytest.mark.parametrize("kv_bits", [16, 8])
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", SPLIT_FAMILIES)
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
     file = tiny_gguf(family, layers, tmp_path)
@@ -51,7 +58,7 @@ def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int
 
 @pytest.mark.extended("gpt-oss-24")
 @pytest.mark.parametrize(
-    ("family", "layers"), [(name, n) for name, each in FAMILIES.items() for n in each.depths]
+    ("family", "layers"), [(name, n) for name, each in SPLIT_FAMILIES.items() for n in each.depths]
 )
 def test_up_to_three_stages_are_exact_at_real_depths(
     tmp_path: Path, family: str, layers: int
@@ -122,10 +129,10 @@ WHOLE: dict[str, tuple[str, dict[str, Any]]] = {
 
 @pytest.mark.extended
 def test_the_table_says_what_is_split(tmp_path: Path) -> None:
-    assert {each.architecture for each in FAMILIES.values()} == ARCHITECTURES
+    assert {each.architecture for each in SPLIT_FAMILIES.values()} == ARCHITECTURES
     lines = [TABLE.read_text().partition("\n|")[0]]
     lines += "| architecture | tested as | layers: max stages |", "| --- | --- | --- |"
-    for name, family in FAMILIES.items():
+    for name, family in SPLIT_FAMILIES.items():
         headers = {
             n: read_header(tiny_gguf(name, n, tmp_path / f"{name}{n}")) for n in family.depths
         }

@@ -156,6 +156,42 @@ def _glm(i: int) -> Shapes:
     return POST_NORMS | ATTENTION | (MLP if i < 3 else MOE | _mlp("_shexp") | ROUTER_BIAS)
 
 
+def _compressor(prefix: str, ratio: int, head: int) -> Shapes:
+    width = 2 * head if ratio == 4 else head  # Groups of four overlap.
+    shapes = {"kv": (WIDTH, width), "gate": (WIDTH, width), "ape": (width, ratio), "norm": (head,)}
+    return {f"{prefix}_compressor_{name}": shape for name, shape in shapes.items()}
+
+
+def _compress_ratio(i: int) -> int:
+    return 0 if i < 2 else (4, 128)[i % 2]
+
+
+def _deepseek4(i: int) -> Shapes:
+    projections = ("attn_q_a", "attn_q_b", "attn_kv", "attn_output_a", "attn_output_b")
+    shapes = NORMS | MOE | ROUTER_BIAS | _mlp("_shexp") | dict.fromkeys(projections, (WIDTH, WIDTH))
+    shapes |= _norms("attn_q_a_norm attn_kv_a_norm") | {"attn_sinks": (1,)}
+    for part in ("hc_attn", "hc_ffn"):
+        shapes |= {f"{part}_fn": (4 * WIDTH, 24), f"{part}_base": (24,), f"{part}_scale": (3,)}
+    if ratio := _compress_ratio(i):
+        shapes |= _compressor("attn", ratio, WIDTH)
+    if ratio == 4:
+        shapes |= _compressor("indexer", ratio, 128)
+        shapes |= {"indexer.proj": (WIDTH, 1), "indexer.attn_q_b": (WIDTH, 128)}
+    return shapes
+
+
+DEEPSEEK4 = ROUTED | {
+    "attention.head_count": 1, "attention.key_length": WIDTH, "attention.value_length": WIDTH,
+    "rope.dimension_count": 32, "expert_shared_count": 1, "expert_gating_func": 4,
+    "expert_weights_scale": 1.0, "expert_weights_norm": True, "swiglu_clamp_exp": 10.0,
+    "hash_layer_count": 0, "attention.q_lora_rank": WIDTH, "attention.sliding_window": 128,
+    "attention.output_group_count": 1, "attention.output_lora_rank": WIDTH,
+    "attention.indexer.head_count": 1, "attention.indexer.key_length": 128,
+    "attention.indexer.top_k": 512, "attention.compress_ratios": _compress_ratio,
+    "attention.compress_rope_freq_base": 160000.0, "hyper_connection.count": 4,
+    "hyper_connection.sinkhorn_iterations": 2, "hyper_connection.epsilon": 1e-6,
+}  # fmt: skip
+HYPER_OUTPUT = {"output_hc_fn": (4 * WIDTH, 4), "output_hc_base": (4,), "output_hc_scale": (1,)}
 GEMMA4 = WINDOWS | {
     "attention.sliding_window_pattern": lambda i: i % 6 < 5,
     "attention.head_count_kv": lambda i: 2 if i % 6 < 5 else 1,
@@ -215,6 +251,7 @@ FAMILIES = {
     "deepseek-v3": Family("deepseek2", (60, 61), DEEPSEEK, V3 | YARN, mtp=DEEPSEEK(3)),
     "glm-4.7-flash": Family("deepseek2", (47,), DEEPSEEK, V3 | {"expert_gating_func": 0}),
     "deepseek32": Family("deepseek32", (61,), DSA, V3 | SPARSE, mtp=DSA(3)),
+    "deepseek4": Family("deepseek4", (43,), _deepseek4, DEEPSEEK4, UNTIED | HYPER_OUTPUT),
     "kimi-linear": Family(
         "kimi-linear",
         (27,),

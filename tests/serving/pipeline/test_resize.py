@@ -13,7 +13,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.cache_budget import CacheBudget
 from pxd.executors.paged_kv_cache import PagedKVCache
-from pxd.executors.protocol import CacheSize, ExecutorError, LoadSpec, StageInfo
+from pxd.executors.protocol import CacheSize, CacheTarget, ExecutorError, LoadSpec, StageInfo
 from pxd.executors.stage_memory import RESERVE
 from pxd.serving.pipeline.stage_host import SHRINK_TIMEOUT_S
 from pxd.serving.requests.generation import ContextExceeded
@@ -62,19 +62,42 @@ class Budgeted(ArithmeticExecutor):
         return result
 
 
+class Preallocated(Budgeted):
+    """Takes memory for its context only, and must be rebuilt for another size, as llama.cpp."""
+
+    generation = 0
+
+    async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
+        self.info = await super().load(spec, progress)
+        return self._allocate(spec.context)
+
+    async def rebuild(self, target: CacheTarget) -> StageInfo:
+        self.generation += 1
+        return self._allocate(target.context)
+
+    def _allocate(self, tokens: int) -> StageInfo:
+        self.pool = Pool(tokens // BLOCK_TOKENS)
+        info = with_capabilities(self.info, kv_tokens=tokens, cache_generation=self.generation)
+        return replace(info, allocated_bytes=tokens)
+
+
 def blocks_of(node: ServingNode) -> list[int]:
     """The capacity of each executor that runs."""
     alive = [each for each in node.executors if not each.scope.cancel_called]
     return [each.pool.num_blocks for each in alive]  # type: ignore[attr-defined]
 
 
-def publish(cluster: ServingCluster, *blocks: int, other: int = 0, spare: bool = False) -> Plan:
+def publish(
+    cluster: ServingCluster, *blocks: int, other: int = 0, spare: bool = False, context: int = 0
+) -> Plan:
     """A pipeline with so many blocks on a and b, and another model with `other` blocks on b."""
     plan = cluster.make_plan("a", "b")
     [model] = plan.models
     [pipeline] = model.pipelines
     sized = zip(pipeline.stages, blocks, strict=True)
-    stages = tuple(replace(stage, kv_bytes=count * BLOCK_TOKENS) for stage, count in sized)
+    stages = tuple(
+        replace(stage, kv_bytes=count * BLOCK_TOKENS, context=context) for stage, count in sized
+    )
     models = [replace(model, pipelines=(replace(pipeline, stages=stages),))]
     if spare:
         models = [replace(model, pipelines=(), state="waiting", spares=stages)]
@@ -198,3 +221,30 @@ async def test_a_fixed_pool_is_loaded_again_only_to_shrink(
             assert (blocks_of(b), len(b.executors)) == ([blocks], loads)
         assert (await ask(b, "hello"))[0] == expected("hello", 20, 2)
         assert cluster.members["b"].record.stages[0].restarts == 0
+
+
+async def test_a_preallocated_cache_is_rebuilt_only_for_memory_or_context(clock: MockClock) -> None:
+    async def answered() -> None:
+        assert (await ask(b, "hello", 100))[0] == expected("hello", 100, 2)
+
+    async with ServingCluster("a", "b").running() as cluster:
+        b = cluster.nodes["b"]
+        for node in cluster.nodes.values():
+            node.executor_type = Preallocated
+            node.pace = 0.01
+        await cluster.ready(publish(cluster, 20, 20, context=512))
+        # The blocks that b may take, the planned context, and the blocks that b holds afterwards.
+        for limit, context, held in (
+            (40, 512, 8),
+            (8, 384, 8),
+            (4, 256, 4),
+            (20, 256, 4),
+            (20, 512, 8),
+        ):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(answered)
+                await cluster.until(lambda: cluster.nodes["a"].running)
+                publish(cluster, 20, limit, context=context)
+            assert blocks_of(b) == [held]
+        assert len({step.session for step in frames(cluster, Step)}) == 3
+        assert [len(node.executors) for node in cluster.nodes.values()] == [1, 1]

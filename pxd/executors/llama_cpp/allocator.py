@@ -1,0 +1,257 @@
+"""Chooses the size of a stage's context, and allocates it, all at once.
+
+The plan gives a context length and a memory limit. The smallest context that holds this length is
+improved step by step, as long as that is useful and a simulation says that it fits.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.engine.cache_sizes import CacheSizes
+from pxd.engine.capabilities import Capabilities
+from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext, NoContext
+from pxd.executors.llama_cpp.kv_cache import LlamaKVCache, SharedPrefixCache, WholeSequenceCache
+from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory
+from pxd.executors.llama_cpp.model import LlamaModel
+from pxd.executors.llama_cpp.shared_cells import MAX_BRANCHES, MAX_REQUESTS
+from pxd.executors.llama_cpp.sizes import (
+    CPU_BATCH,
+    MIN_BATCH,
+    LayerSizes,
+    context_bytes,
+    max_batch,
+    pad_cells,
+)
+from pxd.executors.probe import PROBE_TOKENS
+from pxd.executors.protocol import CacheTarget, NoMemory
+from pxd.executors.runner import CacheSpec
+from pxd.executors.stage_memory import ADVICE, DEFAULT_KV_TOKENS, RESERVE, host_memory
+from pxd.planning.context import longest
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_TOKENS
+
+log = logging.getLogger("pxd.executors")
+
+MIN_GPU_BATCH = 128
+"""A smaller batch would cost a GPU most of its prefill speed, for a few tokens of context."""
+MAX_EXTRA_KV_RAM = 1 << 30
+"""In the owner's RAM, the pool exceeds the context by half, but at most by so many bytes."""
+MAX_STATE_BYTES = 2 << 30
+"""More than four requests, or snapshots for more than MTP's draft tokens, must fit into this."""
+MAX_CHECKPOINT_BYTES = 4 << 30
+"""More than two checkpoints must fit into this."""
+CELL_METADATA = 64
+LAYER_METADATA = 256
+"""Upper bounds of the bytes that llama.cpp saves beside the values."""
+
+
+class CacheLayout(NamedTuple):
+    """What a stage holds beside its weights."""
+
+    tokens: int  # of all requests and cached prefixes together
+    batch: int
+    requests: int = 1
+    snapshots: int = 0  # of each request's recurrent state, to roll back draft tokens
+    checkpoints: int = 0  # in the host's memory
+
+
+class ContextAllocator:
+    """Makes the KV cache of a loaded model."""
+
+    def __init__(
+        self,
+        model: LlamaModel,
+        simulated: LlamaModel,
+        options: ContextOptions,
+        sizes: LayerSizes,
+        *,
+        compute_bytes: int,
+        min_batch: int,
+        snapshots: bool,
+    ) -> None:
+        """
+        Args:
+            simulated: The same layers as `model`, without weights.
+            compute_bytes: The part of the working memory that is for llama.cpp's buffers.
+            min_batch: The most tokens that must run in one call, such as an image's.
+            snapshots: Whether llama.cpp may roll back recurrent state.
+        """
+        self._model = model
+        self._options = options
+        self._sizes = sizes
+        self._compute_bytes = compute_bytes
+        self._min_batch = max(min_batch, MIN_BATCH)
+        self._snapshots = snapshots
+        self._state_bytes = sum(sizes.state)
+        self._has_checkpoints = self._state_bytes > 0 or not sizes.is_paged
+        # What plans count for a context beside its `kv_bytes`.
+        self._overhead = compute_bytes + sum(sizes.planned_overhead)
+        self._context_bytes = lru_cache(lambda size: context_bytes(simulated, size, options))
+
+    def allocate(self, target: CacheTarget) -> LlamaKVCache:
+        """Allocate the cache for `target`, or a smaller one if too little memory is free.
+
+        Raises:
+            NoMemory: Not even `target.min_context` fits.
+        """
+        target = self._with_defaults(target)
+        # A GPU's kernels allocate temporary buffers that no simulation shows.
+        free = free_memory() - RESERVE - self._compute_bytes // 3
+        while True:
+            layout = self._choose(target, free)
+            try:
+                context = LlamaContext(self._model, self._context_size(layout), self._options)
+            except NoContext as error:
+                log.warning("llama.cpp cannot allocate %s: %s", layout, error)
+                free = self._device_bytes(layout) * 9 // 10
+                continue
+            log.info("llama.cpp has allocated %s", layout)
+            cache_class = SharedPrefixCache if self._sizes.is_paged else WholeSequenceCache
+            kv_bytes = min(self._kv_bytes(layout, target), target.kv_bytes)
+            return cache_class(context, self._spec(layout)._replace(allocated_bytes=kv_bytes))
+
+    def _with_defaults(self, target: CacheTarget) -> CacheTarget:
+        """Complete the target of a stage that is in no pipeline's plan."""
+        token_bytes = sum(self._sizes.planned_token)
+        sizes = CacheSizes(token_bytes, sum(self._sizes.planned_state), self._model.hidden_size)
+        kv_bytes = target.kv_bytes or sizes.bytes_for(DEFAULT_KV_TOKENS)
+        context = target.context or sizes.num_blocks(kv_bytes) * BLOCK_TOKENS
+        return target._replace(kv_bytes=kv_bytes, context=whole_blocks(context))
+
+    def _choose(self, target: CacheTarget, free: int) -> CacheLayout:
+        """Return the best layout within the plan and `free` bytes. Raises `NoMemory`."""
+
+        def fits(layout: CacheLayout) -> bool:
+            is_planned = self._kv_bytes(layout, target) <= target.kv_bytes
+            return is_planned and self._device_bytes(layout) <= free
+
+        smallest = CacheLayout(target.context, self._min_batch)
+        if find_gpus() and not target.min_context:
+            smallest = smallest._replace(batch=max(smallest.batch, MIN_GPU_BATCH))
+        if self._has_checkpoints:
+            smallest = smallest._replace(checkpoints=1)
+        # Simulations take time, and one is enough where memory is free.
+        best = self._improved(smallest, lambda _: True)
+        if fits(best):
+            return best
+
+        def is_free(tokens: int) -> bool:
+            return self._device_bytes(smallest._replace(tokens=tokens)) <= free
+
+        tokens = longest(BLOCK_TOKENS, target.context, is_free)
+        if not tokens:
+            raise NoMemory(f"the weights leave no memory for KV caches; {ADVICE}")
+        if tokens < target.min_context:
+            raise NoMemory(
+                f"--context asks for {target.min_context:,} tokens, but the free memory holds "
+                f"{tokens:,}; close other programs, or lower --context"
+            )
+        return self._improved(smallest._replace(tokens=tokens), fits)
+
+    def _improved(self, layout: CacheLayout, fits: Callable[[CacheLayout], bool]) -> CacheLayout:
+        """Apply each improvement that is useful, and that `fits`."""
+        exhausted = set()
+        for field, value in self._improvements(layout.tokens):
+            larger = layout._replace(**{field: value})
+            if field in exhausted or value <= getattr(layout, field):
+                continue
+            if self._is_useful(larger, field) and fits(larger):
+                layout = larger
+            else:
+                exhausted.add(field)
+        return layout
+
+    def _improvements(self, context: int) -> Iterator[tuple[str, int]]:
+        """Yield fields of `CacheLayout` with larger values, the most valuable first."""
+        extra_tokens = context
+        if not has_own_memory():
+            extra_tokens = min(context // 2, MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.token)))
+        if not self._state_bytes:
+            yield "requests", MIN_BATCH - 1  # They cost next to nothing.
+        yield from (("batch", batch) for batch in (64, 128, 256, CPU_BATCH))
+        yield from (("checkpoints", 2), ("requests", 2), ("checkpoints", 4))
+        yield from (("snapshots", MAX_MTP_TOKENS), ("batch", 1024), ("requests", 4))
+        yield from (("batch", 2048), ("checkpoints", 8))
+        for quarters in range(1, 5):
+            yield "tokens", whole_blocks(context + extra_tokens * quarters // 4)
+        for count in (8, 16, 32):
+            yield from (("requests", count), ("snapshots", count - 1), ("checkpoints", 2 * count))
+        yield "requests", MAX_REQUESTS
+
+    def _is_useful(self, layout: CacheLayout, field: str) -> bool:
+        """Whether the model can use the value of `field`, and that is worth its memory."""
+        state_bytes = (layout.requests + 1) * (layout.snapshots + 1) * self._state_bytes
+        is_modest = state_bytes <= MAX_STATE_BYTES
+        match field:
+            case "batch":
+                return layout.batch <= max_batch()
+            case "checkpoints":
+                return self._has_checkpoints and self._host_holds(layout)
+            case _ if not self._sizes.is_paged:
+                return False  # One request runs at a time, and leaves nothing in the context.
+            case "requests":
+                return layout.requests < layout.batch and (layout.requests <= 4 or is_modest)
+            case "snapshots":
+                # llama.cpp aborts if they outnumber a batch.
+                is_possible = self._snapshots and layout.batch > MIN_BATCH
+                return is_possible and (layout.snapshots <= MAX_MTP_TOKENS or is_modest)
+        return True
+
+    def _host_holds(self, layout: CacheLayout) -> bool:
+        """Whether the host's memory has room for the layout's checkpoints."""
+        nbytes = self._checkpoint_bytes(layout)
+        if has_own_memory() and nbytes > host_memory() // 2:
+            return False
+        return layout.checkpoints <= 2 or nbytes <= MAX_CHECKPOINT_BYTES
+
+    def _checkpoint_bytes(self, layout: CacheLayout) -> int:
+        kv_bytes = 0 if self._sizes.is_paged else layout.tokens * sum(self._sizes.token)
+        return layout.checkpoints * (self._state_bytes + kv_bytes)
+
+    def _device_bytes(self, layout: CacheLayout) -> int:
+        """What a layout takes of the memory that holds the layers."""
+        nbytes = self._context_bytes(self._context_size(layout))
+        return nbytes if has_own_memory() else nbytes + self._checkpoint_bytes(layout)
+
+    def _kv_bytes(self, layout: CacheLayout, target: CacheTarget) -> int:
+        """What a layout takes of `target.kv_bytes`."""
+        nbytes = self._device_bytes(layout) - self._overhead
+        if has_own_memory():
+            nbytes += max(0, self._checkpoint_bytes(layout) - target.host_bytes)
+        # Working memory that a small batch leaves is not for KV.
+        return max(nbytes, layout.tokens * sum(self._sizes.token))
+
+    def _context_size(self, layout: CacheLayout) -> ContextSize:
+        # Logits are in the step's buffer, in llama.cpp's output, and in our copy of that.
+        outputs = max(self._compute_bytes // (32 * self._model.vocab_size), MAX_DRAFT_TOKENS + 1)
+        return ContextSize(
+            cells=pad_cells(layout.tokens + len(PROBE_TOKENS)),
+            sequences=layout.requests + 1 if self._sizes.is_paged else 1,
+            snapshots=layout.snapshots,
+            batch=layout.batch,
+            outputs=min(outputs, layout.batch),
+        )
+
+    def _spec(self, layout: CacheLayout) -> CacheSpec:
+        is_paged = self._sizes.is_paged
+        capabilities = Capabilities(
+            kv_tokens=layout.tokens,
+            prefix_cache=True,
+            shares_blocks=True,
+            can_rollback=is_paged,
+            samples_with_prefill=True,
+            host_checkpoints=layout.checkpoints,
+            whole_checkpoints=not is_paged,
+            max_branches=MAX_BRANCHES if is_paged else 0,
+            max_requests=layout.requests,
+        )
+        metadata = LAYER_METADATA * (self._model.layers + 1)
+        kv_bytes = CacheSizes(sum(self._sizes.token), 0, self._model.hidden_size).block_bytes
+        state_bytes = self._state_bytes + CELL_METADATA * self._model.window + metadata
+        return CacheSpec(
+            capabilities,
+            state_bytes=state_bytes if self._has_checkpoints else 0,
+            block_bytes=kv_bytes + CELL_METADATA * BLOCK_TOKENS + metadata,
+        )

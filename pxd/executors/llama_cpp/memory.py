@@ -1,0 +1,48 @@
+"""Finds the KV of full attention within a context's memory, apart from windows and recurrent state.
+
+llama.h edits all three together, but a cached prefix must hold KV alone. Each part implements
+`llama_memory_t`, so the functions of llama.h work on it. Only the way to a part needs C++ symbols.
+"""
+
+import ctypes
+
+from pxd.executors.llama_cpp.library import declare, llama
+
+_ATTENTION_GETTERS = {
+    "llama_memory_hybrid": "get_mem_attn",
+    "llama_memory_hybrid_iswa": "get_mem_attn",
+    "llama_kv_cache_iswa": "get_base",
+    "llama_kv_cache_dsa_iswa": "get_dsa",
+}
+"""The classes that wrap several memories, each with the method that leads to full attention."""
+_VTABLE_HEADER = 2 * ctypes.sizeof(ctypes.c_void_p)
+"""An object points this far into its class's vtable (Itanium C++ ABI, on Linux and macOS)."""
+
+
+def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
+    """Return the `llama_memory_t` of the KV that can be cut at any position.
+
+    That is 0 for a model without attention: llama.h ignores edits of a null memory. It is None if
+    sequences can only be copied whole, which is assumed of every unknown class.
+
+    Args:
+        has_state: Whether `memory` has windows or recurrent state.
+    """
+    for name, getter in _ATTENTION_GETTERS.items():
+        if _is_instance(memory, name):
+            symbol = f"_ZNK{len(name)}{name}{len(getter)}{getter}Ev"
+            attention = declare(symbol, ctypes.c_void_p, ctypes.c_void_p)(memory)
+            return find_paged_kv(attention, has_state=False)
+    if _is_instance(memory, "llama_memory_recurrent"):
+        return 0
+    is_plain = _is_instance(memory, "llama_kv_cache") or _is_instance(memory, "llama_kv_cache_dsa")
+    return memory if is_plain and not has_state else None
+
+
+def _is_instance(pointer: int, class_name: str) -> bool:
+    """Whether a C++ object has exactly this class. False if the library hides the class."""
+    vtable = getattr(llama._lib, f"_ZTV{len(class_name)}{class_name}", None)
+    address = ctypes.cast(vtable, ctypes.c_void_p).value if vtable else None
+    if address is None:
+        return False
+    return ctypes.c_void_p.from_address(pointer).value == address + _VTABLE_HEADER

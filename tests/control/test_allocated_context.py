@@ -1,0 +1,66 @@
+"""For which context llama.cpp's stages allocate their KV caches."""
+
+import pytest
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.records import LLAMA_CPP, Device, ModelDemand
+from pxd.executors.protocol import ModelDescription
+from tests.control.leader import Leader, Models, description
+
+CONTEXT = 262_144
+
+
+def gguf_model() -> ModelDescription:
+    """6 GiB of weights, and 6 GiB of KV for its whole context."""
+    return replace(description(), gguf=True, context=CONTEXT, kv_bytes_per_token=(4096,) * 6)
+
+
+def leader_on(kind: str) -> Leader:
+    leader = Leader(Models(gguf_model), a=20)
+    leader.device("a", Device(kind=kind, tflops=1.0, executors=(LLAMA_CPP,)))
+    return leader
+
+
+async def settled_context(leader: Leader) -> int:
+    for _ in range(3):
+        await leader.run_for(40)
+        leader.obey(a=0)
+    return leader.model().pipelines[0].stages[0].context
+
+
+@pytest.mark.parametrize(
+    ("kind", "default"), [("cpu", 65_536), ("metal", 65_536), ("cuda", CONTEXT)]
+)
+async def test_a_long_context_takes_the_owners_ram_only_if_asked(
+    clock: MockClock, kind: str, default: int
+) -> None:
+    leader = leader_on(kind)
+    assert await settled_context(leader) == default == leader.model().full_context
+    leader.ask(context=200_000)
+    assert await settled_context(leader) == 200_000
+
+
+async def test_lent_context_comes_back_only_when_a_request_needs_it(clock: MockClock) -> None:
+    leader = leader_on("cuda")
+    await settled_context(leader)
+    leader.choose("sums", "other")
+    shared = await settled_context(leader)
+    assert shared < CONTEXT
+    leader.choose("sums")
+    assert await settled_context(leader) == shared
+    assert leader.model().full_context == CONTEXT
+    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=shared + 1),))
+    assert await settled_context(leader) == CONTEXT
+
+
+async def test_a_growing_conversation_takes_context_back_in_large_steps(clock: MockClock) -> None:
+    leader = leader_on("cuda")
+    leader.choose("sums", "other")
+    shared = await settled_context(leader)
+    contexts = set()
+    for tokens in range(shared + 4096, shared + 16_384, 4096):
+        leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=tokens),))
+        contexts.add(await settled_context(leader))
+    assert len(contexts) == 1
+    assert contexts.pop() > shared
