@@ -119,6 +119,14 @@ def download(index: str, suffix: str, directory: Path) -> Path:
     raise Unavailable(f"{urlsplit(index).netloc} does not have it for this platform")
 
 
+def download_source(directory: Path) -> Path:
+    """Fetch the pinned source archive, and check its hash. Raises `Unavailable`."""
+    source = download(PYPI, ".tar.gz", directory)
+    if hashlib.sha256(source.read_bytes()).hexdigest() not in pinned()[1]:
+        raise Unavailable(f"its source does not have the hash that {PINS.name} names")
+    return source
+
+
 def build(backend: str, directory: Path, log: Path, *, portable: bool) -> Path:
     """Build the wheel in `directory`. Raises `Unavailable`."""
     compiler, option = _BUILDS[backend.rstrip("0123456789")]
@@ -126,9 +134,7 @@ def build(backend: str, directory: Path, log: Path, *, portable: bool) -> Path:
     for program in ("c++", compiler):
         if not shutil.which(program, path=path):
             raise Unavailable(f"building it needs the compiler {program}")
-    source = download(PYPI, ".tar.gz", directory)
-    if hashlib.sha256(source.read_bytes()).hexdigest() not in pinned()[1]:
-        raise Unavailable(f"its source does not have the hash that {PINS.name} names")
+    source = download_source(directory)
     say(f"building llama.cpp for {backend}, once; for a CPU that takes 4 minutes on two cores")
     # CMAKE_ARGS is split at spaces, which the checkout's path may have.
     recipe = shutil.copy(RECIPE, directory)

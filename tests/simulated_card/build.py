@@ -1,0 +1,77 @@
+"""Compiles the simulated card against the installed llama.cpp, and caches the result."""
+
+import functools
+import hashlib
+import importlib.util
+import shutil
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from filelock import FileLock
+
+from scripts.install_llama_cpp import Unavailable, cache_of, download_source
+
+SOURCE = Path(__file__).with_name("card.cpp")
+CACHE = cache_of("simulated-card", portable=False)
+
+
+def installed_libraries() -> Path:
+    """Return the directory of libllama and libggml. Raises `Unavailable`."""
+    package = importlib.util.find_spec("llama_cpp")
+    if package is None or package.origin is None:
+        raise Unavailable("llama.cpp is not installed")
+    return Path(package.origin).with_name("lib")
+
+
+def ggml_source() -> Path:
+    """Fetch ggml's pinned source, once. A backend needs headers that no wheel has."""
+    target = CACHE / "ggml"
+    with FileLock(CACHE / "source.lock"), TemporaryDirectory(dir=CACHE) as scratch:
+        if not target.exists():
+            with tarfile.open(download_source(Path(scratch))) as archive:
+                members = (member for member in archive if "/llama.cpp/ggml/" in member.name)
+                # The archive has the pinned hash, so its paths can be trusted.
+                archive.extraction_filter = lambda member, _: member
+                archive.extractall(scratch, members)
+            [extracted] = Path(scratch).glob("*/vendor/llama.cpp/ggml")
+            extracted.rename(target)
+    return target
+
+
+def compile_backend(output: Path, *arguments: str | Path) -> None:
+    """Compile a shared library that uses the installed ggml. `arguments` go to the compiler."""
+    ggml = ggml_source()
+    libraries = installed_libraries()
+    unfinished = output.with_suffix(".partial")
+    command: list[str | Path] = ["c++", "-shared", "-fPIC", "-DNDEBUG", "-o", unfinished]
+    command += [f"-I{ggml}/include", f"-I{ggml}/src", f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
+    subprocess.run([*command, *arguments, "-lggml", "-lggml-base", "-lggml-cpu"], check=True)
+    unfinished.rename(output)
+
+
+@functools.cache
+def build_card() -> Path:
+    """Return the card's library.
+
+    It is called libllama.so and depends on the real one, so llama-cpp-python can load it instead.
+
+    Raises:
+        Unavailable: This machine cannot build the card.
+    """
+    if sys.platform != "linux":
+        raise Unavailable("it needs Linux")
+    libraries = installed_libraries()
+    if any((libraries / f"libggml-{gpu}.so").exists() for gpu in ("cuda", "hip", "vulkan")):
+        raise Unavailable("llama.cpp is built for a real GPU")
+    if not shutil.which("c++"):
+        raise Unavailable("building it needs the compiler c++")
+    inputs = SOURCE.read_bytes() + Path(__file__).read_bytes() + bytes(libraries)
+    library = CACHE / hashlib.sha256(inputs).hexdigest()[:16] / "libllama.so"
+    library.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(library.with_suffix(".lock")):
+        if not library.exists():
+            compile_backend(library, "-std=c++20", "-O1", SOURCE, "-Wl,--no-as-needed", "-lllama")
+    return library

@@ -1,0 +1,413 @@
+// A ggml backend that behaves like a graphics card. It has buffers that are not the host's, a memory
+// limit that all processes share, faults on demand, and a trace.
+//
+// It wraps the device of an engine, and is configured by environment variables:
+//
+// CARD_DIR     The card's state. The file `taken` has the MiB that another program holds. While
+//              the file `lost` exists, the card is unplugged.
+// CARD_MIB     The machine's cards, as in "8192,4096". "8192i" is integrated. A process sees one.
+// CARD_NAME    Vulkan0 (default), CUDA0, ROCm0 or MTL0.
+// CARD_ENGINE  "cpu" (default) computes with ggml's CPU kernels. "none" computes nothing and invents
+//              logits. The path of libggml-vulkan.so computes with that backend.
+// CARD_MS      The milliseconds that "none" takes for a graph and for each token, as in "6,0.2".
+//
+// A line of CARD_DIR/trace has a process id, its CPU time, an event, and four numbers:
+//
+// alloc, refused          bytes, bytes that the process holds afterwards
+// pinned                  bytes of a buffer on the host
+// graph                   tokens, nodes, the graph's id, KV cells under the attention mask
+// kv_get[_n], kv_set[_n]  bytes, tensors
+// context                 (a backend was created)
+
+#include <dlfcn.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <filesystem>
+#include <fstream>
+#include <numeric>
+#include <random>
+#include <sstream>
+#include <utility>
+
+#include "ggml-backend-impl.h"
+#include "ggml-cpu.h"
+#include "ggml-impl.h"
+
+namespace {
+
+namespace fs = std::filesystem;
+using Buffer = ggml_backend_buffer_t;
+using BufferType = ggml_backend_buffer_type_t;
+using Device = ggml_backend_dev_t;
+
+// Invented tokens are in this range. The vocabulary of shapes.py has whole words there.
+constexpr int FIRST_WORD = 1000;
+constexpr int NUM_WORDS = 8000;
+// A graph with fewer nodes is taken for an MTP head's.
+constexpr int MIN_MODEL_NODES = 300;
+
+struct Card {
+    fs::path directory;
+    std::string name;
+    std::string pci_id;
+    size_t total_bytes = 0;
+    size_t used_bytes = 0;  // by this process
+    bool is_integrated = false;
+    bool computes = true;
+    float ms_per_graph = 0;
+    float ms_per_token = 0;
+    FILE *trace_file = nullptr;
+    int last_position = 0;
+    bool last_graph_was_mtp = false;
+};
+
+// Never destroyed: buffers may be freed while the process exits.
+Card &card = *new Card;
+
+// The engine's functions that the card has replaced with its own.
+struct {
+    ggml_backend_device_i device;
+    ggml_backend_buffer_i buffer;
+    Buffer (*alloc_buffer)(BufferType, size_t);
+    ggml_status (*graph_compute)(ggml_backend_t, ggml_cgraph *);
+} engine;
+
+std::string getenv_or(const char *name, const char *fallback) {
+    const char *value = getenv(name);
+    return value ? value : fallback;
+}
+
+bool is_lost() { return fs::exists(card.directory / "lost"); }
+
+void trace(const char *event, size_t a = 0, size_t b = 0, size_t c = 0, size_t d = 0) {
+    double seconds = double(clock()) / CLOCKS_PER_SEC;
+    fprintf(card.trace_file, "%d %.4f %s %zu %zu %zu %zu\n", getpid(), seconds, event, a, b, c, d);
+    fflush(card.trace_file);
+}
+
+// ---- Memory. Each process writes what it holds to CARD_DIR/PCI_ID/PID.
+
+// Returns 0 if the file is missing.
+size_t read_number(const fs::path &path) {
+    size_t number = 0;
+    std::ifstream(path) >> number;
+    return number;
+}
+
+void set_used_bytes(size_t bytes) {
+    card.used_bytes = bytes;
+    std::ofstream(card.directory / card.pci_id / std::to_string(getpid())) << bytes;
+}
+
+size_t free_bytes() {
+    size_t taken = read_number(card.directory / "taken") << 20;
+    for (const auto &file : fs::directory_iterator(card.directory / card.pci_id)) {
+        bool is_alive = read_number("/proc" / file.path().filename() / "statm") > 0;
+        if (is_alive) taken += read_number(file);
+    }
+    return card.total_bytes - std::min(card.total_bytes, taken);
+}
+
+// ---- Invented results, for the engine "none".
+
+// The token follows from the position. Every other run of 48 repeats, so prompt lookup finds drafts.
+int invent_token(uint64_t position) {
+    bool repeats = position / 48 % 2 == 1;
+    uint64_t hash = (repeats ? position % 48 : position) * 0x9E3779B97F4A7C15;
+    hash = (hash ^ (hash >> 29)) * 0xBF58476D1CE4E5B9;
+    return FIRST_WORD + (hash >> 40) % NUM_WORDS;
+}
+
+// Each row is noise with one clear winner. The noise gives a sampler its usual work.
+void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
+    static std::mt19937 random;
+    static std::vector<float> noise;
+    std::normal_distribution<float> normal(0, 2);
+    while (noise.size() < vocab_size) noise.push_back(normal(random));
+
+    for (size_t row = 0; row < num_rows; row++) {
+        int token = invent_token(card.last_position - (num_rows - 1 - row));
+        bool is_wrong_draft = card.last_graph_was_mtp && random() % 4 == 0;
+        if (is_wrong_draft) token++;
+        memcpy(logits + row * vocab_size, noise.data(), vocab_size * sizeof(float));
+        logits[row * vocab_size + token] = 30;
+    }
+}
+
+// ---- Buffers.
+
+void read_tensor(Buffer buffer, const ggml_tensor *tensor, void *data, size_t offset, size_t size) {
+    size_t width = tensor->ne[0];
+    if (card.computes) {
+        engine.buffer.get_tensor(buffer, tensor, data, offset, size);
+    } else if (strcmp(tensor->name, "result_output") == 0 && width > FIRST_WORD + NUM_WORDS) {
+        invent_logits(static_cast<float *>(data), size / sizeof(float) / width, width);
+    } else {
+        memset(data, 0, size);
+    }
+}
+
+void write_tensor(Buffer buffer, ggml_tensor *tensor, const void *data, size_t offset, size_t size) {
+    // "none" needs only the positions. Pages that are never written take no RAM.
+    if (card.computes || tensor->type == GGML_TYPE_I32) {
+        engine.buffer.set_tensor(buffer, tensor, data, offset, size);
+    }
+}
+
+void trace_kv_copy(const char *event, const ggml_tensor *first, const size_t *sizes, size_t count) {
+    std::string_view name = first->name;
+    if (name.starts_with("cache_") || name.starts_with("dsv4_")) {
+        trace(event, std::accumulate(sizes, sizes + count, size_t{0}), count);
+    }
+}
+
+void get_tensor(Buffer buffer, const ggml_tensor *tensor, void *data, size_t offset, size_t size) {
+    trace_kv_copy("kv_get", tensor, &size, 1);
+    read_tensor(buffer, tensor, data, offset, size);
+}
+
+void set_tensor(Buffer buffer, ggml_tensor *tensor, const void *data, size_t offset, size_t size) {
+    trace_kv_copy("kv_set", tensor, &size, 1);
+    write_tensor(buffer, tensor, data, offset, size);
+}
+
+void get_tensors(Buffer buffer, const ggml_tensor *const *tensors, void *const *data,
+                 const size_t *offsets, const size_t *sizes, size_t count) {
+    trace_kv_copy("kv_get_n", tensors[0], sizes, count);
+    if (engine.buffer.get_tensor_n) {
+        return engine.buffer.get_tensor_n(buffer, tensors, data, offsets, sizes, count);
+    }
+    for (size_t i = 0; i < count; i++) read_tensor(buffer, tensors[i], data[i], offsets[i], sizes[i]);
+}
+
+void set_tensors(Buffer buffer, ggml_tensor *const *tensors, const void *const *data,
+                 const size_t *offsets, const size_t *sizes, size_t count) {
+    trace_kv_copy("kv_set_n", tensors[0], sizes, count);
+    if (engine.buffer.set_tensor_n) {
+        return engine.buffer.set_tensor_n(buffer, tensors, data, offsets, sizes, count);
+    }
+    for (size_t i = 0; i < count; i++) write_tensor(buffer, tensors[i], data[i], offsets[i], sizes[i]);
+}
+
+void free_buffer(Buffer buffer) {
+    set_used_bytes(card.used_bytes - buffer->size);
+    engine.buffer.free_buffer(buffer);
+}
+
+Buffer alloc_buffer(BufferType type, size_t size) {
+    Buffer buffer = size <= free_bytes() ? engine.alloc_buffer(type, size) : nullptr;
+    if (!buffer) {
+        trace("refused", size, card.used_bytes);
+        return nullptr;
+    }
+    set_used_bytes(card.used_bytes + buffer->size);
+    trace("alloc", size, card.used_bytes);
+
+    engine.buffer = buffer->iface;
+    buffer->iface.free_buffer = free_buffer;
+    buffer->iface.get_tensor = get_tensor;
+    buffer->iface.set_tensor = set_tensor;
+    buffer->iface.get_tensor_n = get_tensors;
+    buffer->iface.set_tensor_n = set_tensors;
+    if (!card.computes) {
+        buffer->iface.clear = [](auto...) {};
+        buffer->iface.memset_tensor = [](auto...) {};
+    }
+    return buffer;
+}
+
+// ---- Graphs.
+
+const ggml_tensor *find_node(const ggml_cgraph *graph, ggml_op op) {
+    for (int i = 0; i < graph->n_nodes; i++) {
+        if (graph->nodes[i]->op == op) return graph->nodes[i];
+    }
+    return nullptr;
+}
+
+ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
+    // The Vulkan backend throws this, too.
+    if (is_lost()) throw std::runtime_error("vk::Queue::submit: ErrorDeviceLost");
+
+    const ggml_tensor *rope = find_node(graph, GGML_OP_ROPE);
+    const ggml_tensor *attention = find_node(graph, GGML_OP_FLASH_ATTN_EXT);
+    const ggml_tensor *mask = attention ? attention->src[3] : nullptr;
+    size_t num_tokens = rope ? rope->ne[2] : 0;
+    trace("graph", num_tokens, graph->n_nodes, graph->uid, mask ? mask->ne[0] : 0);
+    if (card.computes) return engine.graph_compute(backend, graph);
+
+    if (num_tokens > 0) {
+        const auto *positions = static_cast<const int32_t *>(rope->src[1]->data);
+        card.last_position = positions[num_tokens - 1];
+    }
+    card.last_graph_was_mtp = graph->n_nodes < MIN_MODEL_NODES;
+    float ms = card.ms_per_graph + card.ms_per_token * num_tokens;
+    if (card.last_graph_was_mtp) ms /= 10;
+    usleep(ms * 1000);
+    return GGML_STATUS_SUCCESS;
+}
+
+// ---- Engines.
+
+Buffer map_buffer(BufferType type, size_t size) {
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+    void *memory = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags, -1, 0);
+    if (memory == MAP_FAILED) return nullptr;
+    Buffer buffer = ggml_backend_cpu_buffer_from_ptr(memory, size);
+    buffer->buft = type;
+    buffer->iface.free_buffer = [](Buffer mapped) { munmap(mapped->context, mapped->size); };
+    return buffer;
+}
+
+// Like real cards, it takes over an operation on the host's weights if the batch is large.
+bool offload_op(Device, const ggml_tensor *op) {
+    int64_t batch = op->op == GGML_OP_MUL_MAT_ID ? op->ne[2] : op->ne[1];
+    return op->op != GGML_OP_GET_ROWS && batch >= 32;
+}
+
+ggml_backend_t init_cpu_backend(Device device, const char *) {
+    static ggml_guid not_the_cpu = {1};
+    ggml_backend_t backend = ggml_backend_cpu_init();
+    ggml_backend_cpu_set_n_threads(backend, 1);
+    backend->guid = &not_the_cpu;
+    backend->device = device;
+    return backend;
+}
+
+// The CPU's kernels, behind buffers that ggml takes for a device's.
+ggml_backend_reg_t cpu_engine() {
+    static ggml_backend_device device = *ggml_backend_reg_dev_get(ggml_backend_cpu_reg(), 0);
+
+    static ggml_backend_buffer_type on_card = *ggml_backend_cpu_buffer_type();
+    on_card.device = &device;
+    on_card.iface.get_name = [](BufferType) { return card.name.c_str(); };
+    on_card.iface.alloc_buffer = map_buffer;
+    on_card.iface.is_host = nullptr;
+
+    static ggml_backend_buffer_type pinned = *ggml_backend_cpu_buffer_type();
+    pinned.device = &device;
+    pinned.iface.get_name = [](BufferType) { return "Card_Host"; };
+    pinned.iface.alloc_buffer = [](BufferType type, size_t size) {
+        trace("pinned", size);
+        return map_buffer(type, size);
+    };
+
+    static ggml_backend_reg registry = {GGML_BACKEND_API_VERSION};
+    registry.iface.get_name = [](auto) { return "Card"; };
+    registry.iface.get_device_count = [](auto) { return size_t{1}; };
+    registry.iface.get_device = [](auto...) { return &device; };
+
+    device.reg = &registry;
+    device.iface.get_buffer_type = [](Device) { return &on_card; };
+    device.iface.get_host_buffer_type = [](Device) { return &pinned; };
+    device.iface.supports_buft = [](Device, BufferType type) { return type == &on_card; };
+    device.iface.offload_op = offload_op;
+    device.iface.init_backend = init_cpu_backend;
+    device.iface.get_props = [](Device, ggml_backend_dev_props *props) {
+        props->caps = {.host_buffer = true, .mmap_support = true};
+    };
+    return &registry;
+}
+
+ggml_backend_reg_t vulkan_engine(const std::string &path) {
+    // The backend uses a software device only if it is asked to.
+    setenv("GGML_VK_VISIBLE_DEVICES", "0", 1);
+    void *library = dlopen(path.c_str(), RTLD_NOW);
+    if (!library) GGML_ABORT("%s", dlerror());
+    return reinterpret_cast<ggml_backend_init_t>(dlsym(library, "ggml_backend_vk_reg"))();
+}
+
+// ---- The device.
+
+void get_props(Device device, ggml_backend_dev_props *props) {
+    engine.device.get_props(device, props);
+    props->name = ggml_backend_dev_name(device);
+    props->description = ggml_backend_dev_description(device);
+    props->type = ggml_backend_dev_type(device);
+    props->device_id = card.pci_id.c_str();
+    ggml_backend_dev_memory(device, &props->memory_free, &props->memory_total);
+}
+
+BufferType get_buffer_type(Device device) {
+    BufferType type = engine.device.get_buffer_type(device);
+    if (!engine.alloc_buffer) {
+        engine.alloc_buffer = std::exchange(type->iface.alloc_buffer, alloc_buffer);
+    }
+    return type;
+}
+
+ggml_backend_t init_backend(Device device, const char *options) {
+    ggml_backend_t backend = engine.device.init_backend(device, options);
+    engine.graph_compute = std::exchange(backend->iface.graph_compute, graph_compute);
+    trace("context");
+    return backend;
+}
+
+// Turns the engine's device into the card.
+ggml_backend_reg_t wrap_engine(const std::string &name) {
+    ggml_backend_reg_t registry = name == "cpu" || name == "none" ? cpu_engine() : vulkan_engine(name);
+    ggml_backend_device_i &device = ggml_backend_reg_dev_get(registry, 0)->iface;
+    engine.device = device;
+    device.get_name = [](Device) { return card.name.c_str(); };
+    device.get_description = [](Device) { return "Test card"; };
+    device.get_type = [](Device) {
+        return card.is_integrated ? GGML_BACKEND_DEVICE_TYPE_IGPU : GGML_BACKEND_DEVICE_TYPE_GPU;
+    };
+    device.get_memory = [](Device, size_t *free, size_t *total) {
+        *free = free_bytes();
+        *total = card.total_bytes;
+    };
+    device.get_props = get_props;
+    device.get_buffer_type = get_buffer_type;
+    device.init_backend = init_backend;
+    return registry;
+}
+
+// Configures `card` from the environment. Returns false if this process sees no card.
+bool configure() {
+    std::string visible = getenv_or("GGML_VK_VISIBLE_DEVICES", "0");
+    card.directory = getenv_or("CARD_DIR", "");
+    if (card.directory.empty() || visible.empty() || is_lost()) return false;
+
+    int index = std::stoi(visible);
+    std::istringstream sizes(getenv_or("CARD_MIB", "8192"));
+    std::string mib;
+    for (int i = 0; i <= index; i++) {
+        if (!std::getline(sizes, mib, ',')) return false;
+    }
+    card.total_bytes = std::stoul(mib) << 20;
+    card.is_integrated = mib.ends_with('i');
+    card.name = getenv_or("CARD_NAME", "Vulkan0");
+    card.pci_id = "0000:0" + std::to_string(index + 1) + ":00.0";
+    card.computes = getenv_or("CARD_ENGINE", "cpu") != "none";
+    sscanf(getenv_or("CARD_MS", "6,0.2").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
+
+    fs::create_directories(card.directory / card.pci_id);
+    if (card.trace_file) fclose(card.trace_file);
+    card.trace_file = fopen((card.directory / "trace").c_str(), "ae");
+    if (!card.trace_file) GGML_ABORT("cannot write the trace in %s", card.directory.c_str());
+    return true;
+}
+
+// A process keeps its first engine, except that "cpu" and "none" are interchangeable.
+ggml_backend_reg_t card_registry = nullptr;
+
+}  // namespace
+
+// Removes the card from ggml's devices.
+extern "C" void card_unplug() {
+    if (card_registry) ggml_backend_unload(card_registry);
+}
+
+// Adds the card that the environment describes to ggml's devices. Returns whether there is one.
+extern "C" bool card_plug_in() {
+    card_unplug();
+    if (!configure()) return false;
+    if (!card_registry) card_registry = wrap_engine(getenv_or("CARD_ENGINE", "cpu"));
+    ggml_backend_register(card_registry);
+    return true;
+}
+
+// Loading this library is enough, so programs need no change.
+[[maybe_unused]] static const bool is_plugged_in_at_load = card_plug_in();

@@ -1,0 +1,98 @@
+"""Gives processes a simulated card, and reads its trace. `card.cpp` describes the card."""
+
+import ctypes
+import gc
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from tests.simulated_card.build import build_card
+
+COMPUTING_ENGINE = os.environ.get("CARD_ENGINE", "cpu")
+"""`scripts/test-vulkan` sets this to llama.cpp's Vulkan backend."""
+
+
+class Event(NamedTuple):
+    """A line of the card's trace."""
+
+    name: str
+    size: int  # tokens of a graph, otherwise bytes
+
+
+class SimulatedCard:
+    """A card whose memory is shared by all processes that use it."""
+
+    def __init__(
+        self,
+        directory: Path,
+        mib: int = 8192,
+        *,
+        computes: bool = True,
+        ms_per_graph: float = 0,
+        ms_per_token: float = 0,
+    ) -> None:
+        """Build the card, if necessary. Raises `Unavailable` if this machine cannot.
+
+        Args:
+            directory: Gets the card's state and trace.
+            computes: If false, the card invents logits, in the given time, and takes no RAM.
+        """
+        self._library = build_card()
+        self.directory = directory.resolve()
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self._trace_offset = 0
+        self._settings = {
+            "CARD_DIR": str(self.directory),
+            "CARD_MIB": str(mib),
+            "CARD_ENGINE": COMPUTING_ENGINE if computes else "none",
+            "CARD_MS": f"{ms_per_graph},{ms_per_token}",
+        }
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables that give this card to a daemon, or another Python process."""
+        search_path = [str(self._library.parent), os.environ.get("LD_LIBRARY_PATH")]
+        return self._settings | {
+            "LLAMA_CPP_LIB_PATH": str(self._library.parent),
+            # An executor's sandbox lets it read the first of these, and write the second.
+            "LD_LIBRARY_PATH": os.pathsep.join(filter(None, search_path)),
+            "CUDA_CACHE_PATH": str(self.directory),
+        }
+
+    def llama_server_environment(self) -> dict[str, str]:
+        """Return the variables that give this card to a dynamically linked `llama-server`."""
+        return self._settings | {"LD_PRELOAD": str(self._library)}
+
+    @contextmanager
+    def plugged_in(self) -> Iterator[None]:
+        """Let llama.cpp in this process, and in new child processes, use the card."""
+        # The bindings must load their libraries first, or the process would get two copies.
+        import pxd.executors.llama_cpp.library  # noqa: F401
+
+        library = ctypes.CDLL(str(self._library))
+        library.card_plug_in.restype = ctypes.c_bool
+        gc.collect()  # Models of earlier tests may still hold memory.
+        with patch.dict(os.environ, self.environment()):
+            assert library.card_plug_in(), "the card is lost, or GGML_VK_VISIBLE_DEVICES hides it"
+            try:
+                yield
+            finally:
+                library.card_unplug()
+
+    def take(self, mib: int) -> None:
+        """Set the memory that another program holds."""
+        (self.directory / "taken").write_text(str(mib))
+
+    def lose(self) -> None:
+        """Make each further graph fail, and hide the card from new processes."""
+        (self.directory / "lost").touch()
+
+    def new_events(self) -> list[Event]:
+        """Return what the card has done since the last call."""
+        with (self.directory / "trace").open() as trace:
+            trace.seek(self._trace_offset)
+            lines = trace.readlines()
+            self._trace_offset = trace.tell()
+        return [Event(name, int(size)) for _, _, name, size, *_ in map(str.split, lines)]

@@ -1,0 +1,286 @@
+"""Writes sparse GGUF files with the shapes of real models, for a card that computes nothing.
+
+Depth, widths, KV cache, recurrent state and vocabulary size are real. A daemon reads every byte of
+a model, so the weights are kept small: few bits, few experts, and few MLPs of full width.
+"""
+
+import itertools
+import random
+import string
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pxd.weights.gguf import GgufHeader, GgufTensor, encode_header, encode_metadata
+from tests.executors.llama_cpp.tiny import BYTES, DEEPSEEK4, SPECIAL, TEMPLATE, Shapes
+
+F32, Q4_0, Q1_0 = 0, 2, 41  # of `ggml_type`
+WORDS = [
+    "".join(letters)
+    for length in (1, 2, 3)
+    for letters in itertools.product(string.ascii_lowercase, repeat=length)
+]
+"""After a space, each of these is one token."""
+
+
+class ModelShape(NamedTuple):
+    architecture: str
+    width: int
+    vocab_size: int
+    settings: dict[str, Any]
+    layers: list[Shapes]
+    other_tensors: Shapes
+
+
+def _vectors(names: str, size: int) -> Shapes:
+    return dict.fromkeys(names.split(), (size,))
+
+
+def _attention(width: int, queries: int, keys: int) -> Shapes:
+    return {
+        "attn_q": (width, queries),
+        "attn_k": (width, keys),
+        "attn_v": (width, keys),
+        "attn_output": (queries, width),
+    }
+
+
+def _mlp(width: int, inner: int, suffix: str = "") -> Shapes:
+    return {
+        f"ffn_gate{suffix}": (width, inner),
+        f"ffn_up{suffix}": (width, inner),
+        f"ffn_down{suffix}": (inner, width),
+    }
+
+
+def _experts(width: int, inner: int, count: int) -> Shapes:
+    stacked = {name: (*shape, count) for name, shape in _mlp(width, inner, "_exps").items()}
+    return stacked | {"ffn_gate_inp": (width, count)}
+
+
+def _gemma4_31b() -> ModelShape:
+    width = 5376
+    has_window = [index % 6 < 5 for index in range(60)]
+    kv_heads = [16 if is_windowed else 4 for is_windowed in has_window]
+    mlp_widths = [21_504] * 2 + [128] * 58
+    norms = _vectors("attn_norm ffn_norm post_attention_norm post_ffw_norm", width)
+    layers = []
+    for index in range(60):
+        head = 256 if has_window[index] else 512
+        attention = _attention(width, 32 * head, kv_heads[index] * head)
+        attention |= _vectors("attn_q_norm attn_k_norm", head)
+        layers.append(norms | attention | _mlp(width, mlp_widths[index]))
+    settings = {
+        "context_length": 262_144,
+        "feed_forward_length": mlp_widths,
+        "embedding_length_per_layer_input": 0,
+        "attention.head_count": 32,
+        "attention.head_count_kv": kv_heads,
+        "attention.key_length": 512,
+        "attention.value_length": 512,
+        "attention.key_length_swa": 256,
+        "attention.value_length_swa": 256,
+        "attention.sliding_window": 1024,
+        "attention.sliding_window_pattern": has_window,
+        "rope.dimension_count_swa": 256,
+    }
+    return ModelShape("gemma4", width, 262_144, settings, layers, {"rope_freqs": (256,)})
+
+
+def _qwen36_35b(*, mtp: bool) -> ModelShape:
+    width = 2048
+    vocab_size = 248_320
+    common = _vectors("attn_norm post_attention_norm ffn_gate_inp_shexp", width)
+    common |= _experts(width, 512, 16) | _mlp(width, 512, "_shexp")
+    full = common | _attention(width, 4096, 512) | _vectors("attn_q_norm attn_k_norm", 256)
+    full["attn_q"] = (width, 8192)  # Half of it is a gate.
+    linear = common | {
+        "attn_qkv": (width, 8192),
+        "attn_gate": (width, 4096),
+        "ssm_conv1d": (4, 8192),
+        "ssm_dt.bias": (32,),
+        "ssm_a": (32,),
+        "ssm_norm": (128,),
+        "ssm_out": (4096, width),
+        "ssm_alpha": (width, 32),
+        "ssm_beta": (width, 32),
+    }
+    layers = [linear, linear, linear, full] * 10
+    settings = {
+        "context_length": 262_144,
+        "feed_forward_length": 512,
+        "attention.head_count": 16,
+        "attention.head_count_kv": 2,
+        "attention.key_length": 256,
+        "attention.value_length": 256,
+        "expert_count": 16,
+        "expert_used_count": 8,
+        "expert_feed_forward_length": 512,
+        "ssm.conv_kernel": 4,
+        "ssm.inner_size": 4096,
+        "ssm.state_size": 128,
+        "ssm.time_step_rank": 32,
+        "ssm.group_count": 16,
+        "rope.dimension_count": 64,
+        "rope.dimension_sections": [11, 11, 10, 0],
+    }
+    if mtp:
+        settings["nextn_predict_layers"] = 1
+        norms = _vectors("nextn.enorm nextn.hnorm", width)
+        layers.append(full | norms | {"nextn.eh_proj": (2 * width, width)})
+    output: Shapes = {"output": (width, vocab_size)}
+    return ModelShape("qwen35moe", width, vocab_size, settings, layers, output)
+
+
+def _gpt_oss_20b() -> ModelShape:
+    width = 2880
+    vocab_size = 201_088
+    experts = 4
+    layer = _vectors("attn_norm post_attention_norm attn_output.bias", width)
+    layer |= _attention(width, 4096, 512) | _experts(width, width, experts)
+    layer |= {"attn_sinks": (64,), "ffn_gate_inp.bias": (experts,)}
+    layer |= {f"ffn_{name}_exps.bias": (width, experts) for name in ("gate", "up", "down")}
+    settings = {
+        "context_length": 131_072,
+        "feed_forward_length": width,
+        "attention.head_count": 64,
+        "attention.head_count_kv": 8,
+        "attention.key_length": 64,
+        "attention.value_length": 64,
+        "attention.sliding_window": 128,
+        "expert_count": experts,
+        "expert_used_count": 4,
+        "expert_feed_forward_length": width,
+    }
+    output: Shapes = {"output": (width, vocab_size)}
+    return ModelShape("gpt-oss", width, vocab_size, settings, [layer] * 24, output)
+
+
+def _compressor(prefix: str, width: int, ratio: int, head: int) -> Shapes:
+    inner = 2 * head if ratio == 4 else head  # Groups of four overlap.
+    return {
+        f"{prefix}_compressor_kv": (width, inner),
+        f"{prefix}_compressor_gate": (width, inner),
+        f"{prefix}_compressor_ape": (inner, ratio),
+        f"{prefix}_compressor_norm": (head,),
+    }
+
+
+def _hyper_connection(prefix: str, width: int, mixes: int, scales: int) -> Shapes:
+    return {
+        f"{prefix}_fn": (4 * width, mixes),
+        f"{prefix}_base": (mixes,),
+        f"{prefix}_scale": (scales,),
+    }
+
+
+def _deepseek_v4_flash() -> ModelShape:
+    width = 4096
+    vocab_size = 129_280
+    experts = 6
+    plain = _vectors("attn_norm ffn_norm", width) | {
+        "attn_sinks": (64,),
+        "attn_q_a": (width, 1024),
+        "attn_q_a_norm": (1024,),
+        "attn_q_b": (1024, 64 * 512),
+        "attn_kv": (width, 512),
+        "attn_kv_a_norm": (512,),
+        "attn_output_a": (4096, 8192),
+        "attn_output_b": (8192, width),
+        "exp_probs_b.bias": (experts,),
+    }
+    plain |= _experts(width, 2048, experts) | _mlp(width, 2048, "_shexp")
+    plain |= _hyper_connection("hc_attn", width, 24, 3) | _hyper_connection("hc_ffn", width, 24, 3)
+    indexer = _compressor("indexer", width, 4, 128)
+    indexer |= {"indexer.proj": (width, 64), "indexer.attn_q_b": (1024, 64 * 128)}
+    layer_by_ratio = {
+        0: plain,
+        4: plain | _compressor("attn", width, 4, 512) | indexer,
+        128: plain | _compressor("attn", width, 128, 512),
+    }
+    ratios = [0, 0, *[4, 128] * 20, 4]
+    settings = DEEPSEEK4 | {
+        "context_length": 1 << 20,
+        "attention.head_count": 64,
+        "attention.head_count_kv": 1,
+        "attention.key_length": 512,
+        "attention.value_length": 512,
+        "attention.q_lora_rank": 1024,
+        "attention.output_group_count": 8,
+        "attention.output_lora_rank": 1024,
+        "attention.indexer.head_count": 64,
+        "attention.compress_ratios": ratios,
+        "rope.dimension_count": 64,
+        "expert_count": experts,
+        "expert_used_count": 6,
+        "expert_feed_forward_length": 2048,
+        "hyper_connection.sinkhorn_iterations": 20,
+    }
+    layers = [layer_by_ratio[ratio] for ratio in ratios]
+    output = _hyper_connection("output_hc", width, 4, 1) | {"output": (width, vocab_size)}
+    return ModelShape("deepseek4", width, vocab_size, settings, layers, output)
+
+
+SHAPES = {
+    "gemma4-31b": _gemma4_31b(),
+    "qwen3.6-35b": _qwen36_35b(mtp=False),
+    "qwen3.6-35b-mtp": _qwen36_35b(mtp=True),
+    "gpt-oss-20b": _gpt_oss_20b(),
+    "deepseek-v4-flash": _deepseek_v4_flash(),
+}
+
+
+def random_text(num_tokens: int, seed: int = 0) -> str:
+    """Return a text that has exactly `num_tokens` tokens in these models' vocabulary."""
+    return "".join(f" {word}" for word in random.Random(seed).choices(WORDS, k=num_tokens))
+
+
+def _tokenizer_metadata(vocab_size: int) -> dict[str, Any]:
+    """Describe a byte-level BPE tokenizer with the ChatML template. `Ġ` stands for a space."""
+    tokens = [*SPECIAL, *BYTES, *(f"Ġ{word}" for word in WORDS)]
+    tokens += [f"[{index}]" for index in range(len(tokens), vocab_size)]
+    return {
+        "tokenizer.ggml.model": "gpt2",
+        "tokenizer.ggml.pre": "smollm",
+        "tokenizer.ggml.tokens": tokens,
+        "tokenizer.ggml.token_type": [3 if token in SPECIAL else 1 for token in tokens],
+        "tokenizer.ggml.merges": [f"Ġ{word[:-1]} {word[-1]}" for word in WORDS],
+        "tokenizer.ggml.bos_token_id": tokens.index("<|endoftext|>"),
+        "tokenizer.ggml.eos_token_id": tokens.index("<|im_end|>"),
+        "tokenizer.ggml.add_bos_token": False,
+        "tokenizer.chat_template": TEMPLATE,
+    }
+
+
+def _smallest_type(name: str, shape: tuple[int, ...]) -> int:
+    if len(shape) == 1 or name.endswith(("bias", "conv1d", "ape")):
+        return F32
+    return Q1_0 if shape[0] % 128 == 0 else Q4_0
+
+
+def write_shape(name: str, directory: Path) -> Path:
+    """Write `directory/NAME.gguf` for one of `SHAPES`. Only its header takes disk space."""
+    model = SHAPES[name]
+    settings = model.settings | {
+        "block_count": len(model.layers),
+        "embedding_length": model.width,
+        "attention.layer_norm_rms_epsilon": 1e-6,
+    }
+    metadata = {"general.architecture": model.architecture} | _tokenizer_metadata(model.vocab_size)
+    metadata |= {f"{model.architecture}.{key}": value for key, value in settings.items()}
+
+    shapes: Shapes = {"token_embd": (model.width, model.vocab_size), "output_norm": (model.width,)}
+    shapes |= model.other_tensors
+    for index, layer in enumerate(model.layers):
+        shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in layer.items()}
+    tensors = {}
+    for tensor, shape in shapes.items():
+        suffix = "" if tensor.endswith(("bias", "ssm_a")) else ".weight"
+        tensors[tensor + suffix] = GgufTensor(shape, _smallest_type(tensor, shape))
+
+    header, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{name}.gguf"
+    with path.open("wb") as file:
+        file.write(header)
+        file.truncate(offsets[-1])
+    return path
