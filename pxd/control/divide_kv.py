@@ -3,6 +3,8 @@
 All stages and ranks of a pipeline get the same number of tokens. Pipelines that share a node rise
 together until it is full (max-min fairness): first to their contexts, then beyond, for concurrent
 requests and the prefix cache. Spares and encoders keep what they reserve.
+
+For llama.cpp the result is only a limit. It allocates two contexts at most, and some state.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,6 +35,7 @@ class _Cache:
     stages: list[list[tuple[StagePlan, StageSizes | None]]]
     """The ranks of each."""
     context: int
+    is_preallocated: bool
     tokens: int = 0
 
     def growth(self, tokens: int) -> Reservations:
@@ -54,6 +57,7 @@ def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPl
         pipeline.id: _Cache(
             [rank_sizes(model, sizes, stage) for stage in pipeline.stages],
             whole_blocks(model.max_context or BASE_CONTEXT),
+            is_preallocated=sizes.model.gguf,
         )
         for model in models
         if (sizes := sizes_of(model)) is not None and not model.encoder
@@ -61,6 +65,9 @@ def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPl
         if covers(pipeline.placement, sizes.model.layers)
     }
     free = _fill(list(caches.values()), free, lambda cache: cache.context)
+    # These hold their memory already. They should not be rebuilt for memory that nobody uses.
+    preallocated = [cache for cache in caches.values() if cache.is_preallocated]
+    free = _fill(preallocated, free, lambda cache: 2 * cache.context)
     _fill(list(caches.values()), free, lambda cache: MAX_RUNNING * cache.context)
 
     def filled(pipeline: PipelinePlan) -> PipelinePlan:
