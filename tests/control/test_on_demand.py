@@ -425,6 +425,28 @@ async def test_stopping_a_model_ends_its_requests_at_all_nodes(clock: MockClock)
         await house.request("red", 20)
 
 
+@pytest.mark.parametrize("stopped_at", ["b", "c"], ids=["same-node", "other-node"])
+async def test_a_key_that_may_not_load_cannot_keep_a_stopped_model(
+    clock: MockClock, stopped_at: str
+) -> None:
+    async def keep_asking(seconds: float) -> None:
+        while True:
+            with contextlib.suppress(LoadForbidden, GenerationFailed):
+                await house.request("red", seconds, may_load=False)
+            await trio.sleep(0.1)
+
+    async with Household().running() as house:
+        await house.request("red")
+        house.nursery.start_soon(keep_asking, 1.0)
+        house.nursery.start_soon(keep_asking, 1.7)
+        await trio.sleep(4)
+        house.loaders[stopped_at].stop("red")
+        await trio.sleep(30)
+        assert house.loaded() == set()
+        await house.request("red")
+        assert await house.request("red", may_load=False) == 0
+
+
 async def test_a_model_on_demand_gets_a_second_pipeline_only_for_a_queue(clock: MockClock) -> None:
     async with Household().running() as house:
         house.nursery.start_soon(house.request, "one", 1000)

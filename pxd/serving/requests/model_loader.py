@@ -145,6 +145,8 @@ class ModelLoader:
         cluster, began = self._cluster, trio.current_time()
         name = await self.find(asked, capability, may_load=may_load, deadline=deadline)
         is_pinned = name in cluster.choice.names
+        if not is_pinned and not may_load and self._is_stopped(name):
+            raise LoadForbidden(f"{name} was stopped, and this API key may not load models")
         if not is_pinned and not self._is_planned(name):
             if not may_load:
                 raise LoadForbidden(f"{name} is not loaded, and this API key may not load models")
@@ -280,6 +282,12 @@ class ModelLoader:
         model = self._cluster.planned(name)
         return model is not None and model.state != "stopped"
 
+    def _is_stopped(self, name: str) -> bool:
+        """Whether a model was just stopped, and no request has asked for it since. It stays in
+        the plan until its running requests have ended."""
+        use = self._use(name)
+        return bool(use.stops) and not use.keep_alive
+
     def _is_encoder(self, name: str) -> bool:
         model = self._cluster.planned(name)
         return model is not None and bool(model.encoder)
@@ -337,6 +345,10 @@ class ModelLoader:
             grace = STOP_GRACE_S if any(e.state == "running" for e in requests.holds) else 0.0
             for lease in requests.leases:
                 lease.scope.deadline = min(lease.scope.deadline, trio.current_time() + grace)
+            if requests.leases or trio.current_time() < requests.held_until:
+                # A request may have renewed the keep-alive while the stop was on its way here.
+                requests.keep_alive = 0.0
+                requests.serial = self._serial = self._serial + 1
         requests.stops = stops
 
     def _demand(self, name: str, requests: _Requests) -> ModelDemand:
