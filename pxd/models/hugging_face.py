@@ -213,7 +213,7 @@ def choose_gguf(repository: str, files: list[str], wanted: str) -> str:
     if len(kinds) < len(files):
         kinds = sorted(Path(file).name for file in files)
     known = ", ".join(f"{repository}:{kind}" for kind in kinds[:30])
-    raise ModelError(f"choose one of its GGUF files: {known}" if known else "it has no GGUF files")
+    raise NoSuchModel(f"choose one of its GGUF files: {known}" if known else "it has no GGUF files")
 
 
 def cached_directory(name: str, revision: str = "") -> Path | None:
@@ -354,6 +354,7 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
 @contextmanager
 def _hub_errors(name: str) -> Iterator[None]:
     """Turn whatever the hub client raises into a `ModelError` that says what to do."""
+    import httpx
     from huggingface_hub import errors
 
     try:
@@ -376,10 +377,11 @@ def _hub_errors(name: str) -> Iterator[None]:
                 f"Hugging Face responded with HTTP status {cause.response.status_code} for "
                 f"{name}: check HF_TOKEN and any proxy or mirror, or try again later"
             ) from error
-        why = without_secrets(cause) if isinstance(cause, Exception) else "HF_HUB_OFFLINE is set"
-        raise ModelError(
-            f"{name} is not downloaded, and Hugging Face cannot be reached ({why})"
-        ) from error
+        if isinstance(cause, Exception) and not isinstance(cause, errors.OfflineModeIsEnabled):
+            raise _unreachable(cause) from error
+        raise ModelError(f"HF_HUB_OFFLINE is set; unset it to download {name}") from error
+    except (httpx.ConnectError, httpx.ProxyError, httpx.TimeoutException) as error:
+        raise _unreachable(error) from error
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise ModelError(f"no space left for {name}: {IN_HUB_CACHE}") from error
@@ -390,6 +392,11 @@ def _hub_errors(name: str) -> Iterator[None]:
         # The client may raise anything, and a broken download must not end the daemon.
         reason = f"{type(error).__name__}: {without_secrets(error)}"
         raise ModelError(f"{name} could not be downloaded: {reason}") from error
+
+
+def _unreachable(error: Exception) -> ModelError:
+    why = re.sub(r"\[Errno -?\d+\] ", "", without_secrets(error)) or type(error).__name__
+    return ModelError(f"Hugging Face cannot be reached ({why}); check the internet connection")
 
 
 def without_secrets(error: Exception) -> str:

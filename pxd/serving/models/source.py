@@ -56,7 +56,7 @@ log = logging.getLogger("pxd.serving.models")
 ResultT = TypeVar("ResultT")
 
 MAX_REPAIRS = 2
-NOBODY = "no other node offers it (run `pxd pull` on a node that has it)"
+NOBODY = "no other node offers it"
 
 
 class ModelSource:
@@ -217,9 +217,9 @@ class ModelSource:
         if not repository.is_gguf:
             return repository.id
         try:
-            # Only what fails before a download begins is a reason to take other files.
+            # Only a file that is gone is a reason to change the format; a network error is not.
             await in_thread(hugging_face.find_gguf, repository.id)
-        except ModelError as error:
+        except NoSuchModel as error:
             other = (await in_thread(entry.safetensors_for, nodes)).id
             notes.append(f"Using {other} because {repository.id} is unavailable: {error}.")
             return other
@@ -342,7 +342,7 @@ class ModelSource:
         except DownloadCancelled:
             raise
         except ModelError as error:
-            reason = f"{error}; {from_peers}"
+            reason = _with_peer_error(error, from_peers)
             is_unknown = isinstance(error, NoSuchModel) and not self.holders(name)
             if is_unknown and (unknown := self._unknown(name, str(error))):
                 raise NoSuchModel(str(await self._explained(name, unknown))) from error
@@ -438,7 +438,7 @@ class ModelSource:
                 name, await self._source(name, hub=hub), start, end, commit, progress
             )
         except ModelError as error:
-            raise await self._explained(name, f"{error}; {from_peers}") from error
+            raise await self._explained(name, _with_peer_error(error, from_peers)) from error
 
     def _needs_vision(self, name: str, end: int | None) -> bool:
         """Whether layers from the first on come with the vision encoder: if the plan has it, and
@@ -498,6 +498,13 @@ class ModelSource:
         with _from_threads(name, progress, text) as report:
             fetch, vision = hugging_face.fetch_layers, self._needs_vision(name, end)
             return await in_thread(fetch, source, start, end, report, revision, vision)
+
+
+def _with_peer_error(error: ModelError, from_peers: str) -> str:
+    """Add why other nodes did not send a model, unless that distracts from a failed download."""
+    if from_peers == NOBODY and not isinstance(error, NoSuchModel):
+        return str(error)
+    return f"{error}; {from_peers}"
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.identity import NodeState
 from pxd.models import hugging_face
 from pxd.models.describe import describe_files
-from pxd.models.errors import CodeRefused, DiskFull, ModelError
+from pxd.models.errors import NoSuchModel, CodeRefused, DiskFull, ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import METADATA
@@ -347,10 +347,11 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on_hub = {"unsloth/Qwen3-8B-GGUF:UD-Q4_K_XL"}
+    failure: ModelError = NoSuchModel("it is gone")
 
     def find(name: str) -> list[str]:
         if name not in on_hub:
-            raise ModelError("it is gone")
+            raise failure
         return ["a.gguf"]
 
     monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
@@ -362,6 +363,10 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
     assert on_hub.pop() in notes.pop()
     assert await source.models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
     assert "it is gone" in notes.pop()
+    failure = ModelError("Hugging Face cannot be reached")
+    with pytest.raises(ModelError, match=r"^Hugging Face cannot be reached$"):
+        await source.models.located("qwen3:8b", notes=notes)
+    assert notes == []
 
 
 async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
