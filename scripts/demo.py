@@ -1,6 +1,6 @@
-"""A three-node pxd cluster on loopback, the bundled model split over all of it, one answer.
+"""Starts three nodes, splits the built-in model, and kills a node in the middle of an answer.
 
-The model would fit on any one node, so each is limited to 3 of its 8 layers: it takes all three.
+The model would fit on any one node, so each is limited to 4 of its 8 layers: it takes at least two.
 Run it with scripts/demo, which makes the environment first.
 """
 
@@ -13,7 +13,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +23,15 @@ import httpx
 from rich.console import Console
 from rich.text import Text
 
-from pxd.views.tables import BLUE, GREEN, GREY, RED
+from pxd.units import layer_range
+from pxd.views.tables import BLUE, GREEN, RED
 
 NAMES = ("anna", "ben", "carl")
-QUESTION = "What is 17 + 25?"
-EXPECTED = "42"
-LONG_QUESTION = "Count from 1 to 20."
+QUESTION = "Count from 1 to 20."
+EXPECTED = ", ".join(str(number) for number in range(1, 21))
+KILL_AFTER = "1, 2, 3,"
 START_TIMEOUT_S = 120.0
-MAX_LAYERS = 3
+MAX_LAYERS = 4
 
 console = Console(highlight=False)
 
@@ -109,7 +112,7 @@ def progress_line(status: dict[str, Any]) -> str:
 
 
 def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any]]:
-    """Wait until every node says that the model is served by all three nodes together.
+    """Wait until every node says that the model is served, and that all three hold layers.
 
     Returns their statuses, in order.
     """
@@ -128,24 +131,27 @@ def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any
 
 
 def is_split(status: dict[str, Any]) -> bool:
-    for model in status["models"]:
-        for pipeline in model["pipelines"]:
-            nodes = {stage["node"] for stage in pipeline}
-            if model["state"] == "serving" and len(nodes) == len(NAMES):
-                return True
-    return False
+    ready = [
+        node
+        for node in status["nodes"]
+        if node["stages"] and all(stage["state"] == "ready" for stage in node["stages"])
+    ]
+    is_serving = any(model["state"] == "serving" for model in status["models"])
+    return is_serving and len(ready) == len(NAMES)
 
 
-def ask(url: str, question: str) -> str:
-    """Ask as any OpenAI client would, show the answer as it streams, and return it."""
+def announce(text: str) -> None:
+    console.print(f"[bold]==>[/bold] {text}")
+
+
+def stream_answer(url: str) -> Iterator[str]:
+    """Ask the question as any OpenAI client would, and yield the text as it arrives."""
     body = {
         "model": "demo",
-        "messages": [{"role": "user", "content": question}],
+        "messages": [{"role": "user", "content": QUESTION}],
         "temperature": 0,
         "stream": True,
-        "stream_options": {"include_usage": True},
     }
-    answer, tokens, first, began = "", 0, 0.0, time.monotonic()
     with httpx.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=60) as response:
         if response.status_code != 200:
             raise DemoError(f"HTTP {response.status_code}: {response.read().decode()}")
@@ -155,27 +161,40 @@ def ask(url: str, question: str) -> str:
             chunk = json.loads(line.removeprefix("data: "))
             if "error" in chunk:
                 raise DemoError(f"the stream failed: {chunk['error']['message']}")
-            tokens = (chunk.get("usage") or {}).get("completion_tokens", tokens)
             for choice in chunk["choices"]:
-                text = choice["delta"].get("content") or ""
-                first = first or (time.monotonic() if text else 0.0)
-                answer += text
-                console.print(text, end="", style=f"bold {GREEN}")
-    ended = time.monotonic()
-    rate = f"{tokens / (ended - began):.1f} tokens/s" if tokens else "no tokens"
-    console.print(
-        f"\n[{GREY}]{tokens} tokens, first after {1000 * (first - began):.0f} ms, {rate}[/]"
-    )
-    return answer
+                if text := choice["delta"].get("content"):
+                    yield text
 
 
-def run(arguments: argparse.Namespace, stack: ExitStack) -> int:
+def ask_and_kill(url: str, victim: DemoNode) -> None:
+    """Show an answer as it streams, kill `victim` in the middle of it, and check the result."""
+    answer = ""
+    arrivals = []
+    for text in stream_answer(url):
+        arrivals.append(time.monotonic())
+        answer += text
+        console.print(text, end="", style=f"bold {GREEN}")
+        if answer.startswith(KILL_AFTER) and victim.process.poll() is None:
+            victim.process.kill()
+            victim.process.wait()
+            console.print(f"  [bold {RED}]<- kill -9 {victim.name}[/]")
+    console.print("\n")
+    if answer.strip() != EXPECTED:
+        raise DemoError(f"the answer should have been {EXPECTED!r}, not {answer!r}")
+    metrics = httpx.get(f"{url}/metrics").text
+    if not re.search(r"^pxd\w*_recoveries_total\S* [1-9]", metrics, flags=re.M):
+        raise DemoError(f"the answer was complete before {victim.name} died; run the demo again")
+    pause = max(later - earlier for earlier, later in pairwise(arrivals))
+    announce(f"the same stream went on after {pause:.1f} s, with no token lost or repeated")
+
+
+def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
     root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-demo-")))
     nodes: list[DemoNode] = []
     stack.callback(stop_all, nodes)
 
     def start(name: str, join: str | None) -> str:
-        console.print(f"[bold]==>[/bold] starting node [{BLUE}]{name}[/]")
+        announce(f"starting node [{BLUE}]{name}[/]")
         node = DemoNode(name, root, join, arguments.option)
         nodes.append(node)
         return wait_for_url(node)
@@ -183,42 +202,38 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> int:
     urls = [start(NAMES[0], None)]
     ticket = nodes[0].pxd("ticket").stdout.strip()
     urls += [start(name, ticket) for name in NAMES[1:]]
-    console.print(
-        "[bold]==>[/bold] splitting the built-in model across all three "
-        f"(at most {MAX_LAYERS} layers each)"
-    )
+    announce(f"splitting the built-in model (at most {MAX_LAYERS} layers on each node)")
     # A picture shows no spinner.
     recorded, console.record = console.record, False
     statuses = wait_for_split(nodes, urls)
     console.record = recorded
-    head = statuses[0]["models"][0]["pipelines"][0][0]["node"]
-    asked = next(index for index, status in enumerate(statuses) if status["self"] != head)
-    console.print(
-        f"[bold]==>[/bold] asking [{BLUE}]{nodes[asked].name}[/]: [bold]{QUESTION}[/bold]\n"
-    )
-    answer = ask(urls[asked], QUESTION)
-    console.print(f"\n[bold]==>[/bold] and something longer: [bold]{LONG_QUESTION}[/bold]\n")
-    ask(urls[asked], LONG_QUESTION)
-    console.print(f"\n[bold]==>[/bold] pxd status, as {nodes[asked].name} sees it\n")
-    show_status(nodes[asked])
+    by_id = {status["self"]: node for status, node in zip(statuses, nodes, strict=True)}
+    pipeline = statuses[0]["models"][0]["pipelines"][0]
+    for stage in pipeline:
+        layers = layer_range(stage["start"], stage["end"])
+        noun = "layers" if stage["end"] - stage["start"] > 1 else "layer"
+        console.print(f"    [{BLUE}]{by_id[stage['node']].name}[/] runs {noun} {layers}")
+    victim = by_id[pipeline[0]["node"]]
+    survivors = [node for node in nodes if node is not victim]
+    ingress = survivors[-1]
+    url = wait_for_url(ingress)
+    announce(f"asking [{BLUE}]{ingress.name}[/]: [bold]{QUESTION}[/bold]\n")
+    ask_and_kill(url, victim)
+    announce(f"pxd status, as {ingress.name} sees it\n")
+    show_status(ingress)
     if arguments.picture:
         # Code hosts show no picture's fonts from elsewhere.
         drawn = re.sub(
             r"@font-face {.*?}\s*", "", console.export_svg(title="scripts/demo"), flags=re.S
         )
         Path(arguments.picture).write_text(drawn)
-    right = answer.strip() == EXPECTED
-    if not right:
-        console.print(f"[{RED}]the answer should have been {EXPECTED!r}, not {answer!r}[/]")
-    if not arguments.once:
-        stay(nodes, urls, asked)
-    return 0 if right else 1
+    if arguments.stay:
+        stay(survivors, url)
 
 
 def show_status(node: DemoNode) -> None:
-    environment = {**os.environ, "COLUMNS": str(console.width)}
-    if console.is_terminal or console.record:
-        environment["FORCE_COLOR"] = "1"
+    # As on a terminal, so that the table fits. The console drops the colors in a pipe.
+    environment = {**os.environ, "COLUMNS": str(console.width), "FORCE_COLOR": "1"}
     if console.record:
         environment["COLORTERM"] = "truecolor"
     status = subprocess.run(
@@ -229,17 +244,17 @@ def show_status(node: DemoNode) -> None:
         check=True,
         timeout=60,
     )
-    # Its events would say that the model did not fit before all three nodes had started.
+    # Its events would say that the model did not fit before the second node had started.
     shown = Text.from_ansi(status.stdout).split("\nlatest events")[0]
     shown.rstrip()
     console.print(shown, soft_wrap=True)
 
 
-def stay(nodes: list[DemoNode], urls: list[str], asked: int) -> None:
+def stay(nodes: list[DemoNode], url: str) -> None:
     pxd = Path(sys.executable).parent / "pxd"
     console.print("\nThe cluster stays up until Ctrl-C. Try, in another terminal:")
-    console.print(f"  {pxd} run --node {urls[asked]}", soft_wrap=True)
-    console.print(f"  {pxd} status --node {urls[0]} --watch", soft_wrap=True)
+    console.print(f"  {pxd} run --node {url}", soft_wrap=True)
+    console.print(f"  {pxd} status --node {url} --watch", soft_wrap=True)
     while all(node.process.poll() is None for node in nodes):
         time.sleep(0.5)
     raise DemoError("a node has ended; stopping the others")
@@ -247,9 +262,7 @@ def stay(nodes: list[DemoNode], urls: list[str], asked: int) -> None:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/demo", description=__doc__)
-    parser.add_argument(
-        "--once", action="store_true", help="stop after the answer; exit 0 if it is right"
-    )
+    parser.add_argument("--stay", action="store_true", help="keep the cluster up until Ctrl-C")
     parser.add_argument("--picture", metavar="FILE", help="draw this terminal as an SVG")
     parser.add_argument("option", nargs="*", help="further options for every `pxd start`, after --")
     return parser.parse_args()
@@ -262,13 +275,14 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with ExitStack() as stack:
         try:
-            return run(arguments, stack)
+            run(arguments, stack)
         except KeyboardInterrupt:
             console.print("\n[bold]==>[/bold] stopping the nodes")
-            return 0 if not arguments.once else 130
+            return 0 if arguments.stay else 130
         except (DemoError, httpx.HTTPError, subprocess.SubprocessError) as error:
             console.print(f"[{RED}]{error}[/]", markup=True)
             return 1
+    return 0
 
 
 if __name__ == "__main__":
