@@ -45,6 +45,7 @@ from pxd.serving.models.converter import Converter
 from pxd.serving.models.download_progress import download_views
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.models.manager import ModelManager
+from pxd.serving.models.offline import offline_models
 from pxd.serving.models.stored import stored_models
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
@@ -74,6 +75,7 @@ from pxd.serving.status.view import (
     node_views,
     planning,
     unplanned_views,
+    with_offline_reasons,
     with_speeds,
 )
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
@@ -389,6 +391,14 @@ class Node:
             refused="" if peers else turned_away(self.network.refusals(), time.time()),
         )
         live = self.cluster.live_records()
+        models = model_views(
+            plan,
+            self.cluster.members,
+            self._model_manager.tokenizers.optional_capabilities,
+            self._contexts.longest,
+            self.cluster.model_uses(),
+            now,
+        )
         return ClusterStatus(
             self_id=self.network.peer_id,
             leader=self.gossip.leader,
@@ -397,14 +407,7 @@ class Node:
             nodes=with_former_members(
                 nodes, self.cluster.record.former_members, self.cluster.now()
             ),
-            models=model_views(
-                plan,
-                self.cluster.members,
-                self._model_manager.tokenizers.optional_capabilities,
-                self._contexts.longest,
-                self.cluster.model_uses(),
-                now,
-            ),
+            models=with_offline_reasons(models, self.cluster),
             http=self._http_url,
             version=pxd.__version__,
             uptime=round(uptime, 1),
@@ -422,7 +425,8 @@ class Node:
             aliases=self.model_settings.aliases(),
             added=self.downloads.views(),
             progress=self.loader.progress.of_all(self.downloads.views()),
-            pending=unplanned_views(self.cluster),
+            pending=with_offline_reasons(unplanned_views(self.cluster), self.cluster),
+            offline_models=offline_models(self.cluster),
             default_model=default_model(self.cluster),
             events=list(latest(self.events.history.events, notable=40, routine=10)),
             describing=self._model_manager.models.describing,

@@ -12,7 +12,13 @@ from collections.abc import Container, Iterable, Sequence
 import msgspec
 
 from pxd.cluster.member_list import listen_addresses
-from pxd.cluster.records import MAX_FORMER_MEMBERS, FormerMember, FormerState, NodeRecord
+from pxd.cluster.records import (
+    MAX_FORMER_MEMBERS,
+    FormerMember,
+    FormerModel,
+    FormerState,
+    NodeRecord,
+)
 
 _RANK: dict[FormerState, int] = {"unseen": 0, "dead": 1, "left": 2, "forgotten": 3}
 
@@ -22,8 +28,19 @@ def former_member(
 ) -> FormerMember:
     device = record.devices[0] if record.devices else None
     described = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
+    models = (
+        FormerModel(held.name, held.source, held.whole) for held in record.models if held.runs
+    )
     return FormerMember(
-        record.id, incarnation, state, at, record.name, described, record.memory, _machine(record)
+        id=record.id,
+        incarnation=incarnation,
+        state=state,
+        at=at,
+        name=record.name,
+        device=described,
+        memory=record.memory,
+        machine=_machine(record),
+        models=tuple(models),
     )
 
 

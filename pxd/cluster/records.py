@@ -354,6 +354,14 @@ FormerState = Literal["unseen", "dead", "left", "forgotten"]
 MAX_FORMER_MEMBERS = 24
 
 
+class FormerModel(msgspec.Struct, frozen=True, array_like=True):
+    """A model of which a former member had weights. The fields are those of `HeldModel`."""
+
+    name: Name
+    source: Name
+    whole: bool
+
+
 class FormerMember(msgspec.Struct, frozen=True, array_like=True):
     """A node whose `incarnation` has ended: see `pxd.cluster.former_members`."""
 
@@ -367,6 +375,7 @@ class FormerMember(msgspec.Struct, frozen=True, array_like=True):
     memory: Count = 0
     machine: Annotated[str, msgspec.Meta(max_length=16)] = ""
     """A digest of its name and addresses, by which it is known if it is set up anew."""
+    models: Annotated[tuple[FormerModel, ...], msgspec.Meta(max_length=MAX_MODELS)] = ()
 
 
 class LostAnswers(msgspec.Struct, frozen=True):

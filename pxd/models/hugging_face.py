@@ -354,8 +354,8 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
 @contextmanager
 def _hub_errors(name: str) -> Iterator[None]:
     """Turn whatever the hub client raises into a `ModelError` that says what to do."""
-    import httpx
     from huggingface_hub import errors
+    from huggingface_hub.utils import httpx
 
     try:
         yield

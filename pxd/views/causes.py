@@ -1,12 +1,14 @@
 """Puts into words why a model does not serve, or takes no images."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import assert_never
 
 from pxd.cluster.causes import Cause, StageStatus, Support
 from pxd.cluster.pipeline_status import Members
+from pxd.cluster.records import FormerMember
 from pxd.control.inputs import nodes_by_software, present_nodes
 from pxd.units import layer_range
+from pxd.views.formats import listed
 from pxd.views.shortage import explain_shortage
 
 NO_ENCODER = "it has no vision encoder"
@@ -76,6 +78,14 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
 def explain_stages(stages: Iterable[StageStatus]) -> str:
     """Say what keeps these stages of a pipeline from being ready."""
     return "; ".join(map(_stage, stages))
+
+
+def explain_offline(machines: Sequence[FormerMember]) -> str:
+    """Name former members with their state, such as "desk, which is offline"."""
+    names = listed(sorted(machine.name for machine in machines))
+    verb = "is" if len(machines) == 1 else "are"
+    state = "stopped" if all(machine.state == "left" for machine in machines) else "offline"
+    return f"{names}, which {verb} {state}"
 
 
 def unsupported(support: Iterable[Support], members: Members) -> list[str]:

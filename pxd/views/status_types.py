@@ -422,6 +422,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     added: list[AddedView] = []
     progress: dict[str, Progress] = {}
     """Of the models that are being downloaded or loaded."""
+    offline_models: dict[str, str] = {}
+    """The sources, by name, of the models whose files are on offline machines."""
     pending: list[ModelView] = []
     """The models that are pinned or waited for, and that the plan does not have."""
     default_model: str = ""

@@ -31,10 +31,10 @@ NOBODY_S = 0.5
 REFUSED_S = 2.0
 """A node that is stopping finishes its requests, and refuses new ones within this time."""
 EXPECTED_ERRORS = {
-    429: "overloaded",
-    502: "generation_failed",
-    503: "not_ready",
-    504: "deadline_exceeded",
+    429: ("overloaded",),
+    502: ("generation_failed",),
+    503: ("not_ready", "cannot_load"),
+    504: ("deadline_exceeded",),
 }
 """The errors that a client may get from a failing cluster. None is the client's fault."""
 
@@ -209,9 +209,10 @@ class _Request:
                 complete = await ask(self._node, self._question, self.stream)
             except ErrorResponse as error:
                 if error.status == 200:
-                    self._error("in the stream, ", error.body, EXPECTED_ERRORS.values())
+                    any_code = [code for codes in EXPECTED_ERRORS.values() for code in codes]
+                    self._error("in the stream, ", error.body, any_code)
                 else:
-                    proper = EXPECTED_ERRORS.get(error.status, "").split()
+                    proper = EXPECTED_ERRORS.get(error.status, ())
                     self._error(f"{error.status} ", error.body, proper)
             except BROKEN as error:
                 gone = not self._node.responsive or self._node.incarnation != incarnation

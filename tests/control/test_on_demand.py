@@ -14,9 +14,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.plan_memory import all_reservations, planned_context, usable_bytes
 from pxd.cluster.plans import Plan, spare_stages
-from pxd.cluster.records import HeldModel, StageReport
+from pxd.cluster.records import FormerMember, FormerModel, HeldModel, StageReport
 from pxd.control import plan_requests, residency
 from pxd.control.moves import IDLE_S as MOVE_S
 from pxd.control.moves import basis_for
@@ -40,7 +41,7 @@ from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.settings import Settings
 from pxd.views.progress import QUIET_S
 from tests.control.leader import GIB, Leader, Models, description
-from tests.serving.views import Described, view
+from tests.serving.views import NOW, Described, set_revision, view
 
 LOAD_S, IDLE_S = 8.0, 300.0
 
@@ -67,6 +68,10 @@ MODELS = {
 }
 
 
+def wall_clock() -> float:
+    return NOW + trio.current_time()
+
+
 class Household(Leader):
     """Nodes with 9 GiB for stages in all. Stages load for `LOAD_S`; those of `broken` then fail."""
 
@@ -78,7 +83,8 @@ class Household(Leader):
         self.record("a", models=(*held, HeldModel("half", layers=6, runs=((0, 3),))))
         members = self.cluster.members
         self.views = {
-            name: view(name, gossip=Described(name, members, self.told)) for name in members
+            name: view(name, gossip=Described(name, members, self.told), clock=wall_clock)
+            for name in members
         }
         self.followers += self.views.values()
         settings = Settings(data_dir=Path(), name="", keep_alive=IDLE_S)
@@ -506,6 +512,34 @@ async def test_requests_wait_for_the_only_node_that_could_describe_their_model(
                 await house.request("red", at="a")
             assert trio.current_time() - began > min(away_s, OUTAGE_S)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("name", "lost_s_ago", "reason"),
+    [
+        pytest.param("half", 3600, "is on desk", id="files-long-gone"),
+        pytest.param("half", 20, "is on desk", id="files-just-lost"),
+        pytest.param("huge", 3600, "does not fit without desk", id="memory-long-gone"),
+    ],
+)
+async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just_lost(
+    clock: MockClock, name: str, lost_s_ago: float, reason: str
+) -> None:
+    async with Household().running() as house:
+        cluster = house.views["b"]
+        began = trio.current_time()
+        models = (FormerModel(name, "", whole=True),)
+        lost_at = cluster.now() - lost_s_ago
+        desk = FormerMember("d", 0, "dead", lost_at, "desk", memory=64 * GIB, models=models)
+        cluster.update(former_members=(desk,))
+        house.record("a", models=(HeldModel("huge", layers=6, runs=((0, 6),), size=60 * GIB),))
+        house.record("c", models=(HeldModel("tiny", layers=6, runs=((0, 6),)),))
+        await set_revision(cluster, "half", Revision("weights", "", "files"))
+        with pytest.raises(CannotLoad, match=f"^{name} {reason}, which is offline.* here: tiny$"):
+            await house.request(name)
+        waited = trio.current_time() - began
+        assert waited == pytest.approx(max(0, OUTAGE_S - lost_s_ago), abs=2)
+        assert not house.loads
 
 
 @pytest.mark.parametrize("seed", range(2))

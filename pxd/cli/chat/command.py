@@ -98,7 +98,9 @@ def run(
     # A mistyped path starts no node.
     source, first = name and resolved_model(name), first_message(prompt, images, read_piped())
     client = start_if_needed(node, data_dir)
-    if name and source:
+    if name and (offline := _find_offline(client, name)):
+        options["model"] = offline  # The node waits for its machine, or says which one it is.
+    elif name and source:
         model = _pulled(client, name, source)
         options["model"] = model.id
         if not model.can_chat and "embedding" in model.capabilities:
@@ -119,6 +121,19 @@ def _response_format(text: str) -> dict[str, object]:
         }
     except ValueError as error:
         raise UsageError(f"--format must be `json` or a JSON schema: {error}") from error
+
+
+def _find_offline(client: Client, name: str) -> str | None:
+    """Return the full name of the model called `name`, if only offline machines have it."""
+    status = client.status()
+    if not status.offline_models:
+        return None
+    # The catalogue takes long to import, and most runs do not need it.
+    from pxd.models.catalogue import asked_for
+
+    name = status.aliases.get(name, known_model(name))
+    available = {model.name: model.source for model in status.stored if model.complete}
+    return None if asked_for(name, available) else asked_for(name, status.offline_models)
 
 
 def _pulled(client: Client, name: str, source: str) -> ModelEntry:

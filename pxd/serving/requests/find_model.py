@@ -5,6 +5,7 @@ from collections.abc import Collection
 from pxd.cluster.demand import ModelUse
 from pxd.models.catalogue import asked_for, unknown_model_advice
 from pxd.serving.cluster import Cluster
+from pxd.serving.models.offline import offline_models
 from pxd.serving.models.stored import rival_sources, stored_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
@@ -49,15 +50,8 @@ def find_model(
             "the machine that has it, or switch to the available files: `pxd pull "
             f"{partly[outdated.name]}`"
         )
-    pulled = (each for each in cluster.model_settings.revisions if each.revision.files_digest)
-    is_away = cluster.record.former_members or len(records) < len(cluster.members)
-    missing = {each.model: each.model for each in pulled if each.model not in on_disk}
-    if is_away and (away := asked_for(asked, missing)):
-        raise NotReady(
-            f"no online machine has all of {away}; start the one that has it, or download it "
-            "again with `pxd pull`",
-            retry_after=10,
-        )
+    if offline := asked_for(asked, offline_models(cluster)):
+        return offline  # `Obstacles` decides whether to wait for its machine.
     if name is not None and name in partly:
         raise UnknownModel(
             f"the online machines have only part of {name}, and requests do not start downloads; "

@@ -54,7 +54,8 @@ class UnknownModel(RequestError):
 
 
 class CannotLoad(RequestError):
-    """The model is on disk, but does not fit or has failed to load. Asking again is of no use."""
+    """The model does not fit, has failed to load, or needs a machine that has long been offline.
+    Asking again is of no use."""
 
 
 class LoadForbidden(RequestError):

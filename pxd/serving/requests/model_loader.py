@@ -236,7 +236,8 @@ class ModelLoader:
                 raise DeadlineExceeded(f"the request timed out: {obstacle.text}")
             if now >= stalled_at:
                 raise NotReady(f"{obstacle.text}, but is not making progress; see `pxd status`")
-            hold.set("waiting", tokens)  # First, since only a model that is awaited has progress.
+            if obstacle.starts_load or hold.state != "released":
+                hold.set("waiting", tokens)  # First, since only an awaited model has progress.
             progress = None if obstacle.is_turn else self.progress.of(name)
             say(obstacle.text, progress)
             again = now + PROGRESS_EVERY_S if progress else math.inf

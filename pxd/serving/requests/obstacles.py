@@ -13,8 +13,10 @@ from pxd.cluster.drained_nodes import is_stopped_by_drain
 from pxd.cluster.model_status import ModelStatus
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits
+from pxd.serving.models.offline import MissingMachines, alternatives, missing_machines
 from pxd.serving.requests.generation import CannotLoad, NotReady, RequestError
 from pxd.views.causes import explain
+from pxd.views.formats import listed
 
 OUTAGE_S = 120.0
 """How long requests wait for a model that has stopped serving. Loading does not count."""
@@ -29,6 +31,8 @@ class Obstacle(NamedTuple):
     """Whether other requests have to end first, which may take any time."""
     may_pass: bool = False
     """Whether a client that has set its own time limit waits beyond `until`."""
+    starts_load: bool = True
+    """Whether a new request asks the leader to load the model in the meantime."""
 
     @property
     def text(self) -> str:
@@ -41,8 +45,11 @@ class _Outage:
 
     left: float = OUTAGE_S
     ends: float = math.inf
+    began: float | None = None
 
     def update(self, now: float, *, runs: bool) -> None:
+        if self.began is None:
+            self.began = now
         self.left = min(self.left, self.ends - now)
         self.ends = min(self.ends, now + self.left) if runs else math.inf
 
@@ -87,6 +94,8 @@ class Obstacles:
             return _waiting(f"{name} is waiting for memory for {tokens:,} tokens", is_turn=True)
         if status.state == "stopping":
             return _waiting(f"{name} is waiting for its next turn", is_turn=True)
+        if missing := missing_machines(cluster, name):
+            return self._wait_for_machines(name, missing)
         why = explain(status.cause, name, cluster.members)
         if status.is_coming:
             is_turn = status.cause is not None and status.cause.code in ("turn", "unload")
@@ -101,6 +110,22 @@ class Obstacles:
         ends = self._outage_ends(name, status)
         ends = math.inf if model.on_demand and ends == -math.inf else ends
         return Obstacle(error, ends, may_pass=status.state != "failed")
+
+    def _wait_for_machines(self, name: str, missing: MissingMachines) -> Obstacle:
+        """Requests wait for `OUTAGE_S` after the loss of a machine. Later ones fail at once."""
+        cluster = self._cluster
+        lost_at = trio.current_time() - (cluster.now() - missing.lost_at)
+        outage = self._outages.get(name)
+        if outage and outage.began is not None:
+            # The machine that served last may not be listed as a former member yet.
+            lost_at = max(lost_at, outage.began)
+        if others := alternatives(cluster, name):
+            advice = f"Use one of the models here: {listed(others)}"
+        else:
+            advice = "`pxd search` lists the models that fit here"
+        error = CannotLoad(f"{name} {missing.reason}. {advice}")
+        # A load without the files would fail, after evicting other models.
+        return Obstacle(error, lost_at + OUTAGE_S, may_pass=True, starts_load=False)
 
     def _outage_ends(self, name: str, status: ModelStatus) -> float:
         if status.cause and status.cause.code == "crowded" and not status.cause.shortage:

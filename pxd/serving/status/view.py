@@ -37,6 +37,7 @@ from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.context_price import context_price
+from pxd.serving.models.offline import missing_machines, offline_models
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
@@ -194,6 +195,20 @@ def unplanned_views(cluster: Cluster) -> list[ModelView]:
         for name, status in cluster.statuses().items()
         if cluster.planned(name) is None
     ]
+
+
+def with_offline_reasons(views: list[ModelView], cluster: Cluster) -> list[ModelView]:
+    """Where a model's files are on an offline machine, say so instead of what has failed since."""
+    offline = offline_models(cluster)
+
+    def with_reason(view: ModelView) -> ModelView:
+        if view.name in offline and (missing := missing_machines(cluster, view.name)):
+            # More memory would not help.
+            state = "failed" if view.state == "no_memory" else view.state
+            return msgspec.structs.replace(view, state=state, reason=f"it {missing.reason}")
+        return view
+
+    return [with_reason(view) for view in views]
 
 
 def model_views(

@@ -18,7 +18,7 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.identity import NodeState
 from pxd.models import hugging_face
 from pxd.models.describe import describe_files
-from pxd.models.errors import NoSuchModel, CodeRefused, DiskFull, ModelError
+from pxd.models.errors import CodeRefused, DiskFull, ModelError, NoSuchModel
 from pxd.models.files_digest import digest_files
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import METADATA

@@ -4,9 +4,9 @@ import pytest
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, Plan
-from pxd.cluster.records import NodeRecord
+from pxd.cluster.records import FormerMember, FormerModel, NodeRecord
 from pxd.serving.requests.find_model import find_model
-from pxd.serving.requests.generation import NotReady, UnknownModel
+from pxd.serving.requests.generation import UnknownModel
 from tests.serving.views import Member, set_revision, view
 
 
@@ -17,8 +17,8 @@ async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
     await set_revision(cluster, "red", Revision("weights", "", "files"))
     with pytest.raises(UnknownModel):
         find_model(cluster, "red")
-    members["b"].state = "dead"
-    with pytest.raises(NotReady, match="no online machine has all of red"):
-        find_model(cluster, "red")
+    models = (FormerModel("red", "acme/red", whole=True), FormerModel("removed", "", whole=True))
+    cluster.update(former_members=(FormerMember("c", 0, "dead", 0.0, models=models),))
+    assert find_model(cluster, "acme/red") == "red"
     with pytest.raises(UnknownModel):
-        find_model(cluster, "blue")
+        find_model(cluster, "removed")
