@@ -23,6 +23,7 @@ class _History:
         self.until = -math.inf
         self.reason = self.advice = ""
         self.refused_files: str | None = None
+        self.lacks_files = False
 
 
 class CrashLoopBackoff:
@@ -32,13 +33,22 @@ class CrashLoopBackoff:
     def __init__(self) -> None:
         self._histories: dict[str, _History] = {}
 
-    def failed(self, model: str, now: float, why: str, threshold: int = FAILURES) -> None:
+    def failed(
+        self,
+        model: str,
+        now: float,
+        why: str,
+        threshold: int = FAILURES,
+        *,
+        lacks_files: bool = False,
+    ) -> None:
         """Note a failure. `threshold` are needed, as a load may take minutes to fail."""
         history = self._histories.setdefault(model, _History())
         if now < history.until:
             # The stage keeps running until another node replaces it.
             return
         history.failures.append(now)
+        history.lacks_files = lacks_files
         if len(history.failures) < threshold or now - history.failures[-threshold] > WITHIN_S:
             return
         if now - history.until > RESET_AFTER_S:
@@ -64,6 +74,12 @@ class CrashLoopBackoff:
         history = self._histories.get(model.name)
         if history and history.refused_files not in (None, model.spec.files_digest):
             del self._histories[model.name]
+
+    def member_joined(self) -> None:
+        """Forget failures to get a model's files, as the new member may have them."""
+        self._histories = {
+            name: history for name, history in self._histories.items() if not history.lacks_files
+        }
 
     def failed_check(self, model: str, now: float, why: str) -> None:
         """Note a failed health check. A second one within `RESET_AFTER_S` shows that a restart does

@@ -271,7 +271,7 @@ class Supervisor:
             backoff.failed_check(model.name, now, what)
         else:
             limit = FAILURES if isinstance(error, ExecutorDied) else FAILED_LOADS
-            backoff.failed(model.name, now, what, limit)
+            backoff.failed(model.name, now, what, limit, lacks_files=isinstance(error, ModelError))
         is_files = outcome == "exhausted" and not isinstance(error, NoMemory | GpuUnusable)
         backoff.advise(model.name, self._advice if is_files else "")
         return outcome, self.with_advice(what) if is_files else what

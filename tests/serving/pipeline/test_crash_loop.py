@@ -91,3 +91,12 @@ def test_however_it_fails_the_plan_changes_seldom(gaps: list[float]) -> None:
         before = quarantined
         assert all(len(each.reason) <= 300 for each in backoff.quarantined(now))
     assert changes <= len(PAUSES_S) + now / PAUSES_S[1]
+
+
+def test_a_machine_that_returns_ends_only_the_pauses_for_missing_files() -> None:
+    backoff = CrashLoopBackoff()
+    backoff.failed("elsewhere", 0, "no other node offers it", threshold=1, lacks_files=True)
+    backoff.failed("crashing", 0, "its engine died", threshold=1)
+    assert len(backoff.quarantined(1)) == 2
+    backoff.member_joined()
+    assert [entry.model for entry in backoff.quarantined(1)] == ["crashing"]
