@@ -202,6 +202,11 @@ class History:
         self.requests += away.requests
         self.term = max(self.term, away.term) + 1
         self.disturbed_at = self.now
+        contexts = {
+            pipeline.id: min(tokens for _, tokens in planned_tokens(model, pipeline))
+            for model in (*self.models, *away.models)
+            for pipeline in model.all_pipelines
+        }
         other_plan = away.plan
         if leads:
             other_plan = self.plan
@@ -210,8 +215,12 @@ class History:
         self.publish_demands()
         self.decide((other_plan,) if other_plan else ())
         for request in self.requests:
-            if request.pipeline:
-                assert self.plan.pipeline(request.pipeline), f"a return unloads {request.model}"
+            if not request.pipeline or self.plan.pipeline(request.pipeline):
+                continue
+            # Only a duplicate that is too small for the other side's requests may go at once.
+            is_too_small = contexts[request.pipeline] < self.demands[request.model].tokens
+            assert is_too_small, f"a return unloads {request.model}"
+            assert self.status(request.model).state == "serving"
 
     def disturb(self, names: list[str]) -> str:
         self.disturbed_at = self.now
