@@ -32,6 +32,8 @@ MIN_MEMORY_SHARE = 0.25
 
 _GIB = 1 << 30
 _GPU_TIMEOUT = 5.0
+_PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
+_VULKAN_PREFIXES = ("etc", "usr/share", "usr/local/share", "run/opengl-driver/share")
 _CPU_BRAND, _WIRED_LIMIT = "machdep.cpu.brand_string", "iogpu.wired_limit_mb"
 _FREE_PAGES = ("vm.page_free_count", "vm.page_pageable_external_count", "vm.page_purgeable_count")
 _sysctlbyname = getattr(ctypes.CDLL(None), "sysctlbyname", None)  # macOS has it, Linux does not
@@ -67,6 +69,15 @@ def memory_offer(total: int, available: int, cap_gib: float | None = None) -> in
     return int(min(MEMORY_SHARE * total, max(MIN_MEMORY_SHARE * total, available)))
 
 
+def carve_out(gpu_total: int) -> int:
+    """Return the bytes that the firmware has set aside for an integrated GPU, as on a Strix Halo.
+
+    The system does not count them as RAM. This is a lower bound, because the driver's `gpu_total`
+    also includes an unknown share of the RAM.
+    """
+    return max(0, gpu_total - int(psutil.virtual_memory().total))
+
+
 def device_name() -> str:
     """The processor's trade name, such as "Apple M3 Max"; never empty."""
     name = _sysctl(_CPU_BRAND).rstrip(b"\0").decode() or _cpuinfo_name(Path("/proc/cpuinfo"))
@@ -98,11 +109,31 @@ def nvidia_driver() -> str:
 
 def has_nvidia_card(system: Path = Path("/")) -> bool:
     """Whether a display controller of NVIDIA's is on the PCI bus, with or without a driver."""
-    return any(
-        _read(card / "vendor").strip() == "0x10de" and _read(card / "class").startswith("0x03")
-        # Unlike `Path.glob`, this finds nothing in a directory that cannot be listed.
-        for card in map(system.joinpath, glob("sys/bus/pci/devices/*", root_dir=system))
-    )
+    return "NVIDIA" in display_controllers(system).values()
+
+
+def display_controllers(system: Path = Path("/")) -> dict[str, str]:
+    """The maker of each GPU on the PCI bus, with or without a driver, by its address."""
+    makers = {}
+    # Unlike `Path.glob`, this finds nothing in a directory that cannot be listed.
+    for card in map(system.joinpath, sorted(glob("sys/bus/pci/devices/*", root_dir=system))):
+        maker = _PCI_VENDORS.get(_read(card / "vendor").strip())
+        if maker and _read(card / "class").startswith("0x03"):
+            makers[card.name] = maker
+    return makers
+
+
+def vulkan_drivers(system: Path = Path("/")) -> list[str]:
+    """The names of the installed Vulkan drivers' manifests, such as `radeon_icd.x86_64.json`."""
+    patterns = (f"{prefix}/vulkan/icd.d/*.json" for prefix in _VULKAN_PREFIXES)
+    paths = (path for pattern in patterns for path in glob(pattern, root_dir=system))
+    return sorted(Path(path).name for path in paths)
+
+
+def is_gpu_access_denied(system: Path = Path("/")) -> bool:
+    """Whether the machine has render nodes, and this process may open none of them."""
+    nodes = glob("dev/dri/renderD*", root_dir=system)
+    return bool(nodes) and not any(os.access(system / node, os.R_OK | os.W_OK) for node in nodes)
 
 
 def gpu_memory_free(uuid: str, default: int) -> int:

@@ -40,6 +40,7 @@ from pxd.serving.data_plane import DataPlane
 from pxd.serving.device_speeds import correct_devices
 from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
+from pxd.serving.lost_gpus import retry_lost_gpus
 from pxd.serving.memory_offer import follow_memory
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.download_progress import download_views
@@ -271,6 +272,7 @@ class Node:
             nursery.start_soon(loop)
         nursery.start_soon(self._contexts.run)
         nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
+        nursery.start_soon(retry_lost_gpus, self.cluster)
         nursery.start_soon(self._link_prober.run)
         nursery.start_soon(self._link_prober.all_reduces.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))

@@ -10,7 +10,7 @@ import trio
 import pxd
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors.devices import environment_of, measure_devices, stored_devices
+from pxd.executors.devices import environment_of, measure_devices, stored_devices, with_free_memory
 from pxd.executors.executor_choice import with_preferred
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.ready_executors import ReadyExecutors
@@ -79,6 +79,7 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
                 if not is_known:
                     measured = await measure_devices(settings, unused.append)
                     devices = _with_executors(measured, settings)
+                devices = await with_free_memory(devices)
                 executors = _prepare(devices, settings, nursery)
                 memory.release()
                 nursery.start_soon(_return_memory)

@@ -61,7 +61,8 @@ def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, 
     offers = [int(size * min(1, limit / max(1, sum(sizes)))) for size in sizes]
     if others and limit > sum(sizes):
         rest = min(memory_offer(settings, others[0]), limit - sum(sizes))
-        if len(others) > 1 and others[0].kind != "cpu" and not others[0].runs(gguf=False):
+        is_gguf_gpu = others[0].kind != "cpu" and not others[0].runs(gguf=False)
+        if len(others) > 1 and (is_gguf_gpu or others[0].carve_out):
             offers.append(int(max(rest * 3 / 4, rest - MAX_CPU_BESIDE_GPU)))
             rest, others = rest - offers[-1], others[1:]
         offers += [int(rest) // len(others)] * len(others)
@@ -71,20 +72,21 @@ def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, 
             f"{sum(sizes) / (1 << 30):.1f} GiB; raise it, or leave cpu out of --devices"
         )
     return tuple(
-        msgspec.structs.replace(device, offer=offer, uuid="")
+        msgspec.structs.replace(device, offer=offer, uuid="", free=None)
         for device, offer in zip(devices, offers, strict=False)
     )
 
 
 def memory_offer(settings: Settings, device: Device) -> int:
-    """What a device may offer. A GPU with memory of its own offers what is free; `with_offers`
-    applies `--memory` to it."""
+    """What a device may offer. A GPU with memory of its own offers what is free, and an integrated
+    one adds its carve-out to the host's offer. `with_offers` applies `--memory` to both."""
     if device.has_own_memory:
-        free = hardware.gpu_memory_free(device.uuid, device.memory) - GPU_MARGIN
-        return max(free, int(hardware.MIN_MEMORY_SHARE * device.memory))
+        return _gpu_offer(device, device.memory)
     total, available = hardware.memory_total(), hardware.memory_available()
     offer = hardware.memory_offer(total, available, settings.memory)
     limit = device.memory_limit
+    if device.carve_out:
+        return min(offer + device.carve_out, _gpu_offer(device, limit))
     if not limit or offer <= limit:
         return offer
     if device.kind == "metal":
@@ -94,6 +96,13 @@ def memory_offer(settings: Settings, device: Device) -> int:
             limit / (1 << 30),
         )
     return limit
+
+
+def _gpu_offer(gpu: Device, total: int) -> int:
+    free = gpu.free
+    if free is None:  # llama.cpp cannot use this GPU.
+        free = hardware.gpu_memory_free(gpu.uuid, total)
+    return max(free - GPU_MARGIN, int(hardware.MIN_MEMORY_SHARE * total))
 
 
 def identify(settings: Settings) -> StoredIdentity:

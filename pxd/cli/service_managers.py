@@ -1,6 +1,7 @@
 """Manages the daemon as a systemd or launchd service."""
 
 import getpass
+import grp
 import os
 import plistlib
 import re
@@ -141,7 +142,7 @@ class Systemd:
             starts=STARTS_S,
             leave=LEAVE_S,
             unit=_MACHINE_UNIT if self._machine else "",
-            service=_MACHINE_SERVICE if self._machine else "",
+            service=_MACHINE_SERVICE + _gpu_groups() if self._machine else "",
             target="multi-user.target" if self._machine else "default.target",
         )
 
@@ -184,6 +185,18 @@ class Systemd:
 
     def pid(self) -> int | None:
         return int(_run(*self._systemctl, "show", "--value", "-p", "MainPID", "pxd")) or None
+
+
+def _gpu_groups() -> str:
+    """Return the unit's lines for the groups that own the devices of AMD's and Intel's GPUs."""
+    lines = ""
+    for name in ("render", "video"):
+        try:
+            grp.getgrnam(name)
+        except KeyError:
+            continue  # systemd starts no unit that names a missing group.
+        lines += f"SupplementaryGroups={name}\n"
+    return lines
 
 
 def _quoted(word: str) -> str:

@@ -17,7 +17,7 @@ _STATES = get_args(StageCondition)
 
 class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """`states` has the worst state of each stage's ranks, and `unready` the details. `lost` means
-    that a node is gone or drained by force, so that only another plan helps.
+    that a node or GPU is gone, or a node is drained by force, so that only another plan helps.
 
     `warning` is what
     looks wrong with the model, though it serves."""
@@ -104,6 +104,15 @@ def _rank_state(
     return status("ready"), report
 
 
+def _has_lost_gpu(pipeline: PipelinePlan, members: Members) -> bool:
+    records = (members[node].record for node in pipeline.nodes if node in members)
+    return any(
+        report.pipeline == pipeline.id and record.has_lost(report.device, report.model)
+        for record in records
+        for report in record.stages
+    )
+
+
 def pipeline_status(
     pipeline: PipelinePlan, members: Members, *, tested: bool = True
 ) -> PipelineStatus:
@@ -113,10 +122,11 @@ def pipeline_status(
     reports = [report for *_, ranks in stages for report in ranks]
     firsts = [ranks[0] for *_, ranks in stages if ranks]
     ready = len(firsts) == len(stages)
+    has_lost_gpu = not ready and _has_lost_gpu(pipeline, members)
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return PipelineStatus(
         ready=ready,
-        lost=any(state in _LOST for state in states),
+        lost=any(state in _LOST for state in states) or has_lost_gpu,
         states=states,
         unready=tuple(each for _, unready, _ in stages for each in unready)[:MAX_NAMED],
         capabilities=_combine(reports, pipeline, members) if ready else Capabilities(),

@@ -53,7 +53,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     bandwidth: Measure = 0.0
     """Measured memory bandwidth in GB/s."""
     memory_limit: Count = 0
-    """The maximum bytes of `memory` that the system lets the device use; 0 for no limit."""
+    """The maximum bytes that the system lets the device use; 0 for no limit."""
     executors: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
     """llama.cpp, then those for safetensors, the preferred one first. The last one has measured the
     device, except that llama.cpp measures a CPU instead of MLX."""
@@ -70,6 +70,15 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it is one of `GPU_KINDS` that uses the host's memory, as in a DGX Spark."""
     uuid: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """Of a GPU, or its PCI address: to ask NVIDIA's driver how much is free. It is not gossiped."""
+    free: Count | None = None
+    """The bytes that llama.cpp found free on a GPU when the node started. It is not gossiped."""
+    lost: bool = False
+    """Whether new executors no longer find this GPU."""
+
+    @property
+    def carve_out(self) -> int:
+        """The bytes that an integrated GPU has beyond the host's; see `hardware.carve_out`."""
+        return max(0, self.memory_limit - self.memory) if self.integrated else 0
 
     @property
     def has_own_memory(self) -> bool:
@@ -535,6 +544,14 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a device is a CPU beside a GPU that runs this format."""
         gpus = (each for each in self.devices if each.kind != "cpu" and each.runs(gguf))
         return self.devices[device].kind == "cpu" and any(gpus)
+
+    def has_lost(self, device: int, model: str) -> bool:
+        """Whether a model must do without a GPU. A stage that is still ready there stays: after an
+        update of the driver, only new processes fail."""
+        if device >= len(self.devices) or not self.devices[device].lost:
+            return False
+        ready = (stage for stage in self.stages if stage.state == "ready")
+        return not any(stage.model == model and stage.device == device for stage in ready)
 
     @property
     def order(self) -> tuple[int, int]:

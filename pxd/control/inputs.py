@@ -50,6 +50,7 @@ def inputs_for(
             _offer(record, index, name, cost)
             for record in present
             for index in _devices_for(record, cost)
+            if not record.has_lost(index, name)
         ),
         settings=settings_for(cost, context),
         links=tuple(sorted(links)),
@@ -131,7 +132,8 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
     return frozenset(
         (
             record.id,
-            tuple((each.offer, each.tflops, each.bandwidth) for each in record.devices),
+            tuple((dev.offer, dev.tflops, dev.bandwidth, dev.lost) for dev in record.devices),
+            tuple(s.model for s in record.stages if record.has_lost(s.device, s.model)),
             record.max_layers,
             record.tensor_parallel,
             record.slow > 0,

@@ -41,6 +41,7 @@ from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
 from pxd.doctor.trusted_links import trusted_links
+from pxd.doctor.vulkan import vulkan
 from pxd.executors.devices import measure_first, measure_for_gguf
 from pxd.executors.executor_choice import with_preferred
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -153,10 +154,12 @@ class Doctor:
             )
         device = next(iter(facts.own.devices), None)
         # Other programs do not fill a graphics card's own memory.
-        offered = None if device is None or device.has_own_memory else facts.own.memory
+        is_in_ram = device is not None and not (device.has_own_memory or device.carve_out)
+        offered = facts.own.memory if is_in_ram else None
         on_gpu = device is not None and device.kind != "cpu"
         no_gpu = self._cluster.problem_of(f"{LOST_GPU} 0" if on_gpu else UNUSED_GPU)
-        maker = gpu if gpu and self._settings.devices == "auto" else ""
+        wants_gpu = device is not None and self._settings.devices == "auto"
+        maker = gpu if gpu and wants_gpu else ""
         found = [
             *run_check(cluster_health.daemon, facts),
             *run_check(cluster_health.models, facts),
@@ -177,6 +180,7 @@ class Doctor:
             *run_check(disk_and_memory.memory, machine, offered),
             *([ENDPOINT] if device is None else run_check(executors, device, no_gpu, maker)),
             *(run_check(llama_cpp, facts.own.devices, maker) if device else ()),
+            *(run_check(vulkan, facts.own.devices) if wants_gpu else ()),
             *run_check(images, device),
             *run_check(downgrades, facts.own),
             *run_check(several_devices, facts.own),
@@ -226,6 +230,7 @@ async def examine_alone(
         *run_check(disk_and_memory.memory, machine, None),
         *run_check(executors, *(device or (None, "it took too long")), gpu or ""),
         *(run_check(llama_cpp, gguf[0], gpu or "") if gguf else ()),
+        *(run_check(vulkan, gguf[0]) if gguf else ()),
         *run_check(images, device and device[0]),
         *run_check(sandbox, settings.data_dir),
     ]

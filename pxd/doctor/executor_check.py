@@ -104,6 +104,7 @@ def several_devices(record: NodeRecord) -> list[Finding]:
     if len(record.devices) < 2:
         return []
     labels, texts = device_labels(record.devices), []
+    lost = []
     for index, (label, device) in enumerate(zip(labels, record.devices, strict=True)):
         stages = (stage for stage in record.stages if stage.device == index)
         held = ", ".join(f"{each.model} {layer_range(each.start, each.end)}" for each in stages)
@@ -112,5 +113,8 @@ def several_devices(record: NodeRecord) -> list[Finding]:
         )
         idle = "only for models that do not fit otherwise" if is_spare else ""
         name = f"{label} {device.name}".strip()
+        if device.lost:
+            lost.append(findings.warning("device", f"{name}: is gone", "check its driver"))
+            continue
         texts.append(f"{name}: offers {gib(device.offer)}; {held or idle or 'holds no layers'}")
-    return [findings.ok("device", text) for text in texts]
+    return lost + [findings.ok("device", text) for text in texts]

@@ -81,6 +81,10 @@ class Backend:
         """Measure the device for one to two seconds."""
         return cast(Device, self._load("measure:measure")())
 
+    def free_gpu_memory(self) -> int:
+        """Return the free bytes of the GPU. Only llama.cpp implements this."""
+        return cast(int, self._load("measure:free_gpu_memory")())
+
     def _load(self, part: str) -> Any:
         module, _, name = part.partition(":")
         try:

@@ -26,20 +26,19 @@ def measure_speed(
     last_side, last_bytes = (LAST_CPU_SIDE, LAST_CPU_BYTES) if on_cpu else (LAST_SIDE, LAST_BYTES)
     if once:
         last_side, last_bytes = FIRST_SIDE, FIRST_BYTES
-    timer = _seconds_on_cpu if on_cpu else seconds
     flops = _best(
-        timer,
         (
             (2.0 * side**3, product(side, side, side, "bfloat16"))
             for side in _doubled(FIRST_SIDE, last_side)
         ),
+        on_cpu=on_cpu,
     )
     read = _best(
-        timer,
         (
             (float(size), product(1, COLUMNS, size // (4 * COLUMNS), "float32"))
             for size in _doubled(FIRST_BYTES, min(last_bytes, memory // 8))
         ),
+        on_cpu=on_cpu,
     )
     return round(flops / 1e12, 4), round(read / 1e9, 2)
 
@@ -56,12 +55,15 @@ def _doubled(size: int, last: int) -> Iterator[int]:
         size *= 2
 
 
-def _best(
-    timer: Callable[[Callable[[], None]], float], runs: Iterator[tuple[float, Callable[[], None]]]
-) -> float:
+def _best(runs: Iterator[tuple[float, Callable[[], None]]], *, on_cpu: bool) -> float:
     """The highest work per second among (work, run) pairs tried until the time is up."""
-    best, end = 0.0, time.perf_counter() + BUDGET_S
+    timer = _seconds_on_cpu if on_cpu else seconds
+    best = 0.0
+    end = time.perf_counter() + BUDGET_S
     for work, run in runs:
+        if not on_cpu:
+            # A GPU may compile a kernel for each size. This warm-up takes none of the budget.
+            end += seconds(run)
         best = max(best, work / min(timer(run), timer(run)))
         if time.perf_counter() > end:
             break

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from pxd import hardware
@@ -25,7 +26,7 @@ from pxd.executors.unusable_gpu import (
     expected_maker,
     explain_unused,
 )
-from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device
+from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 from pxd.wire import MAX_DEVICES
 
@@ -34,6 +35,7 @@ log = logging.getLogger("pxd.executors")
 _VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 """ROCm reads the first of these that is set, CUDA only the last."""
 _VULKAN_VISIBLE = "GGML_VK_VISIBLE_DEVICES"
+FREE_MEMORY_TIMEOUT_S = 30.0
 MIN_INTEGRATED_GAIN = 2.0
 """An integrated GPU takes the CPU's memory, so it is used only if it multiplies so much faster."""
 
@@ -83,6 +85,7 @@ def _key(settings: Settings) -> str:
     driver = f"driver {hardware.nvidia_driver()}, card {hardware.has_nvidia_card()}"
     return (
         f"{hardware.machine_key()}, {maker} GPUs {gpus}, {driver}, visible {_listed_gpus()}, "
+        f"Vulkan {hardware.vulkan_drivers()}, denied {hardware.is_gpu_access_denied()}, "
         f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
     )
 
@@ -134,6 +137,26 @@ async def measure_devices(
     if not problems:
         _store(settings, devices)
     return devices
+
+
+async def with_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
+    """Ask llama.cpp how much is free now on each of its GPUs, and set `Device.free`."""
+    updated = list(devices)
+
+    async def ask(index: int, gpu: Device) -> None:
+        try:
+            with trio.fail_after(FREE_MEMORY_TIMEOUT_S):
+                async with open_executor(LLAMA_CPP, environment=environment_of(gpu)) as executor:
+                    updated[index] = replace(gpu, free=await executor.free_gpu_memory())
+        except (ExecutorError, ExecutorDied, trio.TooSlowError) as error:
+            why = str(error) or "it does not answer"
+            log.warning("cannot read the free memory of the GPU %s: %s", gpu.name, why)
+
+    async with trio.open_nursery() as nursery:
+        for index, device in enumerate(devices):
+            if device.runs(gguf=True) and (device.has_own_memory or device.carve_out):
+                nursery.start_soon(ask, index, device)
+    return tuple(updated)
 
 
 async def _for_both_formats(
@@ -217,11 +240,14 @@ def _with_llama_cpp(device: Device, seen: Sequence[Device]) -> Device:
     """Add llama.cpp to the executors of a device, if that is among those that it has `seen`."""
     for other in seen:
         is_as_large = math.isclose(other.memory, device.memory, rel_tol=0.1)
-        is_alike = other.kind == device.kind or (device.gpu is not None and is_as_large)
+        is_same_gpu = is_as_large or (other.integrated and device.integrated)
+        is_alike = other.kind == device.kind or (device.gpu is not None and is_same_gpu)
         if other.gpu == device.gpu and is_alike:
             if device.kind == "cpu" and device.executors == ("mlx",):
                 # MLX uses a fraction of a CPU's speed, so such a node is there to run GGUF.
                 device = replace(device, tflops=other.tflops, bandwidth=other.bandwidth)
+            if other.carve_out and device.integrated:
+                device = replace(device, memory=other.memory, memory_limit=other.memory_limit)
             kinds = (LLAMA_CPP, *device.executors)
             return replace(device, executors=kinds, gguf_overhead=other.overhead)
     return device

@@ -7,10 +7,13 @@ Each fallback is the first of these that is left:
    `Downgrade`, so that the next plan counts on that one's sizes, which may be larger.
 3. Take it all back, as it has not helped. The cause is a request, the device, or the files.
 
-A failed load leads to a fallback at once. A stage that has served must fail twice.
+A failed load leads to a fallback at once. A stage that has served must fail twice. A full disk
+leads to none.
 """
 
+import errno
 import math
+import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
@@ -29,6 +32,9 @@ from pxd.planning.model import MAX_REFUSAL
 
 WITHIN_S = 900.0
 """Failures so close together count as repeated."""
+
+_DISK_FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
+"""Python, compilers and native libraries all quote the system's words."""
 
 Outcome = Literal["retry", "fall-back", "exhausted"]
 
@@ -114,6 +120,8 @@ class Fallbacks:
         self, model: ModelPlan, selection: Selection, failure: ExecutorFailure, now: float
     ) -> Outcome:
         """Note a failure of a stage that was loaded as `selection` says."""
+        if any(words in failure.detail for words in _DISK_FULL):
+            return "retry"
         history = self._histories[model.name] = self._history(model)
         cause, detail = failure.cause, failure.detail[:MAX_FAST_PATH_REASON]
         if cause not in ("trial", "load"):

@@ -9,8 +9,9 @@ _NO_MEMORY = (
     "insufficient memory",
     "can't allocate memory",
     "not enough memory",
+    "llama_decode returned 1:",  # The KV cache has no room for the batch.
 )
-"""MLX and PyTorch raise a plain `RuntimeError` with the message of whichever allocator failed."""
+"""The engines raise a plain `RuntimeError` with the message of whichever allocator failed."""
 
 
 class NotFinite(Exception):

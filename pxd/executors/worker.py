@@ -54,6 +54,7 @@ from pxd.executors.worker_messages import (
     Done,
     EncodeImageInputs,
     Failed,
+    GpuMemory,
     ImageEncoded,
     JoinGroup,
     LeaveGroup,
@@ -63,6 +64,7 @@ from pxd.executors.worker_messages import (
     Measure,
     Measured,
     Memory,
+    ReadGpuMemory,
     ReadMemory,
     Rebuild,
     Resize,
@@ -96,7 +98,17 @@ PROCESS_GROWTH = 32 << 20
 """What a process takes more when it serves: mostly the pages of libraries that steps use."""
 OVERHEAD_STEP = 8 << 20
 
-_Request = Load | Rebuild | Resize | ReadMemory | Describe | Measure | JoinGroup | LeaveGroup
+_Request = (
+    Load
+    | Rebuild
+    | Resize
+    | ReadMemory
+    | Describe
+    | Measure
+    | ReadGpuMemory
+    | JoinGroup
+    | LeaveGroup
+)
 
 
 def run_step(
@@ -286,6 +298,8 @@ class Worker:
                 return Done()
             case Measure():
                 return Measured(self._measure())
+            case ReadGpuMemory():
+                return GpuMemory(self._backend.free_gpu_memory())
 
     def _load(self, spec: LoadSpec) -> StageInfo:
         leave_out(spec.left_out, self._frames.send)

@@ -80,6 +80,10 @@ class Measure(msgspec.Struct, frozen=True, tag="measure"):
     pass
 
 
+class ReadGpuMemory(msgspec.Struct, frozen=True, tag="read-gpu-memory"):
+    pass
+
+
 class EncodeImageInputs(SizedHeader, frozen=True, tag="encode-image", kw_only=True):
     """Encode the `ImageInputs` in the body, which is msgpack, and store the result as `key`. First
     drop all encodings but those to `keep`."""
@@ -162,6 +166,10 @@ class Measured(msgspec.Struct, frozen=True, tag="measured"):
     device: Device
 
 
+class GpuMemory(msgspec.Struct, frozen=True, tag="gpu-memory"):
+    free: Count
+
+
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
     """A command other than a step failed; the worker keeps running."""
 
@@ -181,6 +189,7 @@ Command = (
     | Check
     | Describe
     | Measure
+    | ReadGpuMemory
     | EncodeImageInputs
     | JoinGroup
     | LeaveGroup
@@ -200,6 +209,7 @@ WorkerReply = (
     | Checked
     | Described
     | Measured
+    | GpuMemory
     | Failed
     | Done
     | GroupEvent

@@ -50,6 +50,7 @@ from pxd.executors.worker_messages import (
     Done,
     EncodeImageInputs,
     Failed,
+    GpuMemory,
     GroupEvent,
     ImageEncoded,
     JoinGroup,
@@ -60,6 +61,7 @@ from pxd.executors.worker_messages import (
     Measure,
     Measured,
     Memory,
+    ReadGpuMemory,
     ReadMemory,
     Rebuild,
     Resize,
@@ -278,6 +280,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def measure(self) -> Device:
         return (await self._request(Measure(), Measured)).device
+
+    async def free_gpu_memory(self) -> int:
+        return (await self._request(ReadGpuMemory(), GpuMemory)).free
 
     async def resize(self, kv_bytes: int) -> CacheSize:
         return (await self._request(Resize(kv_bytes), Resized)).cache
@@ -500,8 +505,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     @property
     def ending(self) -> str:
-        """How the process has ended, without its last output."""
-        return self._hang or self._child.exit_reason
+        """Why the process has ended."""
+        return self._hang or self._child.explain()
 
     @property
     def hung(self) -> bool:

@@ -3,6 +3,7 @@
 import array
 import logging
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -29,6 +30,8 @@ STDERR_LINES = 20
 STDERR_LINE_CHARACTERS = 1000
 
 _SECRETS = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "PXD_API_KEY", "PXD_JOIN")
+_STACK_DUMP = re.compile("Fatal Python error: (Aborted|Segmentation|Bus error|Illegal|Floating)")
+"""The first line of what `faulthandler` prints."""
 _HINTS: dict[int, str] = {
     signal.SIGKILL: " (out of memory?)",
     signal.SIGXCPU: " (it used too much processor time)",
@@ -170,13 +173,15 @@ class ChildProcess:
 
 
 class _LineTail:
-    """Splits output into lines, logs them and keeps the last ones."""
+    """Splits output into lines, logs them, and keeps those that may say why the process ends."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
         self._rest = b""
         self._level = logging.INFO
         self._lines: deque[str] = deque(maxlen=STDERR_LINES)
+        self._last_activity = ""
+        self._is_dumping = False
 
     def add(self, data: bytes | bytearray) -> None:
         *lines, self._rest = (self._rest + data).split(b"\n")
@@ -185,8 +190,18 @@ class _LineTail:
         for line in lines:
             text = line.decode(errors="replace").strip()[:STDERR_LINE_CHARACTERS]
             if text:
-                self._lines.append(text)
+                self._keep(text)
                 self._log(text)
+
+    def _keep(self, text: str) -> None:
+        """Reports are cut short, so neither routine lines nor a stack dump may bury the reason."""
+        if self._is_dumping or _STACK_DUMP.match(text):
+            self._is_dumping = True
+        elif text.startswith(("INFO ", "WARNING ")):
+            self._last_activity = text
+            self._lines.clear()
+        else:
+            self._lines.append(text)
 
     def _log(self, text: str) -> None:
         """A worker's own lines begin with their level. Others, such as those of a traceback,
@@ -198,6 +213,8 @@ class _LineTail:
 
     def finish(self) -> list[str]:
         self.add(b"\n")
+        if self._last_activity and not self._lines:
+            return [self._last_activity]
         return list(self._lines)
 
 
@@ -221,6 +238,8 @@ def worker_environment() -> dict[str, str]:
         "HF_TOKEN_PATH": os.devnull,
         # tiktoken would keep vocabularies among the temporary files, by their paths alone.
         "TIKTOKEN_CACHE_DIR": "",
+        # ggml would print a backtrace ahead of the message of an uncaught exception.
+        "GGML_NO_BACKTRACE": "1",
         "TRANSFORMERS_VERBOSITY": "error",
         "TOKENIZERS_PARALLELISM": "false",
         # How long PyTorch's threads wait for each other at full speed. By default it is so long

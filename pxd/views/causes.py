@@ -146,8 +146,15 @@ def _left_out(model: str, members: Members) -> list[str]:
         for each in record.quarantined
         if each.model == model
     ]
-    return quarantined + [
+    lost_gpus = [
+        f"{record.name} has lost its GPU {device.name}"
+        for record in present_nodes(members)
+        for device in record.devices
+        if device.lost
+    ]
+    drained = [
         f"{member.record.name} is drained (undo with `pxd resume {member.record.name}`)"
         for _, member in sorted(members.items())
         if member.record.drained and member.live
     ]
+    return quarantined + lost_gpus + drained

@@ -1,5 +1,6 @@
 """The commands sent to systemd and launchd, and how their output is read."""
 
+import grp
 import os
 import plistlib
 import re
@@ -137,3 +138,14 @@ def test_a_service_of_launchd(script: Script, tmp_path: Path) -> None:
     script("sudo", "echo 'anna is not in the sudoers file' >&2; exit 1")
     with pytest.raises(CommandError, match=r"pxd start --detach.*sudoers"):
         manager.install(["/opt/pxd", "start"], None)
+
+
+@pytest.mark.parametrize("groups", [["render", "video"], ["video"], []], ids=str)
+def test_the_system_service_joins_the_gpu_groups_that_exist(
+    groups: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grp, "getgrnam", dict.fromkeys(groups).__getitem__)
+    monkeypatch.setattr(os, "getuid", lambda: 0)
+    assert re.findall("SupplementaryGroups=(.*)", Systemd().unit(["pxd"])) == groups
+    monkeypatch.setattr(os, "getuid", lambda: 1000)
+    assert "SupplementaryGroups" not in Systemd().unit(["pxd"])

@@ -5,6 +5,7 @@ Its engine does what the pipeline name of a step says: ``echo``, ``sleep:SECONDS
 Its vision encoder does what the name of an image's array says.
 """
 
+import faulthandler
 import os
 import subprocess
 import sys
@@ -90,6 +91,10 @@ class FakeEngine:
         elif action == "exit":
             print("about to leave", file=sys.stderr, flush=True)
             os._exit(int(argument))
+        elif action == "abort":
+            print("INFO all is well\nErrorDeviceLost", file=sys.stderr, flush=True)
+            faulthandler.enable()
+            os.abort()
         elif action == "reject":
             raise StepRejected("unknown-request", "never heard of it", (7,))
         elif action == "starve":

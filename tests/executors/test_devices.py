@@ -1,9 +1,10 @@
 """Which devices a node finds, what each executor sees, and how they share `--memory`."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from pxd import hardware
 from pxd.cluster.records import Device, device_labels
-from pxd.executors import devices, executor_choice
+from pxd.executors import device_speed, devices, executor_choice
 from pxd.executors.backends import Backend
 from pxd.executors.devices import (
     device_environment,
@@ -19,6 +20,7 @@ from pxd.executors.devices import (
     measure_devices,
     store_speeds,
     stored_devices,
+    with_free_memory,
 )
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
@@ -26,6 +28,8 @@ from pxd.executors.unusable_gpu import REQUIRED
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
 from pxd.startup import GPU_MARGIN, with_offers
+from scripts.install_llama_cpp import Unavailable
+from tests.simulated_card.card import SimulatedCard
 
 GIB = 1 << 30
 
@@ -180,6 +184,52 @@ def test_a_gpu_offers_what_its_driver_says_is_free(
     assert spark.offer == 48 * GIB
 
 
+async def test_a_gpu_of_any_maker_offers_what_ggml_finds_free(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    try:
+        card = SimulatedCard(box.directory / "card", mib=16 << 10)
+    except Unavailable as reason:
+        pytest.skip(f"no simulated card: {reason}")
+    for name, value in card.environment().items():
+        monkeypatch.setenv(name, value)
+    card.take(3 << 10)
+    stored = replace(RADEON, gpu=0, executors=("llama.cpp",))
+    [radeon] = with_offers(box.settings(), await with_free_memory([stored]))
+    assert radeon.offer == 13 * GIB - GPU_MARGIN
+
+
+@pytest.mark.parametrize(
+    ("memory", "free_gib", "gpu_gib"),
+    [
+        pytest.param(None, 111, 92, id="default"),
+        pytest.param(110, 111, 106, id="more"),
+        pytest.param(20, 111, 16, id="less"),
+        pytest.param(None, 70, 66, id="busy"),
+    ],
+)
+def test_a_strix_halo_offers_more_than_the_hosts_memory(
+    box: Box, memory: int | None, free_gib: int, gpu_gib: int
+) -> None:
+    halo = replace(WEAK, memory=64 * GIB, memory_limit=112 * GIB, free=free_gib * GIB + GPU_MARGIN)
+    offered = with_offers(box.settings(memory=memory), [halo, Device(memory=64 * GIB)])
+    assert [device.offer for device in offered] == [gpu_gib * GIB, 4 * GIB]
+
+
+def test_compiling_kernels_does_not_lower_a_gpus_speed(monkeypatch: pytest.MonkeyPatch) -> None:
+    elapsed: list[float] = []
+    monkeypatch.setattr(device_speed, "time", SimpleNamespace(perf_counter=lambda: sum(elapsed)))
+
+    def speeds(compile_s: float) -> tuple[float, float]:
+        def product(*_: object) -> Callable[[], None]:
+            durations = iter([compile_s + 1 / 64])
+            return lambda: elapsed.append(next(durations, 1 / 64))
+
+        return device_speed.measure_speed(product, 8 * GIB, on_cpu=False)
+
+    assert speeds(compile_s=2) == speeds(compile_s=0)
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -256,6 +306,9 @@ async def test_other_gpus_are_measured_again(box: Box, monkeypatch: pytest.Monke
     assert not stored_devices(box.settings(devices="cuda:0"))
     with monkeypatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", "1")
+        assert not stored_devices(box.settings())
+    with monkeypatch.context() as patch:
+        patch.setattr(hardware, "vulkan_drivers", lambda: ["new_icd.json"])
         assert not stored_devices(box.settings())
     box.driver, before = "590.10", box.driver
     assert not stored_devices(box.settings())

@@ -262,12 +262,19 @@ async def test_kill_while_idle_is_noticed_without_asking() -> None:
             assert "SIGKILL" in await executor.wait_died()
 
 
-async def test_an_exit_is_explained_by_code_and_last_output() -> None:
+@pytest.mark.parametrize(
+    ("action", "reason"),
+    [
+        pytest.param("exit:3", "exit code 3.*about to leave", id="exit"),
+        pytest.param("abort", "SIGABRT; its last output: ErrorDeviceLost$", id="abort"),
+    ],
+)
+async def test_an_exit_is_explained_by_code_and_last_output(action: str, reason: str) -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
-            with pytest.raises(ExecutorDied, match=r"exit code 3.*about to leave"):
-                await run_step(executor, make_step("exit:3"), BODY)
+            with pytest.raises(ExecutorDied, match=reason):
+                await run_step(executor, make_step(action), BODY)
 
 
 async def test_a_worker_that_hangs_is_killed() -> None:

@@ -1,6 +1,7 @@
 """SGLang runs what it can, and PyTorch the rest: in descriptions, in plans and in stages."""
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_of
@@ -22,7 +24,9 @@ from pxd.executors.protocol import (
 )
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import Basis
+from pxd.serving import lost_gpus
 from pxd.serving.models.specs import merged_cost
+from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
 from pxd.serving.status.view import _problems
 from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description
@@ -153,13 +157,52 @@ async def test_a_lost_gpu_is_said_and_sglang_returns_with_it(clock: MockClock) -
     async with ServingCluster("a").running() as cluster:
         node = node_with(cluster, sglang=ExecutorError("no GPU"), torch=GpuUnusable("error 999"))
         plan = cluster.publish("a")
-        await cluster.until(lambda: cluster.members["a"].record.quarantined)
+        await trio.sleep(2.5 * RETRY_FAILED_S)
         assert kinds(node) == ["sglang", "torch"] * 3
+        assert cluster.members["a"].record.devices[0].lost
+        assert not cluster.members["a"].record.quarantined
+        assert model_status(plan.models[0], cluster.members).state == "interrupted"
         assert "is gone or unusable: error 999" in cluster.members["a"].record.problem
         node_with(cluster)
         await cluster.ready(plan)
         assert (kinds(node)[-1], cluster.members["a"].record.problem) == ("sglang", "")
         assert not cluster.members["a"].record.downgrades
+
+
+async def test_a_lost_gpus_layers_go_to_the_cpu_unless_they_still_run(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=12)
+    gpu = replace(GPU, bandwidth=100.0, offer=12 * GIB)
+    cpu = replace(gpu, kind="cpu", executors=("torch",))
+
+    async def planned_devices() -> list[int]:
+        await leader.run_for(5)
+        return [stage.device for line in leader.model().pipelines for stage in line.stages]
+
+    leader.record("a", devices=(gpu, cpu))
+    assert await planned_devices() == [0]
+    leader.obey()
+    leader.record("a", devices=(replace(gpu, lost=True), cpu))
+    assert await planned_devices() == [0]
+    [report] = leader.cluster.members["a"].record.stages
+    leader.record("a", stages=(replace(report, state="failed"),))
+    assert await planned_devices() == [1]
+    leader.obey()
+    leader.record("a", devices=(gpu, cpu))
+    await leader.run_for(60)
+    assert await planned_devices() == [0]
+
+
+async def test_a_lost_gpu_is_offered_again_once_it_computes(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lost_gpus, "measure_device", AsyncMock(side_effect=[GpuUnusable(), GPU]))
+    async with ServingCluster("a").running() as cluster:
+        view = node_with(cluster).view
+        lost_gpus.mark_lost(view, 0, "error 999")
+        for is_lost in (True, False):
+            with trio.move_on_after(1.5 * lost_gpus.RETRY_S):
+                await lost_gpus.retry_lost_gpus(view)
+            assert view.record.devices[0].lost == bool(view.record.problem) == is_lost
 
 
 async def test_a_refusal_in_the_plan_starts_no_sglang(clock: MockClock) -> None:

@@ -4,7 +4,6 @@
 """
 
 import ctypes
-import faulthandler
 import logging
 import os
 import sys
@@ -16,6 +15,7 @@ from typing import Any
 import psutil
 from llama_cpp import llama_cpp
 
+from pxd import hardware
 from pxd.executors.stage_memory import host_memory
 
 log = logging.getLogger("pxd.executors")
@@ -108,11 +108,15 @@ def has_own_memory() -> bool:
 
 
 def free_memory() -> int:
-    """Of the devices that hold the layers."""
-    on_gpus = sum(device_memory(gpu)[0] for gpu in find_gpus())
+    """Return the bytes that this process can still allocate where its layers are."""
+    sizes = [device_memory(gpu) for gpu in find_gpus()]
+    gpu_free = sum(free for free, _ in sizes)
+    gpu_total = sum(total for _, total in sizes)
     if has_own_memory():
-        return on_gpus
-    return min(on_gpus or sys.maxsize, host_memory())
+        return gpu_free
+    if not gpu_total:
+        return host_memory()
+    return min(gpu_free, host_memory() + hardware.carve_out(gpu_total))
 
 
 def count_cores() -> int:
@@ -163,8 +167,10 @@ _AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
 @_AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
     """The process ends after this, and its last output says why. ggml would start a debugger."""
+    if _listeners and _listeners[-1].errors:
+        # CUDA logs the cause, and then aborts with a mere "CUDA error".
+        log.error("llama.cpp: %s", _listeners[-1].errors[0])
     log.error("llama.cpp aborted: %s", message.decode(errors="replace").rpartition("/src/")[2])
-    faulthandler.disable()
 
 
 declare("ggml_set_abort_callback", _P, _AbortCallback)(_on_abort)

@@ -60,12 +60,23 @@ def _properties(device: int) -> _Properties:
     return properties
 
 
-def measure() -> Device:
-    """Measure the first GPU that this process sees, or else the CPU, for one to two seconds."""
+def _real_gpus() -> list[int]:
+    """Raises `GpuUnusable` if there is none, though the daemon counts on one."""
     # Mesa emulates a Vulkan device on the CPU.
-    gpus = [each for each in find_gpus() if b"llvmpipe" not in _properties(each).description]
+    gpus = [gpu for gpu in find_gpus() if b"llvmpipe" not in _properties(gpu).description]
     if not gpus:
         refuse_cpu("llama.cpp found no GPU")
+    return gpus
+
+
+def free_gpu_memory() -> int:
+    """Return the free bytes of the GPU that this process sees."""
+    return sum(_properties(gpu).free for gpu in _real_gpus())
+
+
+def measure() -> Device:
+    """Measure the first GPU that this process sees, or else the CPU, for one to two seconds."""
+    gpus = _real_gpus()
     device = gpus[0] if gpus else ggml.ggml_backend_dev_by_type(_CPU)
     before, host = _properties(device), int(psutil.virtual_memory().total)
     kind = _KINDS.get(before.name.decode().rstrip("0123456789")) if gpus else "cpu"

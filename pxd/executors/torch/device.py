@@ -26,10 +26,12 @@ def free_memory(device: torch.device) -> int:
     if device.type != "cuda":
         return host_memory()
     cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    # CUDA counts the page cache as used.
-    free = (
-        hardware.memory_available() if is_integrated(device) else torch.cuda.mem_get_info(device)[0]
-    )
+    free, total = torch.cuda.mem_get_info(device)
+    if is_integrated(device):
+        if torch.version.hip and (carve_out := hardware.carve_out(total)):
+            free = min(free, hardware.memory_available() + carve_out)
+        else:
+            free = hardware.memory_available()  # CUDA counts the page cache as used.
     return int(free + cached)
 
 

@@ -30,7 +30,6 @@ from pxd.executors.protocol import (
     NoMemory,
     StageInfo,
 )
-from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.catalogue import other_files
@@ -39,6 +38,7 @@ from pxd.models.errors import ModelError
 from pxd.models.integrity import WeightStamps
 from pxd.planning.model import offer_id
 from pxd.planning.working_memory import working_bytes_on
+from pxd.serving.lost_gpus import mark_lost, mark_working
 from pxd.serving.models.check_results import key_of
 from pxd.serving.models.source import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
@@ -220,8 +220,6 @@ class Supervisor:
                 error = ExecutorError(f"{type(failure).__name__}: {failure}")
             died = isinstance(error, ExecutorDied)
             what = f"its engine died: {error}" if died and not self.fault else str(error)
-            if isinstance(error, GpuUnusable):
-                self._report_lost_gpu(what)
             outcome, what = self._count_failure(error, what)
             corrupt, self.fault = bool(self.fault), ""
             if outcome == "fall-back":
@@ -248,18 +246,6 @@ class Supervisor:
             if not died:
                 self._reporter.set(state="loading", progress=0.0, reason="")
 
-    def _report_lost_gpu(self, why: str) -> None:
-        """Say so for the node, as a stage's report ends when plans leave the node out. An empty
-        reason takes that back."""
-        cluster, index = self._host.cluster, self.assignment.stage.device
-        problem = why and (
-            f"the GPU {cluster.record.devices[index].name} is gone or unusable: {why}; "
-            f"check its driver, or restart the machine. {ACCEPT}"
-        )
-        if problem:
-            log.error("%s", problem)
-        cluster.report_problem(f"{LOST_GPU} {index}", problem)
-
     def _count_failure(self, error: Exception, what: str) -> tuple[Outcome, str]:
         """Also returns `what` has happened, with advice if there is any."""
         model, now, backoff = self.assignment.model, trio.current_time(), self._host.backoff
@@ -270,6 +256,10 @@ class Supervisor:
             outcome = self._fall_back(self._attempt, failure)
         if outcome == "fall-back":
             return outcome, what
+        if isinstance(error, GpuUnusable):
+            # A quarantine would keep the model from this node's other devices too.
+            mark_lost(self._host.cluster, self.assignment.stage.device, what)
+            return outcome, what
         if isinstance(error, ModelRefused):
             backoff.refused(model, now, what)
         elif self.fault:
@@ -277,7 +267,7 @@ class Supervisor:
         else:
             limit = FAILURES if isinstance(error, ExecutorDied) else FAILED_LOADS
             backoff.failed(model.name, now, what, limit, lacks_files=isinstance(error, ModelError))
-        is_files = outcome == "exhausted" and not isinstance(error, NoMemory | GpuUnusable)
+        is_files = outcome == "exhausted" and not isinstance(error, NoMemory)
         backoff.advise(model.name, self._advice if is_files else "")
         return outcome, self.with_advice(what) if is_files else what
 
@@ -465,7 +455,7 @@ class Supervisor:
         if skipped := self.assignment.skipped:
             executor.skip_to(stage.start + skipped)
         log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
-        self._report_lost_gpu("")
+        mark_working(self._host.cluster, stage.device)
         self._host.fallbacks.loaded(model, selection)
         self._reporter.set(
             load_step=None,

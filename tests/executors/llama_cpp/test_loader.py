@@ -4,12 +4,14 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import pytest
 import trio
 
 pytest.importorskip("llama_cpp")
 
 from pxd.cluster.records import Device
+from pxd.executors.llama_cpp import library
 from pxd.executors.llama_cpp.library import logged
 from pxd.executors.llama_cpp.model import _load, weight_bytes
 from pxd.executors.protocol import ExecutorError, LoadSpec
@@ -77,3 +79,22 @@ async def test_a_file_that_llama_cpp_cannot_load_gets_an_error_that_names_the_fa
     executors = ReadyExecutors(devices, lambda kind, _: open_executor(kind), tmp_path, nursery)
     with pytest.raises(ExecutorError, match=fault):
         await executors.describe(path)
+
+
+@pytest.mark.parametrize(
+    ("beyond_ram", "gpu_free", "expected"),
+    [
+        pytest.param(-10, 90, 20, id="shares-the-ram"),
+        pytest.param(80, 110, 100, id="strix-halo"),
+        pytest.param(80, 0, 0, id="strix-halo-full"),
+    ],
+)
+def test_the_free_memory_of_an_integrated_gpu(
+    monkeypatch: pytest.MonkeyPatch, beyond_ram: int, gpu_free: int, expected: int
+) -> None:
+    gpu_total = psutil.virtual_memory().total + beyond_ram
+    monkeypatch.setattr(library, "find_gpus", lambda: [1])
+    monkeypatch.setattr(library, "has_own_memory", lambda: False)
+    monkeypatch.setattr(library, "device_memory", lambda _: (gpu_free, gpu_total))
+    monkeypatch.setattr(library, "host_memory", lambda: 20)
+    assert library.free_memory() == expected

@@ -1,5 +1,7 @@
 """One long prompt gets its answer from the first way to run the model that works."""
 
+import errno
+import os
 from collections.abc import Callable
 
 import pytest
@@ -11,6 +13,7 @@ from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import Device, FastPath, NodeRecord
 from pxd.executors.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
+from pxd.executors.step_errors import code_of
 from pxd.executors.worker_messages import Suspects
 from pxd.models.catalogue import other_files
 from pxd.serving.requests.generation import GenerationFailed
@@ -128,3 +131,23 @@ def test_the_pull_names_the_other_format_of_a_known_model() -> None:
     assert "Qwen3-8B-GGUF:" in gguf
     assert "GGUF" not in (back := other_files(gguf, node, is_gguf=True))
     assert "Qwen3-8B" in back
+
+
+@pytest.mark.parametrize(
+    ("error", "expected_ways"),
+    [
+        pytest.param(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)), 1, id="full-disk"),
+        pytest.param(RuntimeError("llama_decode returned 1: no slot"), 1, id="full-cache"),
+        pytest.param(RuntimeError("llama_decode returned -3: failed"), 2, id="bad-kernel"),
+    ],
+)
+async def test_a_lack_of_space_does_not_count_against_fast_paths(
+    clock: MockClock, error: Exception, expected_ways: int
+) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = await serve(cluster, "", [])
+        [stage] = node.stages._stages.values()
+        for _ in range(2):
+            stage.supervisor.step_failed(code_of(error), str(error))
+            await trio.sleep(5)
+        assert ways(node) == LADDER[:expected_ways]

@@ -1,0 +1,61 @@
+"""Takes a GPU that executors no longer find out of plans, and offers it again once it works."""
+
+import logging
+
+import trio
+from msgspec.structs import replace
+
+from pxd.cluster.records import Device
+from pxd.executors.devices import environment_of
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
+from pxd.executors.worker_process import measure_device
+from pxd.serving.cluster import Cluster
+
+log = logging.getLogger("pxd.serving.devices")
+
+RETRY_S = 60.0
+
+
+def mark_lost(cluster: Cluster, index: int, why: str) -> None:
+    """Publish that this node's device with this index is lost."""
+    problem = (
+        f"the GPU {cluster.record.devices[index].name} is gone or unusable: {why}; "
+        f"check its driver, or restart the machine. {ACCEPT}"
+    )
+    log.error("%s", problem)
+    _publish(cluster, index, problem)
+
+
+def mark_working(cluster: Cluster, index: int) -> None:
+    """Undo `mark_lost`, if the device was lost."""
+    if cluster.problem_of(f"{LOST_GPU} {index}"):
+        log.info("the GPU %s works again", cluster.record.devices[index].name)
+        _publish(cluster, index, "")
+
+
+def _publish(cluster: Cluster, index: int, problem: str) -> None:
+    devices = list(cluster.record.devices)
+    devices[index] = replace(devices[index], lost=bool(problem))
+    cluster.update(devices=tuple(devices))
+    cluster.report_problem(f"{LOST_GPU} {index}", problem)
+
+
+async def retry_lost_gpus(cluster: Cluster) -> None:
+    """Test this node's lost GPUs at intervals, until cancelled."""
+    while True:
+        await trio.sleep(RETRY_S)
+        for index, device in enumerate(cluster.record.devices):
+            if device.lost and await _works(device):
+                mark_working(cluster, index)
+
+
+async def _works(gpu: Device) -> bool:
+    """Whether the GPU computes for both model formats, as far as it has executors for them."""
+    try:
+        for kind in (*gpu.executors_of(gguf=True), *gpu.executors_of(gguf=False)[-1:]):
+            await measure_device(kind=kind, environment=environment_of(gpu))
+    except (ExecutorError, ExecutorDied) as error:
+        log.debug("the GPU %s is still unusable: %s", gpu.name, error)
+        return False
+    return True
