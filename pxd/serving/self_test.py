@@ -97,9 +97,16 @@ class SelfTest:
                 event = self._cluster.changed.event
                 there = self._heads.reports().keys()
                 for pipeline in there - self._known:
-                    nursery.start_soon(self._test, pipeline)
+                    nursery.start_soon(self._keep_tested, pipeline)
                 self._known = set(there)
                 await event.wait()
+
+    async def _keep_tested(self, key: str) -> None:
+        """A pipeline is untested again if its first stage is replaced, as when experts move."""
+        await self._test(key)
+        while await self._until(key, self._has_passed):
+            if await self._until(key, self._is_untested):
+                await self._test(key)
 
     async def _test(self, key: str) -> None:
         # Results are published in the first stage's report.
@@ -141,6 +148,14 @@ class SelfTest:
     def _is_reported(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
         return head_report(pipeline, self._cluster.members) is not None
 
+    def _has_passed(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        report = head_report(pipeline, self._cluster.members)
+        return report is not None and not report.untested
+
+    def _is_untested(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        report = head_report(pipeline, self._cluster.members)
+        return report is not None and report.untested
+
     def _is_loaded(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
         return self._heads.reports()[pipeline.id].kv is not None
 
@@ -155,8 +170,9 @@ class SelfTest:
         return self._cluster.model_uses().get(model.name, ModelUse())
 
     async def _let_clients_in(self, key: str) -> None:
-        if await self._until(key, self._is_awaited):
+        while await self._until(key, self._is_awaited):
             self._stages.publish_test(key, passed=True, warning="")
+            await self._until(key, self._has_passed)
 
     async def _wait_for_pause(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Let requests go first, if the pipeline takes any."""

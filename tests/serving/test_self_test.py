@@ -119,6 +119,21 @@ async def test_clients_go_first_and_a_pass_is_remembered(
         assert (len(node.executors), node.executors[-1].samplings) == (2, {})
 
 
+async def test_a_first_stage_that_is_replaced_within_its_pipeline_serves_again(
+    clock: MockClock,
+) -> None:
+    async with with_selftest(Counter) as cluster:
+        node = cluster.nodes["a"]
+        [model] = cluster.publish("a").models
+        await cluster.until(lambda: told(cluster) == ("serving", ""))
+        [pipeline] = model.pipelines
+        pipeline = replace(pipeline, stages=(replace(pipeline.stages[0], host_layers=1),))
+        node.take(replace(cluster.make_plan("a"), models=(replace(model, pipelines=(pipeline,)),)))
+        await cluster.until(lambda: len(node.executors) == 2)
+        with trio.fail_after(60):
+            await cluster.until(lambda: told(cluster) == ("serving", ""))
+
+
 async def test_noise_is_served_and_named(clock: MockClock) -> None:
     async with with_selftest(Babbler) as cluster:
         cluster.publish("a")
