@@ -88,7 +88,12 @@ def _tokens(cost: ModelCost | None, stage: StagePlan) -> int:
     sizes = CacheSizes(
         sum(cost.kv_bytes_per_token[layers]), sum(cost.state_bytes[layers]), cost.hidden_size
     )
-    return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS if sizes.block_bytes else MAX_CONTEXT
+    if not sizes.block_bytes:
+        return MAX_CONTEXT
+    if cost.gguf:
+        # A request for any more tokens would make the planner move weights to the host.
+        return sizes.tokens_for(stage.kv_bytes)
+    return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS
 
 
 def overcommitted(plan: Plan, record: NodeRecord) -> bool:

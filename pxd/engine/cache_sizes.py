@@ -32,6 +32,12 @@ class CacheSizes(NamedTuple):
         kv = blocks_for(tokens) * self.block_bytes
         return kv + max(self.state_bytes, kv // 4) if self.state_bytes else kv
 
+    def tokens_for(self, kv_bytes: int) -> int:
+        """The inverse of `bytes_for`. `num_blocks` may be more, since it counts whole states."""
+        if self.state_bytes:
+            kv_bytes = min(kv_bytes - self.state_bytes, kv_bytes * 4 // 5)
+        return max(0, kv_bytes) // self.block_bytes * BLOCK_TOKENS
+
     def max_requests(self, kv_bytes: int) -> int:
         """How many states a fifth of `kv_bytes` holds, but at least one; 0 if there is no state."""
         if not self.state_bytes:

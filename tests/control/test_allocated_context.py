@@ -64,3 +64,10 @@ async def test_a_growing_conversation_takes_context_back_in_large_steps(clock: M
         contexts.add(await settled_context(leader))
     assert len(contexts) == 1
     assert contexts.pop() > shared
+
+
+async def test_a_hybrid_lists_only_the_context_that_the_planner_can_grant(clock: MockClock) -> None:
+    hybrid = replace(gguf_model(), state_bytes=(60 << 20,) * 6)
+    leader = Leader(Models(lambda: hybrid), a=10)
+    leader.device("a", Device(kind="cuda", tflops=1.0, executors=(LLAMA_CPP,)))
+    assert await settled_context(leader) == leader.model().full_context < CONTEXT
