@@ -76,7 +76,14 @@ class Pipeline:
         ranges = itertools.pairwise([0, *cuts, layers])
         for (start, end), kind in zip(ranges, itertools.cycle(kinds), strict=False):
             engines.append(new_engine(kind))
-            spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=1 << 30, variant=variant)
+            spec = LoadSpec(
+                path=str(path),
+                start=start,
+                end=end,
+                kv_bytes=1 << 30,
+                context=4096,
+                variant=variant,
+            )
             infos.append(engines[-1].load(spec, lambda _: None))
         return cls(engines, infos)
 

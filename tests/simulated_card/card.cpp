@@ -27,6 +27,7 @@
 #include <fstream>
 #include <numeric>
 #include <random>
+#include <set>
 #include <sstream>
 #include <utility>
 
@@ -52,7 +53,8 @@ struct Card {
     std::string name;
     std::string pci_id;
     size_t total_bytes = 0;
-    size_t used_bytes = 0;  // by this process
+    std::set<Buffer> buffers;  // of this process
+    size_t used_bytes = 0;     // by these buffers
     bool is_integrated = false;
     bool computes = true;
     float ms_per_graph = 0;
@@ -191,7 +193,7 @@ void set_tensors(Buffer buffer, ggml_tensor *const *tensors, const void *const *
 }
 
 void free_buffer(Buffer buffer) {
-    set_used_bytes(card.used_bytes - buffer->size);
+    if (card.buffers.erase(buffer) > 0) set_used_bytes(card.used_bytes - buffer->size);
     engine.buffer.free_buffer(buffer);
 }
 
@@ -201,6 +203,7 @@ Buffer alloc_buffer(BufferType type, size_t size) {
         trace("refused", size, card.used_bytes);
         return nullptr;
     }
+    card.buffers.insert(buffer);
     set_used_bytes(card.used_bytes + buffer->size);
     trace("alloc", size, card.used_bytes);
 
@@ -382,6 +385,10 @@ bool configure() {
     card.pci_id = "0000:0" + std::to_string(index + 1) + ":00.0";
     card.computes = getenv_or("CARD_ENGINE", "cpu") != "none";
     sscanf(getenv_or("CARD_MS", "6,0.2").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
+
+    // What an earlier test has left on its card does not count against this one.
+    card.buffers.clear();
+    card.used_bytes = 0;
 
     fs::create_directories(card.directory / card.pci_id);
     if (card.trace_file) fclose(card.trace_file);

@@ -1,7 +1,6 @@
 """Gives processes a simulated card, and reads its trace. `card.cpp` describes the card."""
 
 import ctypes
-import gc
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,10 +8,24 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
+import pytest
+
+from pxd.wire import MAX_DRAFT_TOKENS
+from scripts.install_llama_cpp import Unavailable
 from tests.simulated_card.build import build_card
 
 COMPUTING_ENGINE = os.environ.get("CARD_ENGINE", "cpu")
 """`scripts/test-vulkan` sets this to llama.cpp's Vulkan backend."""
+MIN_MODEL_NODES = 300
+"""As in `card.cpp`: a graph with fewer nodes is taken for an MTP head's."""
+
+
+def skip_without_card() -> None:
+    """Skip the current test, with the reason, if this machine cannot build the card."""
+    try:
+        build_card()
+    except Unavailable as reason:
+        pytest.skip(f"no simulated card: {reason}")
 
 
 class Event(NamedTuple):
@@ -20,6 +33,13 @@ class Event(NamedTuple):
 
     name: str
     size: int  # tokens of a graph, otherwise bytes
+    detail: int  # the second number of the line, such as the nodes of a graph
+
+    @property
+    def is_prefill(self) -> bool:
+        """Whether the model's layers ran more tokens than a decode step can have."""
+        is_model = self.name == "graph" and self.detail >= MIN_MODEL_NODES
+        return is_model and self.size > MAX_DRAFT_TOKENS + 1
 
 
 class SimulatedCard:
@@ -73,7 +93,6 @@ class SimulatedCard:
 
         library = ctypes.CDLL(str(self._library))
         library.card_plug_in.restype = ctypes.c_bool
-        gc.collect()  # Models of earlier tests may still hold memory.
         with patch.dict(os.environ, self.environment()):
             assert library.card_plug_in(), "the card is lost, or GGML_VK_VISIBLE_DEVICES hides it"
             try:
@@ -95,4 +114,7 @@ class SimulatedCard:
             trace.seek(self._trace_offset)
             lines = trace.readlines()
             self._trace_offset = trace.tell()
-        return [Event(name, int(size)) for _, _, name, size, *_ in map(str.split, lines)]
+        return [
+            Event(name, int(size), int(detail))
+            for _, _, name, size, detail, *_ in map(str.split, lines)
+        ]

@@ -192,6 +192,7 @@ class ContextAllocator:
             case _ if not self._sizes.is_paged:
                 return False  # One request runs at a time, and leaves nothing in the context.
             case "requests":
+                is_modest = is_modest and self._window_cells(layout) <= layout.tokens
                 return layout.requests < layout.batch and (layout.requests <= 4 or is_modest)
             case "snapshots":
                 # llama.cpp aborts if they outnumber a batch.
@@ -223,11 +224,20 @@ class ContextAllocator:
         # Working memory that a small batch leaves is not for KV.
         return max(nbytes, layout.tokens * sum(self._sizes.token))
 
+    def _window_cells(self, layout: CacheLayout) -> int:
+        """The cells that the sliding windows of all requests take."""
+        return layout.requests * min(self._model.window, layout.tokens)
+
     def _context_size(self, layout: CacheLayout) -> ContextSize:
         # Logits are in the step's buffer, in llama.cpp's output, and in our copy of that.
         outputs = max(self._compute_bytes // (32 * self._model.vocab_size), MAX_DRAFT_TOKENS + 1)
+        cells = layout.tokens
+        if layout.requests > 1 and any(self._sizes.window_token):
+            # Requests share a prefix's KV but not its window, and llama.cpp gives all windows
+            # together no more cells than the context has.
+            cells = max(cells, self._window_cells(layout) + layout.batch)
         return ContextSize(
-            cells=pad_cells(layout.tokens + len(PROBE_TOKENS)),
+            cells=pad_cells(cells + len(PROBE_TOKENS)),
             sequences=layout.requests + 1 if self._sizes.is_paged else 1,
             snapshots=layout.snapshots,
             batch=layout.batch,

@@ -20,6 +20,7 @@ Integers = NDArray[np.int32]
 CELL_PADDING = 256
 """llama.cpp rounds the size of a KV cache up to a multiple of this."""
 _PARTIAL = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
+_CACHE_SIZE = re.compile(r"[:,] size = +([\d.]+) MiB")
 _COMPUTE_BUFFER = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
 
@@ -98,6 +99,9 @@ class LlamaContext:
         buffers = dict(_COMPUTE_BUFFER.findall("\n".join(messages.lines)))
         self.compute_bytes = int(max(map(float, buffers.values()), default=0) * 2**20)
         """The largest of the devices' buffers for a step."""
+        caches = _CACHE_SIZE.findall("\n".join(messages.lines))
+        self.cache_bytes = int(sum(map(float, caches)) * 2**20)
+        """The size of all KV and state, which llama.cpp logs to a hundredth of a MiB."""
         self.memory = llama.llama_get_memory(self.pointer)
         batch = llama.llama_n_ubatch(self.pointer)  # no more than its cells
         snapshots = llama.llama_n_rs_seq(self.pointer)  # none unless the architecture has them

@@ -16,6 +16,7 @@ import psutil
 from llama_cpp import llama_cpp
 
 from pxd import hardware
+from pxd.executors.protocol import NoMemory
 from pxd.executors.stage_memory import host_memory
 
 log = logging.getLogger("pxd.executors")
@@ -83,9 +84,14 @@ _graph_reserve = declare(
 
 
 def viewed_tensors(context: int) -> set[int]:
-    """The tensors that a step has views of. Those of the KV cache and the state are among them."""
+    """The tensors that a step has views of. Those of the KV cache and the state are among them.
+
+    This allocates a small buffer on the device, even in a simulation. Raises `NoMemory`.
+    """
     graph = _graph_reserve(context, *[llama.llama_n_seq_max(context)] * 3)
-    count = ggml.ggml_graph_n_nodes(graph) if graph else 0
+    if not graph:
+        raise NoMemory("the device has no free memory; close other programs that use it")
+    count = ggml.ggml_graph_n_nodes(graph)
     return {ggml.ggml_graph_node(graph, index)[0].view_src for index in range(count)} - {None}
 
 

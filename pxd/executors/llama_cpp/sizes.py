@@ -88,7 +88,7 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
 def context_bytes(model: LlamaModel, size: ContextSize, options: ContextOptions) -> int:
     """What a context takes for its cache and for the buffer of a step. `model` is simulated."""
     context = _simulate_context(model, size, options)
-    return context.compute_bytes + sum(nbytes for _, _, nbytes in _cache_tensors(context))
+    return context.compute_bytes + context.cache_bytes
 
 
 def _simulate_context(

@@ -6,20 +6,33 @@ import pytest
 from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.executor_choice import installed_kinds
 from tests.executors import toy
+from tests.simulated_card.card import SimulatedCard, skip_without_card
 
 CUDA = ["torch on cuda"] if "torch" in installed_kinds() else []
+CARD = "llama.cpp on card"
+CARD_SAMPLE = ("decode_together", "blocks_that_others_have", "draft_tokens_share_a_step")
 LONG = ("are_the_same_on_any_pipeline", "after_reopening_in_the_middle")
 
 
-@pytest.fixture(scope="module", params=[*installed_kinds(), *CUDA, "toy"])
-def kind(request: pytest.FixtureRequest) -> Iterator[str]:
+@pytest.fixture(scope="module", params=[*installed_kinds(), *CUDA, CARD, "toy"])
+def kind(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setitem(KINDS, "toy", toy.KIND)
         if request.param in CUDA:
             from tests.executors.cuda_double import pretend_cuda
 
             stack.enter_context(pretend_cuda())
+        if request.param == CARD:
+            skip_without_card()
+            # It holds the engines of a whole module.
+            card = SimulatedCard(tmp_path_factory.mktemp("card"), mib=1 << 20)
+            stack.enter_context(card.plugged_in())
         yield request.param.split()[0]
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if CARD in item.name:
+        item.add_marker(pytest.mark.extended(*CARD_SAMPLE), append=False)
 
 
 @pytest.hookimpl(trylast=True)

@@ -146,7 +146,7 @@ def test_sizes_of_a_stage(kind: str, model: Path) -> None:
 def test_the_device_is_measured(kind: str) -> None:
     device = Backend(kind).measure()
     assert device.executors == (kind,)
-    assert device.kind in ("cpu", "metal", "cuda", "rocm")
+    assert device.kind in ("cpu", "metal", "cuda", "rocm", "vulkan")
     assert device.name
     assert device.tflops > 0
     assert device.bandwidth > 0

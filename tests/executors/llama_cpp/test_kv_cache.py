@@ -26,6 +26,7 @@ from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.tiny import VOCAB_SIZE, WIDTH, tiny_gguf
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.models.gguf_files import directory_of
+from tests.simulated_card.card import SimulatedCard
 
 pytestmark = pytest.mark.slow
 
@@ -90,27 +91,36 @@ def planned_bytes(path: Path, tokens: int) -> int:
 
 
 @pytest.mark.parametrize(
-    ("num_stages", "offloads"),
+    ("num_stages", "offloads", "on_card"),
     [
-        pytest.param(1, False, id="one-stage"),
-        pytest.param(2, True, id="two-stages-offloading"),
-        pytest.param(3, False, id="three-stages"),
+        pytest.param(1, False, False, id="one-stage"),
+        pytest.param(2, True, False, id="two-stages-offloading"),
+        pytest.param(2, True, True, id="on-card-two-stages-offloading"),
+        pytest.param(3, False, False, id="three-stages"),
     ],
 )
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three", "deepseek4-two")
 def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
-    tmp_path: Path, family: str, num_stages: int, offloads: bool
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    family: str,
+    num_stages: int,
+    offloads: bool,
+    on_card: bool,
 ) -> None:
+    if on_card:
+        request.getfixturevalue("card")
+    length = 1560 if family == "gemma4" else 600  # Texts must exceed the window.
     dice = random.Random(f"{family} {num_stages}")
     path = model(family, tmp_path)
     options = offloading(tmp_path) if offloads else {}
     pipeline = ScheduledPipeline.load(path, bounds_of(path, num_stages), KIND, **options)
-    texts = [message(0, 300) + message(number, 300) for number in range(1, 6)]
-    reference = Reference(path)
+    texts = [message(0, length - 300) + message(number, 300) for number in range(1, 6)]
+    reference = Reference(path, tokens=length + 168)
     drafts = 3 if pipeline.infos[0].capabilities.can_rollback else 0
     cached = 0
-    for context, checkpoints in ((640, 2), (4096, 8)):
+    for context, checkpoints in ((length + 40, 2), (4096, 8)):
         target = CacheTarget(1 << 26, context)
         pipeline.infos = [engine.rebuild(target) for engine in pipeline.engines]
         pipeline.start(
@@ -120,7 +130,7 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
         )
         for _ in range(5):
             count = dice.randint(1, 4)
-            prompts = [dice.choice(texts)[: dice.randint(1, 600)] for _ in range(count)]
+            prompts = [dice.choice(texts)[: dice.randint(1, length)] for _ in range(count)]
             stores = dice.choice(["all", "evicted"])
             outputs = pipeline.run(
                 prompts, 12, drafts=drafts, stores=stores, message_ends=frozenset([END])
@@ -156,6 +166,17 @@ def test_a_conversation_is_kept_to_its_last_token_in_the_least_memory(
         assert output.cached > known - 128
     assert len(prompt) + len(output.tokens) == context
     Reference(path, tokens=context).check(prompt, output)
+
+
+def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path) -> None:
+    path = directory_of(tiny_gguf("gemma4", 6, tmp_path), tmp_path)
+    pipeline = ScheduledPipeline.load(path, (0, 6), KIND, context=1536)
+    pipeline.start()
+    system = message(0, 1080)
+    pipeline.run([system], 1)
+    outputs = pipeline.run([system + message(seed, 10) for seed in range(1, 5)], 4)
+    assert [output.cached for output in outputs] == [1024] * 4
+    assert max(len(step.rows) for step in pipeline.steps) == 4
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen35moe", "gemma4", "deepseek4"])
@@ -194,6 +215,34 @@ def test_a_conversation_that_others_push_out_of_a_busy_pipeline_comes_back_from_
     [output] = pipeline.run([prompt], 5, stores="evicted")
     assert output.cached == 640
     Reference(path).check(prompt, output)
+
+
+@pytest.mark.parametrize("family", ["llama", "qwen35moe", "gpt-oss", "gemma4"])
+@pytest.mark.extended("qwen35moe")
+def test_two_conversations_stay_on_the_card(
+    tmp_path: Path, card: SimulatedCard, family: str
+) -> None:
+    context = 1536 if family == "gemma4" else 640
+    path = model(family, tmp_path)
+    reference = Reference(path, tokens=context)
+    pipeline = ScheduledPipeline.load(
+        path, (0, LAYERS), KIND, context=context, **offloading(tmp_path)
+    )
+    pipeline.start()
+    prompts = [message(seed, context - 310) for seed in range(2)]
+    pipeline.run(prompts, 1)
+    card.new_events()
+    for turn in range(3):
+        for prompt in prompts:
+            known = len(prompt)
+            prompt.extend(message(turn, 100))
+            [output] = pipeline.run([prompt], 8, message_ends=frozenset([END]))
+            assert output.cached > known - 128
+    assert not any(step.load for step in pipeline.steps)
+    events = {event.name for event in card.new_events()}
+    assert "graph" in events
+    assert "alloc" not in events
+    reference.check(prompts[-1], output)
 
 
 def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path) -> None:

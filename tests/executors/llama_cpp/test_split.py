@@ -21,11 +21,11 @@ from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
-from tests.executors.llama_cpp.tiny import FAMILIES, WINDOW, tiny_gguf
+from tests.executors.llama_cpp.tiny import FAMILIES, SHORT_WINDOW, short_window, tiny_gguf
 
 TABLE = Path(split.__file__).with_name("ARCHITECTURES.md")
 SPLIT_FAMILIES = {name: family for name, family in FAMILIES.items() if name != "deepseek4"}
-CHUNKS = (0, WINDOW + 8, 2 * WINDOW + 9, 2 * WINDOW + 10, 2 * WINDOW + 11)
+CHUNKS = (0, SHORT_WINDOW + 8, 2 * SHORT_WINDOW + 9, 2 * SHORT_WINDOW + 10, 2 * SHORT_WINDOW + 11)
 TOKENS = np.random.default_rng(0).integers(0, 256, CHUNKS[-1]).tolist()
 
 
@@ -50,7 +50,7 @@ def check_exact(
 @pytest.mark.parametrize("family", SPLIT_FAMILIES)
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
-    file = tiny_gguf(family, layers, tmp_path)
+    file = tiny_gguf(family, layers, tmp_path, short_window(family))
     cuts, why_whole = find_splits(read_header(file))
     assert not why_whole
     check_exact(file, layers, [cuts], kv_bits)
@@ -63,7 +63,7 @@ def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int
 def test_up_to_three_stages_are_exact_at_real_depths(
     tmp_path: Path, family: str, layers: int
 ) -> None:
-    file = tiny_gguf(family, layers, tmp_path)
+    file = tiny_gguf(family, layers, tmp_path, short_window(family))
     cuts, _ = find_splits(read_header(file))
     check_exact(file, layers, [(), cuts[:1], (cuts[len(cuts) // 3], cuts[-1])])
 

@@ -8,7 +8,8 @@ import numpy as np
 
 from pxd.weights.gguf import write_file
 
-WIDTH, HEAD, FFN, EXPERTS, WINDOW = 64, 32, 32, 4, 24
+WIDTH, HEAD, FFN, EXPERTS = 64, 32, 32, 4
+SHORT_WINDOW = 24
 Shapes = dict[str, tuple[int, ...]]
 """By a tensor's name, in ggml's order. `.weight` is left out."""
 
@@ -103,7 +104,8 @@ SSM = {
     "ssm.group_count": 1,
 }  # fmt: skip
 MROPE = {"rope.dimension_sections": [6, 5, 5, 0]}
-WINDOWS = {"attention.sliding_window": WINDOW, "rope.freq_base_swa": 500.0}
+GEMMA_WINDOW = {"attention.sliding_window": 1024, "rope.freq_base_swa": 500.0}
+GPT_OSS_WINDOW = GEMMA_WINDOW | {"attention.sliding_window": 128}
 LAYER_NORM = {"attention.layer_norm_epsilon": 1e-5}
 UNTIED: Shapes = {"output": (WIDTH, VOCAB_SIZE)}
 
@@ -192,7 +194,7 @@ DEEPSEEK4 = ROUTED | {
     "hyper_connection.sinkhorn_iterations": 2, "hyper_connection.epsilon": 1e-6,
 }  # fmt: skip
 HYPER_OUTPUT = {"output_hc_fn": (4 * WIDTH, 4), "output_hc_base": (4,), "output_hc_scale": (1,)}
-GEMMA4 = WINDOWS | {
+GEMMA4 = GEMMA_WINDOW | {
     "attention.sliding_window_pattern": lambda i: i % 6 < 5,
     "attention.head_count_kv": lambda i: 2 if i % 6 < 5 else 1,
     "attention.key_length": 2 * HEAD, "attention.value_length": 2 * HEAD,
@@ -241,8 +243,8 @@ FAMILIES = {
     "qwen35": Family("qwen35", (32, 64), QWEN35, SSM | MROPE, mtp=QWEN35(3)),
     "minicpm-v": Family("qwen35", (24,), QWEN35, SSM | MROPE | {"rope.section_order": "zyxt"}),
     "qwen35moe": Family("qwen35moe", (40, 60), QWEN35_MOE, ROUTED | SSM | MROPE),
-    "gpt-oss": Family("gpt-oss", (24, 36), GPT_OSS, ROUTED | WINDOWS | YARN),
-    "gemma3": Family("gemma3", (26, 34, 48), GEMMA | ATTENTION | QK_NORMS, WINDOWS, {}),
+    "gpt-oss": Family("gpt-oss", (24, 36), GPT_OSS, ROUTED | GPT_OSS_WINDOW | YARN),
+    "gemma3": Family("gemma3", (26, 34, 48), GEMMA | ATTENTION | QK_NORMS, GEMMA_WINDOW, {}),
     "gemma4": Family("gemma4", (48, 60), _gemma4({}), GEMMA4, {"rope_freqs": (HEAD,)}),
     "gemma4-experts": Family(
         "gemma4", (30,), _gemma4(GEMMA4_MOE), GEMMA4 | ROUTED, {"rope_freqs": (HEAD,)}
@@ -292,6 +294,12 @@ FAMILIES = {
         | {"expert_shared_feed_forward_length": FFN, "expert_used_count": lambda i: 1 + i % 3},
     ),
 }  # fmt: skip
+
+
+def short_window(family: str) -> dict[str, int]:
+    """Return settings that replace a family's real window with one that a short text exceeds."""
+    key = "attention.sliding_window"
+    return {key: SHORT_WINDOW} if key in FAMILIES[family].settings else {}
 
 
 def tiny_gguf(

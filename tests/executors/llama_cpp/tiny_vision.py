@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.executors.llama_cpp.tiny import WIDTH, Shapes, tiny_gguf, write_gguf
+from tests.executors.llama_cpp.tiny import WIDTH, Shapes, short_window, tiny_gguf, write_gguf
 
 HIDDEN, PATCH = 32, 4
 
@@ -127,4 +127,5 @@ def tiny_seeing_gguf(name: str, layers: int, directory: Path) -> Path:
     }  # fmt: skip
     write_gguf(directory / "mmproj-model.gguf", metadata, common | shapes)
     deepstack = {"n_deepstack_layers": 1} if family == "qwen3vl" else {}
-    return tiny_gguf(family, layers, directory, deepstack, tuple(special.split()), template)
+    text_settings = deepstack | short_window(family)
+    return tiny_gguf(family, layers, directory, text_settings, tuple(special.split()), template)

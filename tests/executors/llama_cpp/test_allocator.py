@@ -1,0 +1,110 @@
+"""What a stage allocates on a card of which another program holds a part."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("llama_cpp")
+
+from pxd.executors.llama_cpp import allocator
+from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.model import LlamaModel, simulate
+from pxd.executors.llama_cpp.sizes import GPU_BATCH, context_bytes
+from pxd.executors.protocol import NoMemory
+from pxd.executors.stage_memory import RESERVE
+from pxd.weights.gguf import read_header
+from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.executors.scheduled import ScheduledPipeline
+from tests.models.gguf_files import directory_of
+from tests.simulated_card.card import SimulatedCard, skip_without_card
+
+pytestmark = pytest.mark.slow
+
+CARD_MIB = 8192
+LAYERS = 12
+CONTEXT = 65_536
+"""Its KV takes 32 MiB. The attention mask takes 128 KiB for each token of a batch."""
+
+
+@pytest.fixture
+def card(tmp_path: Path) -> Iterator[SimulatedCard]:
+    skip_without_card()
+    simulated = SimulatedCard(tmp_path / "card", CARD_MIB, computes=False)
+    with simulated.plugged_in():
+        yield simulated
+
+
+def load(card: SimulatedCard, free_mib: int, min_context: int = 0) -> ScheduledPipeline:
+    """Load a model whose plan has the whole card, while `free_mib` are free beside the reserve."""
+    card.take(CARD_MIB - (RESERVE >> 20) - free_mib)
+    root = card.directory.parent
+    file = tiny_gguf("gemma4", LAYERS, root / "model", {"context_length": CONTEXT})
+    return ScheduledPipeline.load(
+        directory_of(file, root),
+        (0, LAYERS),
+        ["llama.cpp"],
+        context=CONTEXT,
+        min_context=min_context,
+        kv_bytes=CARD_MIB << 20,
+        working_bytes=16 << 20,
+    )
+
+
+def largest_batch(card: SimulatedCard, pipeline: ScheduledPipeline) -> int:
+    """Run a long prompt on a card that is now full. Return the most tokens of one graph."""
+    card.take(CARD_MIB)
+    card.new_events()
+    pipeline.start(prefill_chunk=GPU_BATCH, step_tokens=GPU_BATCH)
+    pipeline.run([[5] * (GPU_BATCH + 200)], 2)
+    return max(event.size for event in card.new_events() if event.name == "graph")
+
+
+@pytest.mark.parametrize("family", ["gemma4", "qwen35moe", "glm-5", "deepseek4", "minimax-m3"])
+def test_a_simulation_needs_no_memory_and_says_what_a_context_takes(
+    tmp_path: Path, card: SimulatedCard, family: str
+) -> None:
+    file = tiny_gguf(family, 6, tmp_path)
+    size = ContextSize(CONTEXT, sequences=1)
+    model = LlamaModel([file])
+    card.new_events()
+    LlamaContext(model, size, ContextOptions()).close()
+    allocated = sum(event.size for event in card.new_events() if event.name == "alloc")
+    card.take(CARD_MIB)
+    simulated = context_bytes(simulate(read_header(file)), size, ContextOptions())
+    assert simulated == pytest.approx(allocated, rel=0.02)
+
+
+def test_free_memory_gives_two_contexts_and_the_largest_batch(card: SimulatedCard) -> None:
+    pipeline = load(card, free_mib=6000)
+    assert pipeline.infos[0].capabilities.kv_tokens == 2 * CONTEXT
+    assert largest_batch(card, pipeline) == GPU_BATCH
+
+
+def test_the_batch_shrinks_before_the_context(card: SimulatedCard) -> None:
+    pipeline = load(card, free_mib=84)
+    assert pipeline.infos[0].capabilities.kv_tokens == CONTEXT
+    assert largest_batch(card, pipeline) == 256
+
+
+def test_the_context_shrinks_once_the_batch_is_the_smallest(card: SimulatedCard) -> None:
+    pipeline = load(card, free_mib=40)
+    assert CONTEXT // 3 < pipeline.infos[0].capabilities.kv_tokens < CONTEXT
+    assert largest_batch(card, pipeline) == allocator.MIN_GPU_BATCH
+
+
+def test_an_explicit_context_that_does_not_fit_is_refused(card: SimulatedCard) -> None:
+    with pytest.raises(NoMemory, match="--context asks for 65,536 tokens"):
+        load(card, free_mib=40, min_context=CONTEXT)
+
+
+def test_a_refused_allocation_is_followed_by_a_smaller_one(
+    card: SimulatedCard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Some drivers report memory as free that other programs hold.
+    monkeypatch.setattr(allocator, "free_memory", lambda: CARD_MIB << 20)
+    pipeline = load(card, free_mib=400)
+    refused = [event for event in card.new_events() if event.name == "refused"]
+    assert 0 < len(refused) == len(set(refused))
+    assert pipeline.infos[0].capabilities.kv_tokens >= CONTEXT
+    assert largest_batch(card, pipeline) == GPU_BATCH
