@@ -19,6 +19,8 @@ Integers = NDArray[np.int32]
 
 CELL_PADDING = 256
 """llama.cpp rounds the size of a KV cache up to a multiple of this."""
+_STATE_HEADER = 8
+"""The bytes before the content of a saved sequence."""
 _PARTIAL = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
 _CACHE_SIZE = re.compile(r"[:,] size = +([\d.]+) MiB")
 _COMPUTE_BUFFER = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
@@ -114,8 +116,9 @@ class LlamaContext:
     @cached_property
     def paged_kv(self) -> int | None:
         """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`."""
-        has_state = self.model.window > 0 or self.model.is_recurrent
-        return find_paged_kv(self.memory, has_state=has_state)
+        # Some files name a window that their architecture ignores.
+        state_bytes = llama.llama_state_seq_get_size_ext(self.pointer, 0, _PARTIAL)
+        return find_paged_kv(self.memory, has_state=state_bytes > _STATE_HEADER)
 
     @property
     def saved_layout(self) -> str:

@@ -42,6 +42,7 @@ from pxd.serving.lost_gpus import mark_lost, mark_working
 from pxd.serving.models.check_results import key_of
 from pxd.serving.models.source import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
+from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
 from pxd.wire import (
@@ -559,29 +560,24 @@ class Supervisor:
             self.reload("with another KV cache")
 
     async def _wait_until_unsuitable(self, executor: WorkerExecutor, info: StageInfo) -> None:
-        """Return once the plan takes memory that the KV cache holds, or needs a longer context. If
-        other programs have cut its context short, also once they have freed memory."""
-        allocated = info.allocated_bytes or 0
-        tokens = info.capabilities.kv_tokens
-        built_for = max(tokens, self._reporter.report.context)
-        free_at_first = (await executor.memory()).free_bytes
+        """Return once the KV cache has to be rebuilt; see `RebuildPolicy`."""
+        report = self._reporter.report
+        built_for = CacheTarget(report.kv_bytes, report.context)
+        policy = RebuildPolicy(info, built_for, (await executor.memory()).free_bytes)
         while True:
             self._budget_changed = trio.Event()
-            stage = self.assignment.stage
-            is_short = tokens < stage.context
-            if 0 < stage.kv_bytes < allocated or stage.context > built_for:
+            target = self._cache_target(self.assignment.stage)
+            if policy.is_required(target):
                 return
-            if is_short and self._cache_target(stage).min_context:
-                return
-            self._reporter.set(kv_bytes=stage.kv_bytes, context=stage.context)
+            self._reporter.set(kv_bytes=target.kv_bytes, context=target.context)
             self.within_budget.set()
-            if is_short:
-                memory = await executor.memory()
-                missing = allocated * (stage.context - tokens) // tokens
-                is_worth_it = memory.free_bytes - free_at_first > min(missing, allocated // 8)
-                if is_worth_it and not memory.requests:
+            may_grow = policy.may_grow(target)
+            if may_grow:
+                head = head_report(self.assignment.pipeline, self._host.cluster.members)
+                is_queueing = head is not None and head.queued
+                if policy.pays_now(target, await executor.memory(), is_queueing=is_queueing):
                     return
-            with trio.move_on_after(MEASURED_EVERY_S if is_short else math.inf):
+            with trio.move_on_after(MEASURED_EVERY_S if may_grow else math.inf):
                 await self._budget_changed.wait()
 
     async def _wait_for_offloading(self) -> None:

@@ -1,0 +1,50 @@
+"""Decides when to rebuild a KV cache that cannot be resized, as llama.cpp's.
+
+A rebuild empties the cache and interrupts running requests, so more memory alone is no reason.
+"""
+
+from pxd.executors.protocol import CacheTarget, MemoryReport, StageInfo
+
+MIN_GAIN = 0.125
+"""A cache grows only if it gains this share of its size, or all the context that it lacks."""
+
+
+class RebuildPolicy:
+    """Watches one cache, from its allocation to its rebuild."""
+
+    def __init__(self, info: StageInfo, built_for: CacheTarget, free_bytes: int) -> None:
+        """`free_bytes` is what the device had left after the allocation."""
+        self._allocated = info.allocated_bytes or 0
+        self._tokens = info.capabilities.kv_tokens
+        self._built_for = built_for
+        self._free_bytes = free_bytes
+        self._has_queued = False
+
+    def is_required(self, target: CacheTarget) -> bool:
+        """Whether the plan takes memory that the cache holds, or needs a longer context."""
+        exceeds_limit = 0 < target.kv_bytes < self._allocated
+        needs_more = target.context > max(self._tokens, self._built_for.context)
+        return exceeds_limit or needs_more or target.min_context > self._tokens
+
+    def may_grow(self, target: CacheTarget) -> bool:
+        """Whether `pays_now` can become true without a change of `target`."""
+        return self._tokens < target.context or self._has_higher_limit(target)
+
+    def pays_now(self, target: CacheTarget, memory: MemoryReport, *, is_queueing: bool) -> bool:
+        """Whether the stage is idle, and a new cache would have more of what this one lacks.
+
+        That is context, once other programs have freed memory; or room for more requests, if some
+        had to queue since other models gave memory back.
+        """
+        self._has_queued |= is_queueing
+        if memory.requests:
+            return False
+        if self._tokens < target.context:
+            gain = min(target.context / self._tokens - 1, MIN_GAIN)
+            return memory.free_bytes - self._free_bytes > gain * self._allocated
+        return self._has_queued and self._has_higher_limit(target)
+
+    def _has_higher_limit(self, target: CacheTarget) -> bool:
+        """Whether the limit has risen, after it was so low that the cache took most of it."""
+        limit = self._built_for.kv_bytes
+        return 2 * self._allocated > limit and target.kv_bytes > limit * (1 + MIN_GAIN)
