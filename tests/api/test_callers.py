@@ -23,6 +23,8 @@ from .test_api_keys import CHAT, chat, make
 from .test_server import connect, read_until
 
 OWNER = {"X-Pxd-Control": TOKEN}
+BURST_DEADLINE_S = 300
+"""Without the CPU quota, a response may wait until the server has worked through a whole burst."""
 
 
 def begin(
@@ -91,7 +93,10 @@ def test_a_burst_waits_while_others_are_served(monkeypatch: pytest.MonkeyPatch) 
         guest = make(server, "guest", parallel=1)
         go_on = running(stack, server, guest)
         burst = [begin(stack, server, guest, body, len(body)) for _ in range(1000)]
-        read_until(begin(stack, server, make(server, "laura"), body, len(body)), b"HTTP/1.1 200")
+        other = begin(stack, server, make(server, "laura"), body, len(body))
+        for connection in (other, *burst):
+            connection.settimeout(BURST_DEADLINE_S)
+        read_until(other, b"HTTP/1.1 200")
         assert len(server.daemon.ingress.answers) == 2
         server.set(go_on)
         for connection in burst:
