@@ -18,6 +18,7 @@ from platformdirs import user_cache_path
 import pxd
 from scripts.benchmarks import (
     active_weights,
+    card,
     groups,
     head,
     hop,
@@ -71,6 +72,8 @@ Examples
 
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
+  scripts/bench card               the same on a simulated card: what the host adds to a token
+
   scripts/bench load FILE          how long a request waits for its model, beside llama.cpp
 
   scripts/bench weights DIR DIR    time per active weight, against the first model
@@ -81,6 +84,7 @@ app.command()(planning.plan)
 app.command()(speculation.speculation)
 app.command()(groups.groups)
 app.command()(llama.llama)
+app.command()(card.card)
 app.command()(load.load)
 app.command()(active_weights.weights)
 

@@ -6,7 +6,7 @@ For that it runs itself as a program there, which takes a `_Job` in JSON and pri
 import random
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import TypeVar
 
@@ -52,24 +52,36 @@ class _Job(msgspec.Struct, frozen=True):
     prompts: tuple[str, ...] = ()
     tokens: int = 0
     cache_salt: str = ""
+    sampling: Mapping[str, int | float] = {}
 
 
 class Client:
     """`enter` is the beginning of a command that runs in the server's network namespace. Unless
-    `cached`, the server takes no prefix from its cache, not even the chat template's."""
+    `cached`, the server takes no prefix from its cache, not even the chat template's. `sampling`
+    has fields of the API; without them, answers are greedy."""
 
-    def __init__(self, url: str, enter: Sequence[str] = (), *, cached: bool = True) -> None:
+    def __init__(
+        self,
+        url: str,
+        enter: Sequence[str] = (),
+        *,
+        cached: bool = True,
+        sampling: Mapping[str, float] | None = None,
+    ) -> None:
+        self._sampling = sampling or {}
         self._cache_salt = "bench" if cached else ""
         self._url = f"{url}/v1"
         self._enter = enter
 
     def generate(self, prompts: Prompts, tokens: int) -> Result:
-        """Start one stream for each prompt at once, greedy.
+        """Start one stream for each prompt at once.
 
         Raises `BenchError` unless each gets exactly `tokens`.
         """
         texts = (each if isinstance(each, str) else each.text(self._sizer) for each in prompts)
-        return self._do(_Job(self._url, tuple(texts), tokens, self._cache_salt), Result)
+        return self._do(
+            _Job(self._url, tuple(texts), tokens, self._cache_salt, self._sampling), Result
+        )
 
     @cached_property
     def _sizer(self) -> PromptSizer:
@@ -98,7 +110,12 @@ def _run(job: _Job) -> Result | PromptSizer:
         except RequestFailed as error:
             raise BenchError(f"{job.url}: {error}") from error
     requests = [
-        BenchRequest(messages=user_message(text), max_tokens=job.tokens, cache_salt=job.cache_salt)
+        BenchRequest(
+            messages=user_message(text),
+            max_tokens=job.tokens,
+            cache_salt=job.cache_salt,
+            fields=job.sampling,
+        )
         for text in job.prompts
     ]
     run = run_load(server, requests, LoadPattern(streams=len(requests)))

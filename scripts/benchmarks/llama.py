@@ -79,9 +79,8 @@ def llama(
     cases = [(file, alone, "") for file in files or ()]
     for file, loads, rpc in [*cases, *([(split, together, rpc_server)] if split else [])]:
         loads = [(streams, QUICK, 1) for streams, _, _ in loads] if quick else loads
-        context = max(streams * (load.prompt + 256) for streams, load, _ in loads)
         try:
-            servers = _servers(file.resolve(), server, rpc, None if agent else context)
+            servers = _servers(file.resolve(), server, rpc, defaults=agent > 0)
             with servers as (ours, theirs, memory):
                 if agent:
                     rows = _compare_sessions(ours, theirs, agent, rounds)
@@ -111,10 +110,10 @@ def _version(server: str) -> str:
 
 @contextmanager
 def _servers(
-    file: Path, server: str, rpc_server: str, context: int | None
+    file: Path, server: str, rpc_server: str, *, defaults: bool
 ) -> Iterator[tuple[str, str, Callable[[], tuple[float, float]]]]:
     """The URLs of pxd and llama.cpp, and a function that returns the PSS of each in MiB. With an
-    `rpc_server`, each has half of the layers on a second core. Without a `context`, both keep their
+    `rpc_server`, each has half of the layers on a second core. With `defaults`, both keep their
     defaults for caching and speculation."""
     say("starting the servers")
     layers = read_header(file).setting("block_count")
@@ -131,6 +130,14 @@ def _servers(
             programs.append(program)
             return program
 
+        options = ["--executor", "llama.cpp", "--devices", "cpu"]
+        if not defaults:
+            options += ["--speculate", "off"]
+        ours = stack.enter_context(
+            cluster(root, file, layers, nodes, options=options, cores=2 if rpc_server else None)
+        )
+        kv_tokens = ours.nodes[0].kv_tokens()
+        say(f"pxd's stages have the layers {ours.stages}; both pools hold {kv_tokens:,} tokens")
         devices: list[object] = ["--device", "none"]
         if rpc_server:
             rpc_port = free_port()
@@ -139,26 +146,11 @@ def _servers(
             devices = ["--rpc", f"127.0.0.1:{rpc_port}", "--device", "RPC0"]
             devices += ["--gpu-layers", layers // 2 + 1]  # `lm_head` counts as one
         port = free_port()
-        command = [server, "--model", file, "--port", port, *devices]
-        options = ["--executor", "llama.cpp", "--devices", "cpu"]
-        if context:
-            command += [
-                "--cache-ram",
-                0,
-                "--parallel",
-                slots,
-                "--ctx-size",
-                context,
-                "--kv-unified",
-            ]
-            options += ["--speculate", "off"]
-        theirs, url = start("llama-server", command, 0), f"http://127.0.0.1:{port}"
-        # pxd measures the machine when it starts, so that must be quiet by then.
-        theirs.wait_for(partial(is_healthy, url), "starting")
-        ours = stack.enter_context(
-            cluster(root, file, layers, nodes, options=options, cores=2 if rpc_server else None)
-        )
-        say(f"pxd's stages have the layers {ours.stages}")
+        command = [server, "--model", file, "--port", port, "--ctx-size", kv_tokens, *devices]
+        if not defaults:
+            command += ["--cache-ram", 0, "--parallel", slots, "--kv-unified"]
+        url = f"http://127.0.0.1:{port}"
+        start("llama-server", command, 0).wait_for(partial(is_healthy, url), "starting")
 
         def memory() -> tuple[float, float]:
             return _memory([node.program for node in ours.nodes]), _memory(programs)

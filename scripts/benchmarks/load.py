@@ -70,7 +70,7 @@ def load(
     for model in map(Path.resolve, models):
         with ExitStack() as stack:
             root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-bench-")))
-            baseline: Callable[[], float] = partial(_transformers, model)
+            baseline: Callable[[int], float] = partial(_transformers, model)
             if model.is_file():
                 server = find_program(programs, ["llama-server"])
                 baseline = partial(_llama_server, server, model, root)
@@ -98,21 +98,25 @@ def _sees(node: Node, count: int) -> bool | None:
 
 
 def _compare(
-    nodes: Sequence[Node], model: Path, baseline: Callable[[], float], rounds: int
+    nodes: Sequence[Node], model: Path, baseline: Callable[[int], float], rounds: int
 ) -> None:
+    """`baseline` takes the tokens of pxd's KV pool, and returns its own seconds."""
     name = name_for(str(model))
+    kv_tokens = 0
 
     def ours(_: int) -> float:
+        nonlocal kv_tokens
         _wait_idle(nodes)
         began = time.perf_counter()
         _first_token(nodes[0].url(), name).raise_for_status()
         seconds = time.perf_counter() - began
+        kv_tokens = nodes[0].kv_tokens()
         nodes[0].command("stop", name)
         return seconds
 
     def theirs(_: int) -> float:
         _wait_idle(nodes)
-        return baseline()
+        return baseline(kv_tokens)
 
     first = ours(0)
     later, alone = map(statistics.median, alternate(rounds, ours, theirs))
@@ -120,7 +124,7 @@ def _compare(
     family = nodes[0].program.family()
     warm = executors_among(family)
     idle = sum(memory_of(each).proportional for each in family if each not in warm)
-    print(f"\n{name} on {len(nodes)} node(s)")
+    print(f"\n{name} on {len(nodes)} node(s), with a pool of {kv_tokens:,} tokens")
     print(f"  {'llama-server' if model.is_file() else 'transformers':<24}{alone:6.2f}")
     for what, seconds in (("pxd, first after a pull", first), ("pxd, after an unload", later)):
         print(f"  {what:<24}{seconds:6.2f}  {seconds - alone:+.2f}  {seconds / alone:.2f}x")
@@ -155,10 +159,10 @@ def _first_token(url: str, model: str) -> httpx.Response:
 _CLIENT = httpx.Client(timeout=START_TIMEOUT_S, trust_env=False)
 
 
-def _llama_server(server: str, model: Path, root: Path) -> float:
+def _llama_server(server: str, model: Path, root: Path, kv_tokens: int) -> float:
     port, cores = free_port(), psutil.cpu_count(logical=False)
-    # Its default would allocate the model's whole context.
-    command = [server, "--model", model, "--port", port, "--threads", cores, "--ctx-size", 2048]
+    command = [server, "--model", model, "--port", port, "--threads", cores]
+    command += ["--ctx-size", kv_tokens]
     began = time.perf_counter()
     program = Program("llama-server", [*map(str, command)], root / "llama-server.log")
     try:
@@ -174,6 +178,6 @@ def _llama_server(server: str, model: Path, root: Path) -> float:
         program.stop()
 
 
-def _transformers(model: Path) -> float:
+def _transformers(model: Path, _kv_tokens: int) -> float:
     command = [sys.executable, "-c", _TRANSFORMERS, str(model)]
     return float(subprocess.run(command, capture_output=True, text=True, check=True).stdout)

@@ -83,6 +83,15 @@ class Node:
             found = httpx.get(f"{url}/cluster/status", timeout=30).json()
         return found
 
+    def kv_tokens(self) -> int:
+        """Return the size of the loaded model's KV pool, once its head has reported it."""
+
+        def reported() -> int | None:
+            pools = [pool for model in self.status()["models"] for pool in model["kv"]]
+            return sum(pool["total"] * pool["block_tokens"] for pool in pools) or None
+
+        return self.program.wait_for(reported, "reporting its KV pool")
+
     def command(self, *arguments: str) -> str:
         """What a pxd command against this node prints."""
         command = [*self._enter, sys.executable, *PXD, *arguments, "--data-dir", str(self.data_dir)]
