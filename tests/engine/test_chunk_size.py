@@ -109,6 +109,17 @@ def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) 
     assert tokens * (run.a + run.b) >= 0.5 * (run.now - began)
 
 
+def test_a_slow_machine_reads_little_more_than_a_block_in_one_step() -> None:
+    run = Simulation("cpu", 1)
+    run.b = 0.2
+    for number in range(6):
+        began = run.now
+        run.scheduler.add(request(number, range(70), 1))
+        run.until_token_of(number)
+        # The other step samples from the prompt's last token.
+        assert run.now - began == pytest.approx(2 * run.a + 70 * run.b)
+
+
 def test_a_short_prompt_keeps_both_stages_busy() -> None:
     assert Simulation("cpu", 2).prompt_s(2000) < 0.6 * Simulation("cpu", 1).prompt_s(2000)
 

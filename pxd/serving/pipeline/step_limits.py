@@ -57,7 +57,8 @@ def step_limits(
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
     if total and not shared:
         tokens = timings.chunk_sizer.best(total, position, timings.token.value)
-        work = max(work, tokens * work_at(position))
+        # The scheduler runs at least a block, however slow the pipeline is.
+        work = max(work, max(tokens, BLOCK_TOKENS) * work_at(position))
         if total * work_at(position) <= 1.5 * work:
             work *= 2  # The short rest would cost a whole step.
     return StepLimits(
