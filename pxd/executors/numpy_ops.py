@@ -9,6 +9,11 @@ from pxd.process import memory
 
 Array = NDArray[Any]
 
+GROUPS_PER_CANDIDATE = 8
+"""With so many groups for each of the top k values, few of those share a group."""
+MAX_GROUP_SIZE = 128
+_MIN_FINITE = np.finfo(np.float32).min
+
 
 class NumpyOps:
     """Implements `pxd.executors.array_ops.ArrayOps`."""
@@ -36,7 +41,7 @@ class NumpyOps:
         return x.astype(np.int32)
 
     def max(self, x: Array) -> Array:
-        return np.asarray(np.max(x, axis=-1, keepdims=True))
+        return np.asarray(np.maximum.reduce(x, axis=-1, keepdims=True))
 
     def sum(self, x: Array) -> Array:
         return np.asarray(np.sum(x, axis=-1, keepdims=True))
@@ -47,9 +52,32 @@ class NumpyOps:
     greedy = argmax
 
     def topk(self, x: Array, k: int) -> tuple[Array, Array]:
-        largest = np.argpartition(x, -k, axis=-1)[:, -k:]
-        indices = self.gather(largest, np.argsort(-self.gather(x, largest), axis=-1))
-        return self.gather(x, indices), indices.astype(np.int32)
+        indices = np.empty((len(x), k), np.int32)
+        for row, values in enumerate(x):
+            candidates = top_k_candidates(values, k)
+            if len(candidates) < k:
+                candidates = np.arange(len(values))
+            largest = candidates[values[candidates].argpartition(-k)[-k:]]
+            indices[row] = largest[np.argsort(-values[largest])]
+        return self.gather(x, indices), indices
 
     def gather(self, x: Array, indices: Array) -> Array:
         return np.take_along_axis(x, indices, axis=-1)
+
+
+def top_k_candidates(values: Array, k: int) -> Array:
+    """Return ascending indices into `values` ``(n,)``: of the `k` largest, their ties, any NaN, and
+    usually a few more, but of no -inf. This is several times faster than a partition."""
+    num_groups = max(GROUPS_PER_CANDIDATE * k, len(values) // MAX_GROUP_SIZE)
+    if len(values) < num_groups:
+        return np.flatnonzero(values != -np.inf)
+    # Groups are interleaved, because likely tokens tend to have neighbouring ids.
+    end = len(values) - len(values) % num_groups
+    maxima = np.maximum.reduce(values[:end].reshape(-1, num_groups))
+    # At least k values reach the k-th largest of the groups' maxima.
+    threshold = max(np.partition(maxima, -k)[-k], _MIN_FINITE)
+    [groups] = (~(maxima < threshold)).nonzero()  # `>=` would lose NaN.
+    members = np.arange(0, end, num_groups)[:, None] + groups
+    indices = np.concatenate([members.ravel(), np.arange(end, len(values))])
+    candidates: Array = indices[~(values[indices] < threshold)]
+    return candidates

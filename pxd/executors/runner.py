@@ -71,27 +71,34 @@ class ForwardBatch:
         tables = np.zeros((len(rows), max(map(len, block_tables))), np.int64)
         for index, table in enumerate(block_tables):
             tables[index, : len(table)] = table
-        fields = [(row.position, row.count, row.num_samples) for row in rows]
-        starts, counts, num_samples = np.array(fields, np.int64).T
-        seq_lens = starts + counts
-        query_start_loc = np.concatenate([[0], np.cumsum(counts)])
-        row_indices = np.repeat(np.arange(len(rows)), counts)
-        positions = np.arange(len(row_indices)) + (starts - query_start_loc[:-1])[row_indices]
-        slot_mapping = np.zeros(0, np.int64)
-        if tables.size:
-            blocks = tables[row_indices, positions // BLOCK_TOKENS]
-            slot_mapping = blocks * BLOCK_TOKENS + positions % BLOCK_TOKENS
+        # For the few tokens of a decode, lists are several times faster than array operations.
+        positions: list[int] = []
+        row_indices: list[int] = []
+        slot_mapping: list[int] = []
+        logits_indices: list[int] = []
+        query_start_loc = [0]
+        for index, (row, table) in enumerate(zip(rows, block_tables, strict=True)):
+            span = range(row.position, row.position + row.count)
+            positions += span
+            row_indices += [index] * row.count
+            if tables.size:
+                slot_mapping += [
+                    table[position // BLOCK_TOKENS] * BLOCK_TOKENS + position % BLOCK_TOKENS
+                    for position in span
+                ]
+            logits_indices += range(len(positions) - row.num_samples, len(positions))
+            query_start_loc.append(len(positions))
         return cls(
             rows=tuple(rows),
             inputs=inputs,
             body=body,
-            positions=positions,
-            row_indices=row_indices,
-            slot_mapping=slot_mapping,
-            query_start_loc=query_start_loc,
-            seq_lens=seq_lens,
+            positions=np.array(positions, np.int64),
+            row_indices=np.array(row_indices, np.int64),
+            slot_mapping=np.array(slot_mapping, np.int64),
+            query_start_loc=np.array(query_start_loc, np.int64),
+            seq_lens=np.array([row.position + row.count for row in rows], np.int64),
             block_tables=tables,
-            logits_indices=np.flatnonzero(positions >= (seq_lens - num_samples)[row_indices]),
+            logits_indices=np.array(logits_indices, np.int64),
             pooled=pooled,
             images=images,
             for_mtp=for_mtp,
@@ -104,7 +111,8 @@ class ForwardOutput:
 
     values: Array
     """Float hidden states ``(tokens, hidden)``. From the last stage, float logits ``(samples,
-    vocab)`` in the order of `logits_indices`; unused if there are none."""
+    vocab)`` in the order of `logits_indices`; unused if there are none. The runner may reuse their
+    memory in its next pass."""
     normed: Mapping[int, NDArray[np.float32]] = field(default_factory=dict)
     """By row of a `pooled` request, the input of `lm_head`, ``(row's tokens, hidden)``. If a runner
     leaves it out, the request fails."""

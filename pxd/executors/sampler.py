@@ -23,6 +23,7 @@ from pxd.engine.sampling import (
     noise_key,
 )
 from pxd.executors.array_ops import Array, ArrayOps
+from pxd.executors.host_sampling import sample_from_few
 from pxd.executors.protocol import DEFAULT_SCRATCH, SampleResult, TokenWithLogprobs, token_of
 from pxd.executors.step_errors import NotFinite
 from pxd.executors.structured_output import GrammarMasks
@@ -192,14 +193,15 @@ class Sampler:
         """The second half of `sample`, with its results and errors."""
         ops, logits, states = self._ops, pending.logits, pending.states
         arrays = iter(ops.to_numpy(*pending.arrays))
-        if not (finite := np.isfinite(next(arrays))).all():
-            broken = {pending.requests[int(row)] for row in np.flatnonzero(~finite)}
+        peaks = zip(pending.requests, next(arrays).tolist(), strict=True)
+        if broken := {request for request, [peak] in peaks if not math.isfinite(peak)}:
             raise NotFinite("the logits", tuple(sorted(broken)))
         found = dict(enumerate([] if pending.greedy is None else next(arrays)[:, 0].tolist()))
         for draw in pending.draws:
             tokens = next(arrays)[:, 0].copy()
-            unsettled = np.flatnonzero(np.any([next(arrays) for _ in draw.unsettled], axis=0))
-            if unsettled.size:
+            flags = [next(arrays) for _ in draw.unsettled]
+            if any(flag.any() for flag in flags):
+                unsettled = np.flatnonzero(np.any(flags, axis=0))
                 again = self._draw(logits, [draw.rows[int(n)] for n in unsettled], wait=True)
                 tokens[unsettled] = ops.to_numpy(again.tokens)[0][:, 0]
             for row, token in zip(draw.rows, tokens.tolist(), strict=True):
@@ -226,6 +228,13 @@ class Sampler:
         scores = self._apply_penalties(self._apply_masks(scores, rows), rows)
         if rows[0].state.is_greedy:
             return _Draw(rows, self._ops.argmax(scores))
+        if isinstance(scores, np.ndarray):
+            tokens = [
+                sample_from_few(scores[index], row.state, row.position)
+                for index, row in enumerate(rows)
+            ]
+            if None not in tokens:
+                return _Draw(rows, np.array(tokens).reshape(-1, 1))
         return self._gumbel_max(scores, rows, wait)
 
     def _apply_masks(self, scores: Array, rows: Sequence[_Row]) -> Array:

@@ -14,6 +14,7 @@ from numpy.typing import ArrayLike
 from pxd.engine import sampling as reference
 from pxd.engine.sampling import ConstraintError, SamplingState
 from pxd.executors.array_ops import ArrayOps
+from pxd.executors.host_sampling import sample_from_few
 from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.protocol import SampleResult, TokenWithLogprobs
 from pxd.executors.sampler import Sampler, gumbel_noise
@@ -56,6 +57,25 @@ def test_a_mixed_batch_equals_the_reference(ops: ArrayOps, batch: list[Case]) ->
     ]
     logits, states = [case.logits for case in batch], [case.state for case in batch]
     assert sample(ops, logits, states, [case.position for case in batch]) == expected
+
+
+@pytest.mark.parametrize(
+    ("top_k", "top_p", "min_p"), [(20, 0.95, 0), (64, 1, 0), (40, 0.9, 0.05), (0, 0.8, 0)]
+)
+def test_the_usual_settings_need_only_a_few_candidates(
+    top_k: int, top_p: float, min_p: float
+) -> None:
+    vocab_size = 10_007
+    state = SamplingState(SamplingParams(top_k=top_k, top_p=top_p, min_p=min_p), vocab_size)
+    rng = np.random.default_rng(0)
+    for position in range(40):
+        logits = rng.normal(size=vocab_size).round(1).astype(np.float32)  # with ties
+        logits[[*rng.integers(vocab_size, size=70), -1]] += 10
+        if position % 4 == 0:
+            logits[9:] = -np.inf  # as a grammar does
+        assert sample_from_few(logits, state, position) == reference.sample(logits, state, position)
+        [largest], _ = NumpyOps().topk(logits[None], 84)
+        assert largest.tolist() == np.sort(logits)[::-1][:84].tolist()
 
 
 def test_tokens_are_on_the_device_before_the_only_wait(ops: ArrayOps) -> None:

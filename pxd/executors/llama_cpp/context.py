@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, logged
+from pxd.executors.llama_cpp.graph_output import GraphOutput
+from pxd.executors.llama_cpp.library import find_gpus, llama, logged
 from pxd.executors.llama_cpp.memory import find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.models.rope_scaling import Yarn
@@ -69,7 +70,11 @@ class LlamaContext:
 
     def __init__(self, model: LlamaModel, size: ContextSize, options: ContextOptions) -> None:
         """Raises `NoContext`."""
-        self.model, self._options = model, options
+        self.model = model
+        self._options = options
+        self._hidden = GraphOutput(options.output) if options.output else None
+        self._threads = 0
+        self._is_causal: bool | None = None
         params = llama.llama_context_default_params()
         params.n_ctx = size.cells
         params.n_seq_max = size.sequences
@@ -91,9 +96,10 @@ class LlamaContext:
             params.rope_scaling_type = llama.LLAMA_ROPE_SCALING_TYPE_YARN
             params.rope_freq_scale = 1 / options.yarn.factor
             params.yarn_orig_ctx = options.yarn.original
-        if options.output:
-            self._hidden = _TensorReader(options.output, model.hidden_size)
-            params.cb_eval = self._hidden.callback
+        if self._hidden is not None:
+            params.samplers = self._hidden.samplers
+            params.n_samplers = 1
+            params.n_outputs_max_per_seq = 1
         with logged() as messages:
             self.pointer = llama.llama_init_from_model(model.pointer, params)
         if not self.pointer:
@@ -110,6 +116,7 @@ class LlamaContext:
         self.size = size._replace(
             snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
         )
+        self._buffers = _BatchBuffers(batch)
         if options.feeds_mtp:
             llama.llama_set_embeddings_nextn(self.pointer, True, False)
 
@@ -129,23 +136,32 @@ class LlamaContext:
     def close(self) -> None:
         if getattr(self, "pointer", None):
             llama.llama_free(self.pointer)
-        self.pointer = self.memory = None
+        if self._hidden is not None:
+            self._hidden.close()
+        self.pointer = self.memory = self._hidden = None
 
     __del__ = close
 
     def set_threads(self, count: int) -> None:
-        llama.llama_set_n_threads(self.pointer, count, count)
+        if count != self._threads:  # llama.cpp's setters log, which calls back into Python.
+            llama.llama_set_n_threads(self.pointer, count, count)
+            self._threads = count
 
-    def decode(self, batch: Batch) -> Floats:
-        """Hidden states ``(tokens, hidden)``, or the wanted logits ``(outputs, vocab)``."""
-        if self._options.output:
+    def decode(self, batch: Batch, *, copy: bool = True) -> Floats:
+        """Return hidden states ``(tokens, hidden)``, or the wanted logits ``(outputs, vocab)``.
+
+        Args:
+            copy: If false, the logits are only valid until the next batch, or until `close`.
+        """
+        if self._hidden is not None:
             # The last layer leaves out the tokens that are no outputs.
-            self._hidden.results = []
             self._run(batch._replace(outputs=np.ones_like(batch.outputs)))
-            [hidden] = self._hidden.results
-            return hidden.reshape(len(batch.inputs), self.model.hidden_size)
+            llama.llama_synchronize(self.pointer)
+            return self._hidden.read(len(batch.inputs), self.model.hidden_size)
         self._run(batch)
-        return self._copied(llama.llama_get_logits, batch.outputs.sum(), self.model.vocab_size)
+        num_outputs = batch.outputs.tolist().count(True)
+        logits = self._output(llama.llama_get_logits, num_outputs, self.model.vocab_size)
+        return logits.copy() if copy else logits
 
     def decode_normed(self, batch: Batch) -> tuple[Floats, Floats]:
         """The wanted logits, and the input of `lm_head` for all tokens, which count as outputs."""
@@ -153,14 +169,14 @@ class LlamaContext:
         try:
             logits = self.decode(batch._replace(outputs=np.ones_like(batch.outputs)))
             width = llama.llama_model_n_embd_out(self.model.pointer)
-            normed = self._copied(llama.llama_get_embeddings, len(batch.inputs), width)
+            normed = self._output(llama.llama_get_embeddings, len(batch.inputs), width).copy()
         finally:
             llama.llama_set_embeddings(self.pointer, False)
         return logits[batch.outputs], normed
 
     def mtp_hidden(self, tokens: int) -> Floats:
         """What an MTP head takes, ``(tokens, hidden)``, after a batch. Needs `feeds_mtp`."""
-        return self._copied(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size)
+        return self._output(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size).copy()
 
     def pool(self, batch: Batch, width: int) -> list[Floats]:
         """An encoder's result ``(width,)`` for each sequence. They are numbered from 0."""
@@ -171,18 +187,20 @@ class LlamaContext:
         )
         return [np.ctypeslib.as_array(each, (width,)).copy() for each in results]
 
-    def _copied(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
-        values = np.empty((rows, width), np.float32)
+    def _output(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
+        """Wait for the batch, and return a view of one of llama.cpp's output buffers."""
         if not rows:
             llama.llama_synchronize(self.pointer)  # so that a step's time is its own
-        elif source := get(self.pointer):
-            ctypes.memmove(values.ctypes.data, source, values.nbytes)
-        else:
+            return np.empty((0, width), np.float32)
+        source = get(self.pointer)
+        if not source:
             raise RuntimeError("llama.cpp has computed no output")
-        return values
+        values = (ctypes.c_float * (rows * width)).from_address(ctypes.addressof(source.contents))
+        return np.frombuffer(values, np.float32).reshape(rows, width)
 
     def _run(self, batch: Batch) -> None:
-        inputs, positions, count = batch.inputs, batch.positions, len(batch.inputs)
+        inputs = batch.inputs
+        positions = batch.positions
         is_embedded = inputs.ndim == 2
         if is_embedded and (missing := self.model.input_size - inputs.shape[1]):
             inputs = np.pad(inputs, ((0, 0), (0, missing)))
@@ -190,22 +208,13 @@ class LlamaContext:
             plain = np.zeros_like(positions), positions, positions
             time, rows, columns = plain if batch.rope is None else batch.rope
             positions = np.concatenate([positions, rows, columns, time])
-        if not self._options.pooling:
+        if not self._options.pooling and batch.causal != self._is_causal:
             llama.llama_set_causal_attn(self.pointer, batch.causal)
+            self._is_causal = batch.causal
         inputs = np.ascontiguousarray(inputs)
-        one_each = np.ones(count, np.int32)
-        pointers = batch.sequences.ctypes.data + 4 * np.arange(count, dtype=np.uintp)
-        fields = {
-            "embd" if is_embedded else "token": inputs,
-            "pos": positions,
-            "n_seq_id": one_each,
-            "seq_id": pointers,
-            "logits": batch.outputs,
-        }
-        types = dict(llama.llama_batch._fields_)
-        arrays = {name: ctypes.cast(each.ctypes.data, types[name]) for name, each in fields.items()}
+        c_batch = self._buffers.fill(inputs, positions, batch.sequences, batch.outputs)
         with logged() as messages:
-            status = llama.llama_decode(self.pointer, llama.llama_batch(count, **arrays))
+            status = llama.llama_decode(self.pointer, c_batch)
         if status:
             error = MemoryError if status == -2 else RuntimeError
             raise error(f"llama_decode returned {status}: {messages.reason}")
@@ -245,23 +254,45 @@ class LlamaContext:
             raise RuntimeError("llama.cpp cannot restore a sequence")
 
 
+class _BatchBuffers:
+    """A `llama_batch` that is filled again for each call, as making C pointers is slow."""
+
+    def __init__(self, max_tokens: int) -> None:
+        self._tokens = np.zeros(max_tokens, np.int32)
+        self._positions = np.zeros(4 * max_tokens, np.int32)  # M-RoPE has four for each token.
+        self._sequences = np.zeros(max_tokens, np.int32)
+        self._outputs = np.zeros(max_tokens, bool)
+        offsets = self._sequences.itemsize * np.arange(max_tokens, dtype=np.uintp)
+        self._arrays: dict[str, NDArray[Any]] = {
+            "token": self._tokens,
+            "pos": self._positions,
+            "n_seq_id": np.ones(max_tokens, np.int32),
+            "seq_id": self._sequences.ctypes.data + offsets,
+            "logits": self._outputs,
+        }
+        types = dict(llama.llama_batch._fields_)
+        pointers = {name: array.ctypes.data_as(types[name]) for name, array in self._arrays.items()}
+        self._of_tokens = llama.llama_batch(**pointers)
+        del pointers["token"]
+        self._of_embeddings = llama.llama_batch(**pointers)
+
+    def fill(
+        self, inputs: NDArray[Any], positions: Integers, sequences: Integers, outputs: NDArray[Any]
+    ) -> Any:
+        """Return the `llama_batch`. Embeddings are not copied, and must outlive its use."""
+        count = len(inputs)
+        self._positions[: len(positions)] = positions
+        self._sequences[:count] = sequences
+        self._outputs[:count] = outputs
+        if inputs.ndim == 1:
+            batch = self._of_tokens
+            self._tokens[:count] = inputs
+        else:
+            batch = self._of_embeddings
+            batch.embd = ctypes.cast(inputs.ctypes.data, ctypes.POINTER(ctypes.c_float))
+        batch.n_tokens = count
+        return batch
+
+
 def _c_bytes(data: Buffer) -> "ctypes.Array[ctypes.c_uint8]":
     return (ctypes.c_uint8 * len(data)).from_buffer(data)
-
-
-class _TensorReader:
-    """Copies a tensor out of each graph, and skips all that follows it."""
-
-    def __init__(self, name: bytes, width: int) -> None:
-        self.results: list[Floats] = []
-        name_of = ggml.ggml_get_name
-
-        def on_node(tensor: int, ask: bool, _: object) -> bool:
-            if ask:
-                return bool(name_of(tensor) == name)
-            values = np.empty((ggml.ggml_nrows(tensor), width), np.float32)
-            ggml.ggml_backend_tensor_get(tensor, values.ctypes.data, 0, values.nbytes)
-            self.results.append(values)
-            return False
-
-        self.callback = llama.ggml_backend_sched_eval_callback(on_node)

@@ -75,6 +75,8 @@ declare("ggml_backend_dev_count", _SIZE)
 declare("ggml_backend_dev_get", _P, _SIZE)
 declare("ggml_backend_dev_type", ctypes.c_int, _P)
 declare("ggml_backend_dev_memory", None, _P, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
+declare("ggml_set_output", None, _P)
+declare("ggml_graph_get_tensor", _P, _P, ctypes.c_char_p)
 declare("ggml_graph_n_nodes", ctypes.c_int, _P)
 declare("ggml_graph_node", ctypes.POINTER(_Tensor), _P, ctypes.c_int)
 # llama-ext.h has C++ names.

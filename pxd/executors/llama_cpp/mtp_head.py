@@ -77,7 +77,7 @@ class LlamaMtpHead(LlamaContext):
             llama.llama_batch_ext_free(batch)
         if status:
             raise RuntimeError(f"llama_process returned {status}: {messages.reason}")
-        logits = self._copied(llama.llama_get_logits, 1, self.model.vocab_size)
+        logits = self._output(llama.llama_get_logits, 1, self.model.vocab_size).copy()
         return logits, self.mtp_hidden(1 if self._is_masked else len(tokens))[-1:]
 
 

@@ -90,8 +90,9 @@ class LlamaRunner:
         results: list[Floats] = []
         normed: dict[int, list[Floats]] = {}
         hidden: list[Floats] = []
+        calls = list(self._calls(batch))
         with adapted(self._threads, self._set_threads):
-            for part, pooled_row in self._calls(batch):
+            for part, pooled_row in calls:
                 given = inputs[part] if self._embedding is None else self._embedding(inputs[part])
                 call = Batch(given, positions[part], sequences[part], outputs[part])
                 if self._has_grids:
@@ -99,7 +100,7 @@ class LlamaRunner:
                 if batch.images is not None:
                     call = _with_images(call, part, batch.images)
                 if pooled_row is None:
-                    results.append(context.decode(call))
+                    results.append(context.decode(call, copy=len(calls) > 1))
                 else:
                     logits, states = context.decode_normed(call)
                     results.append(logits)

@@ -383,7 +383,7 @@ def test_a_step_without_memory_says_so_and_frees_what_it_had(
     wanted = pipeline.generate(PROMPT, 3)
     pipeline.prefill(7, PROMPT)
 
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise error
 
     with monkeypatch.context() as patch:

@@ -282,7 +282,7 @@ def test_rejected_draft_tokens_cost_no_second_pass_where_llama_cpp_keeps_their_s
     pipeline.start()
     prompt, calls, decode = message(0, 40), [], LlamaContext.decode
     [plain] = pipeline.run([prompt], 30)
-    monkeypatch.setattr(LlamaContext, "decode", lambda *a: calls.append(1) or decode(*a))
+    monkeypatch.setattr(LlamaContext, "decode", lambda *a, **k: calls.append(1) or decode(*a, **k))
     pipeline.start(lambda: Guesser(prompt + plain.tokens))
     [drafted] = pipeline.run([prompt], 30, drafts=4)
     assert drafted.tokens == plain.tokens
