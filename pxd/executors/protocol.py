@@ -74,7 +74,7 @@ class Findings(msgspec.Struct, frozen=True):
     outcomes: dict[str, bytes] = {}
 
 
-class CacheTarget(NamedTuple):
+class CacheTarget(msgspec.Struct, frozen=True):
     """What the plan asks of a KV cache that is allocated all at once, as llama.cpp's is."""
 
     kv_bytes: int = 0  # a limit, of which it takes what is useful

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.engine.capabilities import Capabilities
@@ -118,7 +120,7 @@ class ContextAllocator:
         sizes = CacheSizes(token_bytes, sum(self._sizes.planned_state), self._model.hidden_size)
         kv_bytes = target.kv_bytes or sizes.bytes_for(DEFAULT_KV_TOKENS)
         context = target.context or sizes.num_blocks(kv_bytes) * BLOCK_TOKENS
-        return target._replace(kv_bytes=kv_bytes, context=whole_blocks(context))
+        return replace(target, kv_bytes=kv_bytes, context=whole_blocks(context))
 
     def _choose(self, target: CacheTarget, free: int) -> CacheLayout:
         """Return the best layout within the plan and `free` bytes. Raises `NoMemory`."""

@@ -117,7 +117,7 @@ class SharedPrefixCache(LlamaKVCache):
 
     def open(self, step: Step) -> None:
         super().open(step)
-        in_place = set()
+        in_place: set[int] = set()
         for new in step.new_requests:
             self._cells.share(new.hits, self.sequence_of(new.request))
             pairs = zip(new.hits, self.block_table(new.request), strict=False)

@@ -1,5 +1,7 @@
 """When a cache that is smaller than it could be grows. A token takes a byte."""
 
+from msgspec.structs import replace
+
 from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import CacheTarget, MemoryReport, StageInfo
 from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
@@ -13,7 +15,7 @@ def test_a_context_that_other_programs_cut_short_grows_once_they_free_memory() -
     target = CacheTarget(kv_bytes=2000, context=2000)
     policy = RebuildPolicy(INFO, target, free_bytes=0)
     assert not policy.is_required(target)
-    assert policy.is_required(target._replace(min_context=2000))
+    assert policy.is_required(replace(target, min_context=2000))
     assert not policy.pays_now(target, MemoryReport(requests=0, free_bytes=50), is_queueing=True)
     assert not policy.pays_now(target, BUSY, is_queueing=False)
     assert policy.pays_now(target, MemoryReport(requests=0, free_bytes=500), is_queueing=False)
@@ -21,7 +23,7 @@ def test_a_context_that_other_programs_cut_short_grows_once_they_free_memory() -
 
 def test_memory_that_another_model_gave_back_is_taken_after_requests_have_queued() -> None:
     lent = CacheTarget(kv_bytes=1000, context=1000)
-    returned = lent._replace(kv_bytes=3000)
+    returned = replace(lent, kv_bytes=3000)
     policy = RebuildPolicy(INFO, lent, free_bytes=0)
     assert not policy.may_grow(lent)
     assert not policy.pays_now(returned, IDLE, is_queueing=False)
