@@ -22,9 +22,15 @@ LAST_MESSAGES = (2000, 700, 30, 300)
 
 
 @contextmanager
-def serving(root: Path, card: SimulatedCard, *options: str) -> Iterator[Daemon]:
+def serving(root: Path, card: SimulatedCard, model: Path) -> Iterator[Daemon]:
     daemon = Daemon(
-        root, "anna", "--executor", "llama.cpp", *options, environment=card.environment()
+        root,
+        "anna",
+        "--executor",
+        "llama.cpp",
+        "--model",
+        str(model),
+        environment=card.environment(),
     )
     try:
         daemon.wait_status(serving_on(1), "the model is served")
@@ -63,7 +69,7 @@ class Conversation:
         computed = sum(event.size for event in events if event.is_prefill)
         cached = usage["prompt_tokens_details"]["cached_tokens"]
         print(f"{usage['prompt_tokens']} tokens: {new_tokens} new, {computed} computed")
-        assert [event for event in events if event.name == "refused"] == []
+        assert [event for event in events if event.name in ("refused", "context")] == []
         assert abs(computed - new_tokens) <= MAX_RECOMPUTED_TOKENS
         assert cached >= self._prompt_tokens - MAX_RECOMPUTED_TOKENS
         self._prompt_tokens = usage["prompt_tokens"]
@@ -72,28 +78,24 @@ class Conversation:
 
 # The shapes have small weights. These cards leave about as much beside them as users' cards do.
 @pytest.mark.parametrize(
-    ("shape", "card_mib", "options"),
+    ("shape", "card_mib"),
     [
-        pytest.param("gemma4-31b", 10_500, (), id="gemma4"),
-        pytest.param("qwen3.6-35b-mtp", 4500, (), id="qwen3.6"),
-        pytest.param("gpt-oss-20b", 7000, (), id="gpt-oss"),
-        pytest.param("deepseek-v4-flash", 5000, (), id="deepseek-v4"),
-        pytest.param("qwen3.6-35b", 4500, ("--context", "8192"), id="short-context"),
+        pytest.param("gemma4-31b", 10_500, id="gemma4"),
+        pytest.param("qwen3.6-35b-mtp", 4500, id="qwen3.6"),
+        pytest.param("gpt-oss-20b", 7000, id="gpt-oss"),
+        pytest.param("deepseek-v4-flash", 5000, id="deepseek-v4"),
+        pytest.param("small-hybrid", 4500, id="small-hybrid"),
     ],
 )
-@pytest.mark.extended("short-context")
+@pytest.mark.extended("small-hybrid")
 def test_a_conversation_grows_to_the_listed_context_and_is_computed_once(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    shape: str,
-    card_mib: int,
-    options: tuple[str, ...],
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shape: str, card_mib: int
 ) -> None:
     skip_without_card()
     monkeypatch.setattr(Daemon, "_hardware", b"")
     card = SimulatedCard(tmp_path / "card", card_mib, computes=False, ms_per_graph=6)
     card.take(300)
-    with serving(tmp_path, card, "--model", str(write_shape(shape, tmp_path)), *options) as daemon:
+    with serving(tmp_path, card, write_shape(shape, tmp_path)) as daemon:
         context = listed_context(daemon, shape)
         card.new_events()  # The load may try sizes that do not fit.
         chat = Conversation(daemon, card)

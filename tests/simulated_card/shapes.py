@@ -131,6 +131,18 @@ def _qwen36_35b(*, mtp: bool) -> ModelShape:
     return ModelShape("qwen35moe", width, vocab_size, settings, layers, output)
 
 
+def _small_hybrid() -> ModelShape:
+    """Eight layers of Qwen3.6-35B, with a small vocabulary and context, for quick tests."""
+    qwen = _qwen36_35b(mtp=False)
+    vocab_size = 20_000
+    return qwen._replace(
+        vocab_size=vocab_size,
+        settings=qwen.settings | {"context_length": 8192},
+        layers=qwen.layers[:8],
+        other_tensors={"output": (qwen.width, vocab_size)},
+    )
+
+
 def _gpt_oss_20b() -> ModelShape:
     width = 2880
     vocab_size = 201_088
@@ -226,6 +238,7 @@ SHAPES = {
     "qwen3.6-35b-mtp": _qwen36_35b(mtp=True),
     "gpt-oss-20b": _gpt_oss_20b(),
     "deepseek-v4-flash": _deepseek_v4_flash(),
+    "small-hybrid": _small_hybrid(),
 }
 
 
