@@ -70,13 +70,16 @@ class ContextAllocator:
         sizes: LayerSizes,
         *,
         compute_bytes: int,
+        spare_bytes: int,
         min_batch: int,
         snapshots: bool,
     ) -> None:
-        """
+        """Prepare for `allocate`. This takes no memory yet.
+
         Args:
             simulated: The same layers as `model`, without weights.
             compute_bytes: The part of the working memory that is for llama.cpp's buffers.
+            spare_bytes: What the plan counts for weights that are not on the device.
             min_batch: The most tokens that must run in one call, such as an image's.
             snapshots: Whether llama.cpp may roll back recurrent state.
         """
@@ -89,7 +92,7 @@ class ContextAllocator:
         self._state_bytes = sum(sizes.state)
         self._has_checkpoints = self._state_bytes > 0 or not sizes.is_paged
         # What plans count for a context beside its `kv_bytes`.
-        self._overhead = compute_bytes + sum(sizes.planned_overhead)
+        self._overhead = compute_bytes + spare_bytes + sum(sizes.planned_overhead)
         self._context_bytes = lru_cache(lambda size: context_bytes(simulated, size, options))
 
     def allocate(self, target: CacheTarget) -> LlamaKVCache:

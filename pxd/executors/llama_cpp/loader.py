@@ -102,12 +102,15 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     compute_bytes = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
     if mtp_head is not None:
         compute_bytes -= mtp_head.compute_bytes
+    # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
+    has_table_on_host = has_own_memory() and spec.start == 0 and not (files.tied and last)
     allocator = ContextAllocator(
         model,
         simulated,
         options._replace(feeds_mtp=mtp_head is not None),
         measured,
         compute_bytes=max(0, compute_bytes),
+        spare_bytes=files.embedding_bytes if has_table_on_host else 0,
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
         snapshots=measured.is_paged and measured.can_snapshot and use_fast_path("state-snapshots"),
     )

@@ -100,7 +100,7 @@ def planned_bytes(path: Path, tokens: int) -> int:
     ],
 )
 @pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three", "deepseek4-two")
+@pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three")
 def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
     request: pytest.FixtureRequest,
     tmp_path: Path,
@@ -180,7 +180,7 @@ def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen35moe", "gemma4", "deepseek4"])
-@pytest.mark.extended("qwen35moe", "deepseek4")
+@pytest.mark.extended("qwen35moe")
 def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
     tmp_path: Path, family: str
 ) -> None:
