@@ -6,13 +6,12 @@ import importlib.util
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from filelock import FileLock
 
-from scripts.install_llama_cpp import Unavailable, cache_of, download_source
+from scripts.install_llama_cpp import Unavailable, cache_of
+from scripts.llama_cpp_source import llama_cpp_source
 
 SOURCE = Path(__file__).with_name("card.cpp")
 CACHE = cache_of("simulated-card", portable=False)
@@ -27,18 +26,8 @@ def installed_libraries() -> Path:
 
 
 def ggml_source() -> Path:
-    """Fetch ggml's pinned source, once. A backend needs headers that no wheel has."""
-    target = CACHE / "ggml"
-    with FileLock(CACHE / "source.lock"), TemporaryDirectory(dir=CACHE) as scratch:
-        if not target.exists():
-            with tarfile.open(download_source(Path(scratch))) as archive:
-                members = (member for member in archive if "/llama.cpp/ggml/" in member.name)
-                # The archive has the pinned hash, so its paths can be trusted.
-                archive.extraction_filter = lambda member, _: member
-                archive.extractall(scratch, members)
-            [extracted] = Path(scratch).glob("*/vendor/llama.cpp/ggml")
-            extracted.rename(target)
-    return target
+    """Return ggml's pinned source. A backend needs headers that no wheel has."""
+    return llama_cpp_source() / "ggml"
 
 
 def compile_backend(output: Path, *arguments: str | Path) -> None:
