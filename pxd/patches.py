@@ -63,6 +63,36 @@ class Patch(NamedTuple):
 _FIND_MODELS = Patch("transformers.utils.import_utils:define_import_structure")
 _CHUNK_SIZE = Patch("huggingface_hub.constants:DOWNLOAD_CHUNK_SIZE")
 _UNSHARED_BLOBS = Patch("huggingface_hub.constants:HF_HUB_DISABLE_SHARED_BLOBS")
+_JINJA_SANDBOX = Patch("transformers.utils.chat_template_utils:ImmutableSandboxedEnvironment")
+
+
+def accept_llama_cpp_templates() -> None:
+    """Templates that are written for llama.cpp append to lists, and pass the result of `map` to
+    `tojson`. transformers refuses both. It also removes a `content` of None, by which DeepSeek's
+    templates recognise a call."""
+    from jinja2 import pass_context
+    from jinja2.filters import sync_do_map
+    from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+    @pass_context
+    def map_to_list(*args: Any, **kwargs: Any) -> list[Any]:
+        return list(sync_do_map(*args, **kwargs))
+
+    class Sandbox(ImmutableSandboxedEnvironment):
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**options)
+            self.filters["map"] = map_to_list
+
+        def getitem(self, obj: Any, argument: Any) -> Any:
+            if argument == "content" and type(obj) is dict and "tool_calls" in obj:
+                return obj.get("content")
+            return super().getitem(obj, argument)
+
+        def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+            changes_list = type(obj) is list and attr in ("append", "pop")
+            return changes_list or super().is_safe_attribute(obj, attr, value)
+
+    _JINJA_SANDBOX.apply(Sandbox)
 
 
 def download_in_chunks_of(size: int) -> None:

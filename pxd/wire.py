@@ -197,6 +197,14 @@ class LinkSpec(msgspec.Struct, frozen=True):
 Preference = Literal["throughput", "latency"]
 
 
+class ToolSupport(msgspec.Struct, frozen=True):
+    """The result of rendering a tool call with a model's chat template, and reading it back."""
+
+    is_refused: bool = False
+    summary: Reason = ""
+    """The syntax of the model's calls, or why it is refused; empty if that was not tested."""
+
+
 class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_defaults=True):
     """How people want a model to be served."""
 

@@ -278,7 +278,8 @@ def main() -> None:
             subprocess.run(command, check=True)
         for repository in (each for entry in chosen for each in entry["repositories"]):
             directory = Path(root, repository["id"])
-            repository["executors"] = [kind for kind in EXECUTORS if (directory / kind).exists()]
+            kinds = () if repository.get("lacks_chat_template") else EXECUTORS
+            repository["executors"] = [kind for kind in kinds if (directory / kind).exists()]
             if given.hub:
                 repository["cost"] = _stored_cost(repository["id"], directory)
     lines = ",\n".join(f"  {json.dumps(entry)}" for entry in entries)

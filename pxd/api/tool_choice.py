@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
@@ -17,12 +18,13 @@ def offered(
     choice: Literal["auto", "none", "required"] | None,
     only: Iterable[str] | None = None,
 ) -> tuple[tuple[Tool, ...], bool]:
-    """The tools that the model may call, `only` these if given, and whether it has to call one.
+    """Return all tools, and whether the model has to call one. If `only` is given, no other tools
+    are allowed.
 
     Raises `InvalidRequest`.
     """
     if choice == "none":
-        return (), False
+        only = ()
     known: dict[str, Tool] = {}
     for tool in tools:
         if known.setdefault(tool.name, tool) != tool:
@@ -33,7 +35,7 @@ def offered(
             raise InvalidRequest(f"tool_choice: no tool is named {name[:256]!r}", "tool_choice")
     if choice == "required" and not names:
         raise InvalidRequest("tool_choice: there is no tool to call", param="tool_choice")
-    chosen = tuple(known[name] for name in names)
+    chosen = tuple(replace(tool, is_allowed=name in names) for name, tool in known.items())
     if len(msgspec.json.encode(chosen)) > MAX_TOOLS_BYTES:
         raise InvalidRequest(
             f"tools: they take more than {MAX_TOOLS_BYTES >> 20} MiB; offer fewer", param="tools"

@@ -15,6 +15,8 @@ import regex
 from pxd.chat.python_calls import PythonReader
 
 Schema = dict[str, Any]
+Elements = list[tuple[str, "str | Elements"]]
+"""The keys and the contents of nested tags."""
 
 _MAX_STEPS = 20_000
 """For one call. What a schema says beyond them is ignored."""
@@ -43,9 +45,14 @@ _TYPES = {
 }
 
 
-def typed_arguments(texts: Mapping[str, str], schema: Schema) -> dict[str, Any]:
-    """Convert each text to a value that `schema` allows for its key; else keep the text."""
-    walk = _Walk(schema)
+def typed_arguments(
+    texts: Mapping[str, str], schema: Schema, *, prefers_text: bool = False
+) -> dict[str, Any]:
+    """Convert each text to a value that `schema` allows for its key; else keep the text.
+
+    With `prefers_text`, a text is also kept wherever a string is allowed.
+    """
+    walk = _Walk(schema, prefers_text=prefers_text)
     best: dict[str, Any] = dict(texts)
     fewest = None
     # In a union of objects, one argument may decide the types of the others.
@@ -59,6 +66,50 @@ def typed_arguments(texts: Mapping[str, str], schema: Schema) -> dict[str, Any]:
         if not faults or walk.steps <= 0:
             break
     return best
+
+
+def typed_elements(elements: Elements, schema: Schema, item_key: str) -> dict[str, Any]:
+    """Like `typed_arguments`, for nested tags. The items of an array have the key `item_key`."""
+    walk = _Walk(schema)
+
+    def convert_object(children: Elements, ways: Sequence[Sequence[Schema]]) -> dict[str, Any]:
+        return {
+            key: convert(child, [{"allOf": walk.of_key(parts, key)} for parts in ways])
+            for key, child in children
+        }
+
+    def convert(content: str | Elements, choices: list[Schema]) -> Any:
+        schemas = [{"anyOf": choices}] if choices else []
+        if isinstance(content, str):
+            value, fits = walk.convert(content, schemas)
+            if fits or content.strip():
+                return value
+            content = []
+        ways = list(walk.alternatives(schemas))
+        arrays = [parts for parts in ways if _allow(parts, [])]
+        objects = [parts for parts in ways if _allow(parts, {})]
+        if arrays and all(key == item_key for key, _ in content):
+            items = [{"allOf": [part.get("items") for part in parts]} for parts in arrays]
+            return [convert(child, items) for _, child in content]
+        return convert_object(content, objects) if content or objects else None
+
+    return convert_object(elements, list(walk.alternatives([schema])))
+
+
+def flat_alternatives(schema: Any, root: Schema) -> Iterator[Schema]:
+    """Yield the ways to satisfy a part of `root`, without references or unions at their top."""
+    for parts in _Walk(root).alternatives([schema]):
+        merged: Schema = {}
+        for part in parts:
+            combined = merged | part
+            if "properties" in merged:
+                combined["properties"] = merged["properties"] | part.get("properties", {})
+            if "required" in merged:
+                combined["required"] = merged["required"] + part.get("required", [])
+            merged = combined
+        for keyword in ("$ref", "allOf", "anyOf", "oneOf"):
+            merged.pop(keyword, None)
+        yield merged
 
 
 def resolve(root: Schema, reference: Any) -> Any:
@@ -77,7 +128,8 @@ def resolve(root: Schema, reference: Any) -> Any:
 
 
 class _Walk:
-    def __init__(self, root: Schema) -> None:
+    def __init__(self, root: Schema, *, prefers_text: bool = False) -> None:
+        self._prefers_text = prefers_text
         self._root = root
         self.steps = _MAX_STEPS
 
@@ -129,6 +181,8 @@ class _Walk:
         """Return the value of `text`, and whether `schemas` allow it."""
         ways = list(self.alternatives(schemas))
         as_text = [parts for parts in ways if _allow(parts, text)]
+        if as_text and self._prefers_text:
+            return text, True
         if any("enum" in part or "const" in part for parts in as_text for part in parts):
             return text, True
         for value in _readings(text.strip(), python=not as_text):

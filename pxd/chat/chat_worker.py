@@ -207,8 +207,7 @@ class TokenizerWorker:
                 _ = self._images
         # Compile the template once for all workers. Each chat will get its own refusal.
         limit_time(CHAT_S)
-        with suppress(ModelError):
-            self.tokenizer.encode_chat([Message("user", "Hello")])
+        _ = self.tokenizer.vocabulary
 
     def work(self, connection: socket.socket) -> None:
         frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)

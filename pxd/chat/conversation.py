@@ -44,6 +44,8 @@ class Tool(msgspec.Struct, frozen=True):
     parameters: dict[str, Any] = {}
     strict: bool = False
     """Whether arguments must fit the schema, whatever the model would write by itself."""
+    is_allowed: bool = True
+    """False if `tool_choice` excludes the tool. It stays in the prompt, which is then cached."""
 
 
 class Constraint(msgspec.Struct, frozen=True):

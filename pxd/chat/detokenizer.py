@@ -10,11 +10,11 @@ from collections.abc import Sequence
 import msgspec
 
 from pxd.chat.reasoning import THINK, ReasoningMarkers, ReasoningParser
-from pxd.chat.tool_formats import PLAIN
+from pxd.chat.tool_formats import GENERIC, ToolCallFormat
 from pxd.models.config import RequestDefaults
 from pxd.models.pooling import EmbeddingConfig
 
-_LAST_TOKENS = 16
+_LAST_TOKENS = 64
 """How many tokens at the end of a prompt can hold the longest reasoning marker."""
 
 
@@ -23,14 +23,14 @@ class Vocabulary(msgspec.Struct, frozen=True):
 
     `drops_space` says that a leading space is not part of the output. `eos` are the ids that end
     it, and `stops` are texts that do so in a chat. `control` are ids that never stand for text,
-    such as those around messages. `tool_format` is a key of `FORMATS`. `embedding` says how texts
-    become vectors. The other fields are the model's defaults for requests that do not set them.
+    such as those around messages. `embedding` says how texts become vectors. The other fields are
+    the model's defaults for requests that do not set them.
     """
 
     pieces: list[bytes | None]
     drops_space: bool = False
     markers: ReasoningMarkers | None = None
-    tool_format: str = PLAIN
+    tool_format: ToolCallFormat = GENERIC
     eos: tuple[int, ...] = ()
     stops: tuple[str, ...] = ()
     control: tuple[int, ...] = ()
@@ -91,7 +91,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     def without_chat(self) -> "Vocabulary":
         """The same for plain text completions, in which every character counts."""
         return msgspec.structs.replace(
-            self, drops_space=False, markers=None, stops=(), tool_format=PLAIN
+            self, drops_space=False, markers=None, stops=(), tool_format=GENERIC
         )
 
 

@@ -4,9 +4,9 @@
 """
 
 import json
-import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -19,10 +19,12 @@ from llguidance import (
     regex_to_lark,
 )
 
+from pxd.chat.call_grammar import CallGrammar, marker_rule
 from pxd.chat.conversation import Constraint, Tool
 from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.lark_rules import LarkRules, escaped, quoted
 from pxd.chat.schemas import PARTS_BY_NAME, for_grammar
-from pxd.chat.tool_formats import FORMATS, PLAIN, CallSyntax
+from pxd.chat.tool_formats import GENERIC, PLACEHOLDER, TAG, first_marker
 from pxd.models.errors import ModelError
 from pxd.wire import MAX_GRAMMAR
 
@@ -32,11 +34,6 @@ LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
 TRIAL_S = 0.5
 """Processor time for a matcher and its first mask, during which a step waits."""
 TOO_COMPLEX = "it is too complex or nested too deeply; simplify it"
-
-_HEAD = """%llguidance {"no_forcing": true}
-TEXT: /(?s:.*)/
-SPACE: /[ \\n]{0,8}/
-"""
 
 _WHITESPACE = r" |\n[ \t]{0,16}"
 """A space, or a new line with its indentation: weak models would write white space for ever."""
@@ -78,22 +75,7 @@ def write_grammar(
     """
     if not vocabulary.eos:
         raise GrammarRefused("this model has no end-of-sequence token")
-    control = {vocabulary.piece(t).decode(errors="replace"): t for t in vocabulary.control}
-    rules, parts, outputs = [_HEAD], [], list[str]()
-    if calls is None or not calls.needed:
-        outputs.append("PROSE" if constraint is None else "@constraint")
-        parts += [] if constraint is None else [_constraint(constraint)]
-    if calls is not None:
-        own, plain = FORMATS[vocabulary.tool_format], FORMATS[PLAIN]
-        # Models that mark where their text begins call something in another part.
-        parted = vocabulary.markers is not None and bool(vocabulary.markers.plain)
-        forms = own.forms if parted else tuple(dict.fromkeys((*own.forms, *plain.forms)))
-        amid_text = "PROSE" in outputs and not parted
-        rules += _calls(calls, forms, control, amid_text=amid_text)
-        parts += [_function(index, each) for index, each in enumerate(calls.functions)]
-        rules.append(_prose(vocabulary, bare=own.bare))
-    rules.append(_start(vocabulary, control, outputs, calls, thinks=thinks))
-    text = json.dumps({"grammars": [{"lark_grammar": "\n".join(rules)}, *parts]}).encode()
+    text = _OutputGrammar(vocabulary, constraint, calls).write(thinks=thinks)
     if len(text) > MAX_GRAMMAR:
         raise GrammarRefused(f"it takes {len(text)} bytes, and {MAX_GRAMMAR} are allowed")
     return text
@@ -151,94 +133,142 @@ def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
     return table_of(msgspec.structs.replace(vocabulary, pieces=pieces))
 
 
-def _prose(vocabulary: Vocabulary, *, bare: bool) -> str:
-    """A rule for text in which nothing can be taken for reasoning or a call without a marker."""
-    begins = [re.escape(vocabulary.markers.begin)] if vocabulary.markers else []
-    if bare:
-        begins.append(r"[\[{]")
-    without = f" & ~/(?s:\\s*({'|'.join(begins)}).*)/" if begins else ""
-    return f"PROSE: /(?s:.*)/{without}"
+class _OutputGrammar:
+    """Puts reasoning, text and calls together. See `write_grammar`."""
 
+    def __init__(
+        self, vocabulary: Vocabulary, constraint: Constraint | None, calls: ToolConstraint | None
+    ) -> None:
+        self._vocabulary = vocabulary
+        self._form = vocabulary.tool_format
+        self._constraint = constraint
+        self._calls = calls or ToolConstraint(())
+        control = {vocabulary.piece(t).decode(errors="replace"): t for t in vocabulary.control}
+        self._rules = LarkRules(control)
+        markers = vocabulary.markers
+        self._text_begin = markers.plain if markers else "".join(self._form.text_begins[:1])
+        self._json_parts: dict[str, Part] = {}
+        self._bodies = dict(map(self._name_and_body, self._calls.functions))
 
-def _calls(
-    calls: ToolConstraint,
-    forms: Sequence[CallSyntax],
-    control: Mapping[str, int],
-    *,
-    amid_text: bool,
-) -> Iterator[str]:
-    """Rules for calls, the first of which may come `amid_text`."""
-    ways = []
-    for index, form in enumerate(forms):
-        begin, end = _exactly(form.begin, control), _exactly(form.end, control)
-        bodies = [
-            _body(form.call, function.name, number, control)
-            for number, function in enumerate(calls.functions)
-        ]
-        yield f"body{index}: {' | '.join(bodies)}"
-        several = "+" if form.several and not calls.one else ""
-        yield f"rest{index}: body{index}{several} {end} SPACE"
-        first = begin
-        if amid_text and begin:
-            yield _up_to(f"first{index}", begin, "PROSE")
-            first = f"first{index}"
-        more = "" if calls.one else f" ({begin} rest{index})*"
-        ways.append(f"{first} rest{index}{more}")
-    yield f"calls: {' | '.join(ways)}"
+    def write(self, *, thinks: bool) -> bytes:
+        rules = self._rules
+        form = self._form
+        markers = self._vocabulary.markers
+        options = [self._content(self._text_begin, form.lead_at_start)]
+        if markers:
+            content = self._content(markers.after, form.lead_after_reasoning)
+            reasoned = f"{rules.up_to(markers.end)} {rules.space()} {content}"
+            options.append(f"{self._at_start(markers.begin)} {reasoned}")
+            if self._constraint is None and not markers.plain:
+                options.append(f"{self._at_start(markers.end)} {rules.space()} {content}")
+            if thinks:
+                options = [reasoned]
+        # The first output token's leading space may not be part of the text.
+        space = '" "? ' if self._vocabulary.drops_space and not thinks else ""
+        rules.lines.append(f"start: {space}{rules.choice(options)}")
+        parts = [{"lark_grammar": "\n".join(rules.lines)}, *self._json_parts.values()]
+        if self._constraint and not self._calls.needed:
+            parts.append(_constraint(self._constraint))
+        return json.dumps({"grammars": parts}).encode()
 
+    def _at_start(self, marker: str) -> str:
+        """A marker at a place where the content could begin as well."""
+        rules = self._rules
+        if not marker:
+            return ""
+        if self._text_begin or self._calls.needed:
+            return f'(" " | "\\n")? {rules.literal(marker)}'
+        # It must be one lexeme, or the greedy lexer would take it for content.
+        return rules.up_to(marker, '""' if self._constraint else r"/[ \n]{0,2}/")
 
-def _body(text: str, name: str, number: int, control: Mapping[str, int]) -> str:
-    values = {
-        "{name}": json.dumps(json.dumps(name, ensure_ascii=False)[1:-1], ensure_ascii=False),
-        "{arguments}": f"@arguments{number}",
-        "{number}": "/[0-9]{1,4}/",
-    }
-    pieces = re.split(f"({'|'.join(values)})", text)
-    return " ".join(values.get(piece) or _exactly(piece, control) for piece in pieces)
+    def _content(self, text_begin: str, lead: str) -> str:
+        """Text after `text_begin`, or calls after `lead`, or both."""
+        rules = self._rules
+        form = self._form
+        options = []
+        if self._bodies:
+            options.append(self._section(lead, self._at_start))
+        begin = self._at_start(text_begin)
+        if self._calls.needed:
+            if text_begin in form.text_begins and form.lead_after_text:
+                # Such a model may write an empty text first.
+                options.append(f"{begin} {self._section(form.lead_after_text, rules.literal)}")
+            return rules.choice(options)
+        end = rules.choice(["", rules.literal(form.text_end)])
+        if self._constraint:
+            return rules.choice([*options, f"{begin} @constraint {end}"])
+        prose = self._prose()
+        options.append(f"{begin} {prose} {end}")
+        if self._bodies and form.trigger:
+            begins = rules.choice(map(self._at_start, (text_begin, *form.text_begins)))
+            calls = self._section(form.lead_after_text, partial(rules.up_to, text=prose))
+            options.append(f"{begins} {calls}")
+        return rules.choice(options)
 
+    def _prose(self) -> str:
+        """Text in which nothing can be taken for reasoning or for a call."""
+        form = self._form
+        markers = self._vocabulary.markers
+        triggers = [GENERIC.trigger, form.trigger]
+        # A model that may not write the first tag of a call would go on with the second.
+        second = first_marker(form.opening.removeprefix(form.trigger))
+        if second.startswith("<"):
+            triggers.append(second)
+        patterns = [f".*{escaped(trigger)}" for trigger in triggers if trigger]
+        if markers:
+            patterns.append(rf"\s*{escaped(markers.begin)}")
+        if not form.trigger:
+            patterns.append(r"\s*[\[{]")
+        return self._rules.terminal(f"TEXT & ~/(?s:({'|'.join(patterns)}).*)/")
 
-def _start(
-    vocabulary: Vocabulary,
-    control: Mapping[str, int],
-    outputs: Sequence[str],
-    calls: ToolConstraint | None,
-    *,
-    thinks: bool,
-) -> str:
-    """The rule for reasoning and content together."""
+    def _section(self, lead: str, up_to: Callable[[str], str]) -> str:
+        """All calls of a message. `up_to` gives an expression that ends with their first marker."""
+        rules = self._rules
+        form = self._form
+        headers = [form.call_begin, *form.other_call_begins]
+        firsts = []
+        for header in headers:
+            opening = (lead + form.section_begin + header).lstrip()
+            marker = first_marker(opening)
+            firsts.append(f"{up_to(marker)} {self._call(opening.removeprefix(marker))}")
+        more = ""
+        if form.is_parallel and not self._calls.one:
+            separator = marker_rule(rules, form.separator.strip())
+            calls = rules.choice(self._call(header.lstrip()) for header in headers)
+            gap = f"{separator} {rules.space()}" if separator else ""
+            more = f"({rules.space()} {gap} {calls})*"
+        end = marker_rule(rules, form.section_end)
+        if end and TAG.search(form.call_end):
+            end = f"({end})?"  # Some templates leave it out after a single call.
+        return rules.rule(f"{rules.choice(firsts)} {more} {end} {rules.space()}")
 
-    def rest(before_text: str, before_calls: str) -> str:
-        ways = [f"{before_text} {output}" for output in outputs]
-        return " | ".join([*ways, f"{before_calls} calls"] if calls else ways)
+    def _call(self, begin: str) -> str:
+        """One call of any function, from the marker `begin` on."""
+        call = begin + "{arguments}" + self._form.call_end
+        # Shared by all functions, so that the parser tracks them only from their names on.
+        shared = PLACEHOLDER.split(call)[0]
+        rests = (
+            marker_rule(self._rules, call.removeprefix(shared), name=name, arguments=body)
+            for name, body in self._bodies.items()
+        )
+        return f"{self._rules.literal(shared)} {self._rules.choice(rests)}"
 
-    # The first output token's leading space may not be part of the text.
-    space = '" "? ' if vocabulary.drops_space else ""
-    if vocabulary.markers is None:
-        return f"start: {space}({rest('', '')})"
-    begin, end, plain, after = (_exactly(marker, control) for marker in vocabulary.markers)
-    # What comes after the reasoning, whether the model goes on with text or with a call.
-    turn = after.removesuffix(plain) if plain else ""
-    rules = f"{_up_to('reasoning', end)}\nreasoned: reasoning SPACE ({rest(after, turn)})\n"
-    if thinks:
-        return f"{rules}start: reasoned"
-    return f"{rules}start: {space}({begin} reasoned | {rest(plain, '')})"
+    def _name_and_body(self, function: Tool) -> tuple[str, str]:
+        """Return the expressions for a function's name, and for the body of its calls."""
+        text = quoted(function.name)[1:-1]
+        # Where a name competes with a marker, as in `to=search` and `to=self`, it is spelled out.
+        name = self._rules.literal(text) if self._text_begin else quoted(text)
+        json_rule = partial(self._json_rule, lenient=not function.strict)
+        grammar = CallGrammar(self._rules, self._form, _parameters(function), json_rule)
+        return name, self._rules.rule(grammar.body(name))
 
-
-def _up_to(name: str, marker: str, text: str = "TEXT") -> str:
-    """A rule for any text and then a marker, which is one text or begins with a control token."""
-    # Text is lazy: it ends where the marker first appears.
-    return f"{name}{'' if marker.startswith('<') else '[lazy]'}: {text} {marker}"
-
-
-def _exactly(text: str, control: Mapping[str, int]) -> str:
-    """Lark's expression for a text that may contain control tokens."""
-    names = "|".join(re.escape(name) for name in control if name in text)
-    pieces = re.split(f"({names})", text) if names else [text]
-    return " ".join(
-        f"<[{control[piece]}]>" if piece in control else json.dumps(piece, ensure_ascii=False)
-        for piece in pieces
-        if piece
-    )
+    def _json_rule(self, schema: dict[str, Any], *, lenient: bool) -> str:
+        schema = schema | {"x-guidance": _json_options(lenient=lenient)}
+        if self._form.sorts_keys:
+            # llguidance enforces the schema's order, so the model would skip earlier keys.
+            schema = json.loads(json.dumps(schema, sort_keys=True))
+        part = {"name": f"json{len(self._json_parts)}", "json_schema": schema}
+        return f"@{self._json_parts.setdefault(json.dumps(schema), part)['name']}"
 
 
 def _constraint(constraint: Constraint) -> Part:
@@ -255,15 +285,19 @@ def _constraint(constraint: Constraint) -> Part:
     return part
 
 
-def _function(index: int, function: Tool) -> Part:
-    name = f"arguments{index}"
+def _parameters(function: Tool) -> dict[str, Any]:
+    """Return the schema of a function's parameters in a form that llguidance accepts."""
     try:
         schema = json.dumps({"type": "object", **function.parameters})
-        return _json(name, schema, lenient=not function.strict)
+        return dict(_json("parameters", schema, lenient=not function.strict)["json_schema"])
     except GrammarRefused as error:
         if not function.strict:
-            return _json(name, '{"type": "object"}', lenient=True)
+            return {"type": "object"}
         raise GrammarRefused(f"the parameters of {function.name}: {error}") from error
+
+
+def _json_options(*, lenient: bool) -> dict[str, Any]:
+    return {"whitespace_pattern": _WHITESPACE, "lenient": lenient, "coerce_one_of": True}
 
 
 def _json(name: str, text: str, *, lenient: bool) -> Part:
@@ -276,7 +310,7 @@ def _json(name: str, text: str, *, lenient: bool) -> Part:
         schema = {}
     if not isinstance(schema, dict):
         raise GrammarRefused("the schema is not an object")
-    options = {"whitespace_pattern": _WHITESPACE, "lenient": lenient, "coerce_one_of": True}
+    options = _json_options(lenient=lenient)
     part = {"name": name, "json_schema": {**schema, "x-guidance": options}}
     if wrong := _error_in(part):
         raise GrammarRefused(f"{_error_path(schema, wrong)}{wrong}")

@@ -8,12 +8,14 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, Tool, ToolCall
 from pxd.chat.image_marks import MARK, number_of
+from pxd.chat.tool_formats import ToolCallFormat
 
 Chat = Sequence[Message]
 
@@ -23,10 +25,9 @@ _OFFER = """You may call functions to help with what the user asks. These are th
 <tools>
 {tools}
 </tools>
-To call a function, answer with a JSON object of its name and arguments, like this:
-<tool_call>
-{{"name": "function-name", "arguments": {{"argument-name": "value"}}}}
-</tool_call>"""
+To call a function, answer with {notation}its name and arguments, like this:
+{example}"""
+_EXAMPLE = ToolCall("call00001", "function-name", '{"argument-name": "value"}')
 
 
 _QUOTED_ARGUMENTS = 200
@@ -56,7 +57,7 @@ def canonical(chat: Chat) -> list[Message]:
 
 
 def _respelled(call: ToolCall) -> ToolCall:
-    """The call with its arguments as `pxd.chat.tool_formats` writes them, if they are JSON."""
+    """The call with its arguments as `pxd.chat.call_reader` writes them, if they are JSON."""
     with suppress(ValueError):
         value = json.loads(call.arguments or "{}")
         text = json.dumps(value, ensure_ascii=False, allow_nan=False)
@@ -136,10 +137,32 @@ def as_function(tool: Tool) -> dict[str, object]:
     return {"type": "function", "function": function}
 
 
-def with_tools(chat: Chat, tools: Sequence[Tool]) -> list[Message]:
+def with_plain_schema(tool: Tool) -> Tool:
+    """Rewrite a tool for templates that expect each type, description and default to be a text."""
+    return replace(tool, parameters=_plain_schema({"type": "object", **tool.parameters}))
+
+
+def _plain_schema(schema: Any) -> dict[str, Any]:
+    plain: dict[str, Any] = {"type": "any", "description": ""} | (
+        schema if isinstance(schema, dict) else {}
+    )
+    if isinstance(plain["type"], list):
+        plain["type"] = " | ".join(map(str, plain["type"]))
+    if not isinstance(plain.get("default", ""), str):
+        plain["default"] = json.dumps(plain["default"], ensure_ascii=False)
+    if plain["type"] == "array":
+        plain["items"] = _plain_schema(plain.get("items"))
+    if isinstance(properties := plain.get("properties"), dict):
+        plain["properties"] = {key: _plain_schema(part) for key, part in properties.items()}
+    return plain
+
+
+def with_tools(chat: Chat, tools: Sequence[Tool], form: ToolCallFormat) -> list[Message]:
     """Have the system message say which tools there are, and how to call them."""
     listed = "\n".join(msgspec.json.encode(as_function(tool)).decode() for tool in tools)
-    offer = Message("system", _OFFER.format(tools=listed))
+    notation = "a JSON object of " if form.notation == "object" else ""
+    text = _OFFER.format(tools=listed, notation=notation, example=form.write([_EXAMPLE]))
+    offer = Message("system", text)
     return [*chat[:1], offer, *chat[1:]] if chat[0].role in SYSTEM else [offer, *chat]
 
 
@@ -171,22 +194,25 @@ def _behind_call(chat: Chat, name: str) -> int:
     return len(chat)
 
 
-def calls_as_text(chat: Chat) -> list[Message]:
-    """Write calls and their results as text, as `with_tools` asks for it."""
+def calls_as_text(chat: Chat, form: ToolCallFormat) -> list[Message]:
+    """Write calls into the text of their messages."""
     as_text = []
     for message in chat:
-        if message.role == "tool":
-            message = Message("user", f"<tool_response>\n{message.content}\n</tool_response>")
-        elif message.calls:
-            texts = filter(None, (message.content, *map(_call_text, message.calls)))
+        if message.calls:
+            texts = filter(None, (message.content, form.write(message.calls)))
             message = Message(message.role, "\n".join(texts), message.reasoning)
         as_text.append(message)
     return as_text
 
 
-def _call_text(call: ToolCall) -> str:
-    name = msgspec.json.encode(call.name).decode()
-    return f'<tool_call>\n{{"name": {name}, "arguments": {call.arguments}}}\n</tool_call>'
+def results_by_user(chat: Chat) -> list[Message]:
+    """Have the user report the results of calls."""
+    return [
+        Message("user", f"<tool_response>\n{message.content}\n</tool_response>")
+        if message.role == "tool"
+        else message
+        for message in chat
+    ]
 
 
 def taking_turns(chat: Chat, *, system: bool) -> list[Message]:

@@ -44,14 +44,8 @@ KNOWN = (
     ReasoningMarkers("<|START_THINKING|>", "<|END_THINKING|>", after="<|START_RESPONSE|>"),
     # Mistral.
     ReasoningMarkers("[THINK]", "[/THINK]"),
-    # Kimi K3.
-    ReasoningMarkers(
-        "<|open|>think<|sep|>",
-        "<|close|>think<|sep|>",
-        "<|open|>response<|sep|>",
-        "<|open|>response<|sep|>",
-    ),
 )
+"""For templates that print no reasoning, from which `learn_format` could learn the markers."""
 _SPELLED = (
     *(markers for markers in KNOWN if not markers.after),
     # EXAONE Deep and Kimi-VL.
@@ -117,7 +111,7 @@ class ReasoningParser:
         if self.is_reasoning:
             begin, end = self.call
             called = len(rest)
-            if end and rest.rstrip().endswith(end):
+            if end and begin in rest and rest.rstrip().endswith(end):
                 called = rest.find(begin)
             reasoning = rest[:called].rstrip()
             return reasoning if self._thinks else reasoning.lstrip(), rest[called:]
@@ -128,13 +122,16 @@ class ReasoningParser:
         return taken
 
     def _find_start(self) -> None:
-        begin, _, plain, _ = self._markers
+        begin, end, plain, _ = self._markers
         text = self._held.lstrip()
         if text.startswith(begin):
             self._held, self._at = text[len(begin) :], "reasoning"
         elif plain and text.startswith(plain):
             self._held, self._at = text[len(plain) :], "gap"
-        elif not begin.startswith(text) and not plain.startswith(text):
+        elif text.startswith(end):
+            # Some models skip their reasoning this way.
+            self._held, self._at = text[len(end) :], "gap"
+        elif not any(marker.startswith(text) for marker in (begin, end, plain)):
             self._at = "reasoning" if self._begun else "content"
 
     def _take_reasoning(self) -> str:

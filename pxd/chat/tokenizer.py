@@ -32,7 +32,7 @@ from pxd.chat.templates import (
 )
 from pxd.chat.token_pieces import decode_each, pieces_of
 from pxd.chat.tokenizer_settings import safe_options
-from pxd.chat.tool_calls import format_of
+from pxd.chat.tool_formats import GENERIC
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
@@ -40,7 +40,7 @@ from pxd.models.infill_templates import infill_template
 from pxd.models.manifest import TOKENIZERS
 from pxd.models.pooling import read_embedding
 from pxd.models.template_files import DEFAULT, read_templates
-from pxd.patches import index_transformers
+from pxd.patches import accept_llama_cpp_templates, index_transformers
 from pxd.weights.safetensors import check_pointer
 from pxd.wire import ImageSpan
 
@@ -116,29 +116,43 @@ class ChatTokenizer:
         pieces = pieces_of(tokenizer)
         added = tokenizer.added_tokens_decoder
         [first] = decode_each(tokenizer, [[_spaced(pieces)]])
-        self.vocabulary = Vocabulary(
+        self.base_vocabulary = Vocabulary(
             pieces,
             self._is_plain or not first.startswith(" "),
             markers_of(tokenizer),
-            format_of(tokenizer),
+            GENERIC,
             eos,
             PLAIN_STOPS if self._is_plain else (),
             tuple(token for token, each in added.items() if each.special),
             *more,
         )
-        end = (self.vocabulary.markers or THINK).end
-        self.vocabulary = msgspec.structs.replace(
-            self.vocabulary,
+        self.base_vocabulary = msgspec.structs.replace(
+            self.base_vocabulary,
             knows_effort=render is None and "reasoning_effort" in str(tokenizer.chat_template),
-            end_of_reasoning=tuple(self._encode(f"\n{end}", MAX_TOKENS)),
             wrap_up=tuple(self._encode(WRAP_UP, MAX_TOKENS)),
         )
         if self._is_plain and not self._modelfile.has_template:
-            self.vocabulary = msgspec.structs.replace(self.vocabulary, has_chat_template=False)
-        self._infill = InfillEncoder(tokenizer, infill, self.vocabulary.piece) if infill else None
+            self.base_vocabulary = msgspec.structs.replace(
+                self.base_vocabulary, has_chat_template=False
+            )
+        self._infill = (
+            InfillEncoder(tokenizer, infill, self.base_vocabulary.piece) if infill else None
+        )
         if self._infill:
             ends = tuple(dict.fromkeys((*eos, *self._infill.ends)))
-            self.vocabulary = msgspec.structs.replace(self.vocabulary, infill_eos=ends)
+            self.base_vocabulary = msgspec.structs.replace(self.base_vocabulary, infill_eos=ends)
+
+    @cached_property
+    def vocabulary(self) -> Vocabulary:
+        """`base_vocabulary` with the formats of reasoning and calls. This runs the template."""
+        template = self._template
+        end = (template.markers or THINK).end
+        return msgspec.structs.replace(
+            self.base_vocabulary,
+            markers=template.markers,
+            tool_format=template.tool_format,
+            end_of_reasoning=tuple(self._encode(f"\n{end}", MAX_TOKENS)),
+        )
 
     @classmethod
     def load(cls, path: Path, *, run_code: bool = False) -> "ChatTokenizer":
@@ -167,7 +181,7 @@ class ChatTokenizer:
             infill=infill,
             image_template="" if for_images == templates else for_images.get(DEFAULT, ""),
         )
-        if not ours.vocabulary.has_chat_template and not embedding.encoder:
+        if not ours.base_vocabulary.has_chat_template and not embedding.encoder:
             log.warning(
                 "%s has no chat template: chats are written as plain dialogues; if it is a chat "
                 "model, put its chat_template.jinja beside config.json",
@@ -177,13 +191,13 @@ class ChatTokenizer:
 
     def probes(self) -> ProbePrompts:
         """Prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
-        if self.vocabulary.embedding.encoder:
+        if self.base_vocabulary.embedding.encoder:
             return ProbePrompts((), ())
         return probes_of(self._tokenizer, self._encode_chat)
 
     def encode_input(self, text: str | TextPair, max_tokens: int, *, truncate: bool) -> InputTokens:
         """Token ids of a text to embed, or of a pair to rerank. Raises `ModelError`."""
-        lowercase = self.vocabulary.embedding.lowercases
+        lowercase = self.base_vocabulary.embedding.lowercases
         found = encode_input(
             self._tokenizer, text, max_tokens, truncate=truncate, lowercase=lowercase
         )
@@ -340,7 +354,7 @@ class ChatTokenizer:
     @cached_property
     def _template(self) -> ChatTemplate:
         if self._render is not None:
-            return ChatTemplate(self._render)
+            return self._learn(self._render, "")
         return self._jinja(None)
 
     @cached_property
@@ -350,8 +364,20 @@ class ChatTokenizer:
     def _jinja(self, source: str | None) -> ChatTemplate:
         """None is the tokenizer's own."""
         render = partial(self._tokenizer.apply_chat_template, tokenize=False, chat_template=source)
-        names_developers = "developer" in str(source or self._tokenizer.chat_template)
-        return ChatTemplate(render, names_developers=names_developers)
+        accept_llama_cpp_templates()
+        text = source or self._tokenizer.chat_template
+        return self._learn(render, "".join(text.values()) if isinstance(text, dict) else text)
+
+    def _learn(self, render: Render, source: str) -> ChatTemplate:
+        base = self.base_vocabulary
+        eos = [base.piece(token).decode(errors="replace") for token in base.eos]
+        return ChatTemplate(
+            render,
+            source,
+            eos=list(filter(None, [*eos, self._tokenizer.eos_token])),
+            added_tokens={token.content for token in self._tokenizer.added_tokens_decoder.values()},
+            markers=base.markers,
+        )
 
     def _check_options(self, options: Mapping[str, Any]) -> None:
         # These include `chat_template`: clients must not choose which template runs here.

@@ -2,22 +2,23 @@
 
 import secrets
 from collections.abc import Sequence
-from typing import Any
+from functools import lru_cache
+from typing import Literal
 
 import msgspec
 import regex
 
-from pxd.chat.conversation import Tool
+from pxd.chat.call_reader import any_of, reader_for
+from pxd.chat.conversation import Tool, ToolCall
 from pxd.chat.python_calls import Unfinished
-from pxd.chat.tool_formats import FORMATS, NEVER, PLAIN
+from pxd.chat.tool_formats import GENERIC, TAG, ToolCallFormat
 
 MAX_CALL_LENGTH = 1 << 20
 MAX_EOS_TOKENS = 64
 """A longer call is text, and so is one with more end markers in its arguments."""
 
-_MAX_MARKER_LENGTH = 256
-_MARKER = regex.compile(r"[<\[]| (?=t|$)|(?<=\n)t")
-"""How every marker begins."""
+_LOOKBACK = 1024
+"""How many characters a marker may have, with the names and the white space in it."""
 _ID_CHARACTERS = 9
 """Mistral's templates refuse ids of any other length."""
 
@@ -31,11 +32,27 @@ class CallDelta(msgspec.Struct, frozen=True):
     name: str = ""
 
 
-def format_of(tokenizer: Any) -> str:
-    """The key in `FORMATS` of the format that a transformers tokenizer's model writes."""
-    template, vocabulary = str(tokenizer.chat_template or ""), tokenizer.get_vocab()
-    keys = [key for key in FORMATS if key in template]
-    return next(iter(keys or [key for key in FORMATS if key in vocabulary]), PLAIN)
+_Position = Literal["start", "text", "after call"]
+
+
+@lru_cache(maxsize=256)
+def _markers(form: ToolCallFormat, position: _Position, *, has_tools: bool) -> regex.Pattern[str]:
+    """Compile a pattern for all markers that can come next. Its groups say which kind matched."""
+    reader = reader_for(form)
+    openings = list(reader.openings)
+    markup = list(reader.markup)
+    if position == "start":
+        openings += [rf"\A\s*+{pattern}" for pattern in reader.first_openings]
+    if position == "after call":
+        openings.append(rf"\A\s*+{reader.next_opening}")
+        markup += [rf"\A\s*+{pattern}" for pattern in reader.markup_after_call]
+    if position != "text":
+        markup += [rf"\A\s*+{pattern}" for pattern in reader.first_markup]
+    if not has_tools:
+        return regex.compile(f"(?P<markup>{any_of(markup)})")
+    generic = reader_for(GENERIC).openings[0]
+    markup.append(reader.empty_section)
+    return regex.compile(f"{any_of(openings)}|(?P<generic>{generic})|(?P<markup>{any_of(markup)})")
 
 
 class ToolCallParser:
@@ -45,19 +62,18 @@ class ToolCallParser:
     offered count, as in vLLM: an agent then tells its model, while text would end its work.
     """
 
-    def __init__(self, format: str, tools: Sequence[Tool]) -> None:
-        """`format` is a key of `FORMATS`; the plain one is always understood, too. Without `tools`,
-        calls stay text."""
-        self._own = self._format = FORMATS.get(format, FORMATS[PLAIN])
+    def __init__(self, form: ToolCallFormat, tools: Sequence[Tool]) -> None:
+        """The generic format is understood beside `form`. Without `tools`, calls stay text."""
+        self._form = form
         self._schemas = {tool.name: tool.parameters for tool in tools}
-        self._calls_begin(self._own.begin, FORMATS[PLAIN].begin) if tools else self._calls_begin()
-        self._bare = bool(tools) and self._own.bare
+        self._position: _Position = "start"
         self._held = ""
-        self._calling = self._cut = False
-        self._searched = self._ends = self._calls = 0
-
-    def _calls_begin(self, own: str = NEVER, plain: str = NEVER) -> None:
-        self._begin = regex.compile(f"(?P<own>{own})|(?P<plain>{plain})|{self._own.drop}")
+        self._cut = False
+        self._num_calls = 0
+        # The call in progress: its opening in the held text, and the search for its end.
+        self._opening: regex.Match[str] | None = None
+        self._searched = 0
+        self._num_ends = 0
 
     def add(self, text: str) -> tuple[str, tuple[CallDelta, ...]]:
         self._held += text
@@ -70,77 +86,103 @@ class ToolCallParser:
         """
         self._cut = cut
         content, calls = self._divide(final=True)
-        return content if content.strip() or not self._calls else "", calls
+        return content if content.strip() or not self._num_calls else "", calls
 
     def _divide(self, *, final: bool) -> tuple[str, tuple[CallDelta, ...]]:
-        content, calls = "", list[CallDelta]()
+        content = ""
+        calls: list[CallDelta] = []
         while True:
-            if not self._calling:
+            if self._opening is None:
                 content += self._take_text(final=final)
-            if not self._calling:
+            taken = self._take_call(self._opening, final=final) if self._opening else None
+            if taken is None:
                 return content, tuple(calls)
-            found = regex.compile(self._format.end).search(self._held, self._searched)
-            too_long = len(self._held) > MAX_CALL_LENGTH or self._ends == MAX_EOS_TOKENS
-            if found is None and not final and not too_long:
-                self._searched = max(self._searched, len(self._held) - _MAX_MARKER_LENGTH)
-                return content, tuple(calls)
-            end = found.end() if found else len(self._held)
-            read, rest, unfinished = self._read(self._held[:end])
-            if found and unfinished and not too_long:
-                self._searched, self._ends = end, self._ends + 1
-                continue
-            if too_long:
-                # What follows may still belong to an argument.
-                self._calls_begin()
-            calls += read
-            self._calls += len(read)
-            content += "" if found is None and self._cut and self._calls else rest
-            self._held = self._held[end:]
-            self._calling, self._searched, self._ends = False, 0, 0
+            self._opening = None
+            content += taken[0]
+            calls += taken[1]
 
     def _take_text(self, *, final: bool) -> str:
         """Take what comes before a call, without what may belong to one."""
-        if self._bare and not final and not self._held.strip():
-            return ""
-        if self._bare and (begun := self._held.lstrip()):
-            self._bare = False
-            self._calling = begun[0] in "[{"
-            if self._calling:
-                self._format = self._own
-                return ""
         content = ""
-        while found := self._begin.search(self._held):
-            before = self._held[: found.start()].rstrip("\n")
+        is_cut_off = self._cut and self._num_calls > 0
+        if is_cut_off:
+            self._held = self._held.removesuffix("\N{REPLACEMENT CHARACTER}")
+        takes_all = final and not is_cut_off
+        while True:
+            markers = _markers(self._form, self._position, has_tools=bool(self._schemas))
+            undecided = self._first_undecided(markers)
+            match = markers.search(self._held)
+            if match is None or (match.start() >= undecided and not takes_all):
+                break
+            before = self._held[: match.start()].rstrip("\n")
             content += before
-            if found.lastgroup is not None:
-                self._format = FORMATS[PLAIN] if found["plain"] else self._own
-                self._calling, self._held = True, self._held[len(before) :]
+            if match["markup"] is None:
+                self._take(len(before))
+                self._opening = markers.match(self._held, match.start() - len(before))
+                self._searched = match.end() - len(before)
+                self._num_ends = 0
                 return content
-            self._held = self._held[found.end() :]
-        everything = final and not (self._cut and self._calls)
-        certain = self._held if everything else self._held[: self._first_open()].rstrip("\n")
-        self._held = self._held[len(certain) :]
-        return content + certain
+            self._take(match.end())
+        if takes_all:
+            return content + self._take(len(self._held))
+        return content + self._take(len(self._held[:undecided].rstrip("\n")))
 
-    def _first_open(self) -> int:
-        """Where the first possible beginning of an unfinished marker is."""
-        # A search for partial matches everywhere would take a hundred times as long.
-        for found in _MARKER.finditer(self._held, max(0, len(self._held) - _MAX_MARKER_LENGTH)):
-            if self._begin.match(self._held, found.start(), partial=True):
-                return int(found.start())
+    def _take(self, length: int) -> str:
+        taken = self._held[:length]
+        self._held = self._held[length:]
+        if taken:
+            self._position = "text"
+        return taken
+
+    def _first_undecided(self, markers: regex.Pattern[str]) -> int:
+        """Return where the first marker begins that further text could complete or extend."""
+        for start in range(max(0, len(self._held) - _LOOKBACK), len(self._held)):
+            if markers.fullmatch(self._held, start, partial=True):
+                return start
         return len(self._held)
 
-    def _read(self, text: str) -> tuple[list[CallDelta], str, bool]:
-        """Return the calls, the text after them, and whether that ends within an argument."""
-        calls, end, unfinished = list[CallDelta](), 0, False
-        try:
-            for call, offset in self._format.read(text, self._schemas):
-                end = offset
-                id = call.id or secrets.token_hex(_ID_CHARACTERS)[:_ID_CHARACTERS]
-                index = self._calls + len(calls)
-                calls.append(CallDelta(index, call.arguments, id, call.name))
-        except (RecursionError, ValueError) as error:
-            unfinished = isinstance(error, Unfinished)
-        rest = text[end:]
-        markers = rf"(?:{self._format.begin})?\s*+(?:{self._format.end})?"
-        return calls, "" if regex.fullmatch(markers, rest.strip()) else rest, unfinished
+    def _take_call(
+        self, opening: regex.Match[str], *, final: bool
+    ) -> tuple[str, list[CallDelta]] | None:
+        """Take the call in progress, as text if it is broken. None means that it goes on."""
+        if opening.groupdict().get("self_closing"):
+            return self._accept([ToolCall("", opening["name"], "{}")], opening, opening.end())
+        reader = reader_for(GENERIC if opening["generic"] else self._form)
+        while True:
+            closing = reader.end.search(self._held, self._searched) if reader.end else None
+            too_long = len(self._held) > MAX_CALL_LENGTH or self._num_ends == MAX_EOS_TOKENS
+            if too_long:
+                # What follows may still belong to an argument.
+                self._schemas = {}
+                return self._take(len(self._held)), []
+            if closing is None and not final:
+                self._searched = max(self._searched, len(self._held) - _LOOKBACK)
+                return None
+            end = closing.end() if closing else len(self._held)
+            try:
+                calls, end = reader.read(self._held[:end], opening, self._schemas)
+            except (RecursionError, ValueError) as error:
+                if closing and isinstance(error, Unfinished):
+                    self._searched = end
+                    self._num_ends += 1
+                    continue
+                text = self._take(end)
+                is_cut_off = closing is None and self._cut and self._num_calls
+                return "" if is_cut_off else text, []
+            return self._accept(calls, opening, end)
+
+    def _accept(
+        self, calls: Sequence[ToolCall], opening: regex.Match[str], end: int
+    ) -> tuple[str, list[CallDelta]]:
+        is_marked = self._position == "after call" or "<" in opening[0] or TAG.search(opening[0])
+        text = self._take(end)
+        if not is_marked and any(call.name not in self._schemas for call in calls):
+            # Only the name tells such a call from an answer in JSON.
+            return text, []
+        self._position = "after call"
+        deltas = []
+        for call in calls:
+            call_id = call.id or secrets.token_hex(_ID_CHARACTERS)[:_ID_CHARACTERS]
+            deltas.append(CallDelta(self._num_calls, call.arguments, call_id, call.name))
+            self._num_calls += 1
+        return "", deltas

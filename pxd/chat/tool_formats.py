@@ -1,418 +1,216 @@
-# ruff: noqa: RUF001 - DeepSeek writes markers with such characters
-"""Reads tool calls in the format of each family of models.
+"""Describes how a model writes tool calls, and writes calls that way.
 
-mlx-lm has parsers for most families, too. For some texts their time grows with the square of the
-length: 4 s for 16 KiB, hours for 1 MiB, in which the daemon would stand still. Here it grows with
-the length.
+`learn_format` derives the description from the chat template. `call_reader` makes a parser of it,
+and `call_grammar` a grammar.
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+import re
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
 
-import regex
+import msgspec
 
-from pxd.chat.argument_types import typed_arguments
 from pxd.chat.conversation import ToolCall
-from pxd.chat.python_calls import PythonReader, Unfinished
 
-Schemas = Mapping[str, dict[str, Any]]
-"""The JSON schema of each tool's parameters."""
+MAX_MARKER_LENGTH = 256
 
-Read = Callable[[str, Schemas], Iterator[tuple[ToolCall, int]]]
-"""Yields each call, its id empty if the model writes none, and where it ends. Raises `ValueError`
-at a text that is not a call."""
+Marker = Annotated[str, msgspec.Meta(max_length=MAX_MARKER_LENGTH)]
+"""Literal text, except for what `PLACEHOLDER` matches."""
+
+PLACEHOLDER = re.compile(r"(\{(?:name|id|number|key|type|arguments)\})")
+TAG = re.compile(r"<[^<>\s={}]+>|\[[A-Z_/][A-Z_/ ]+\]")
+"""What special tokens look like."""
+TAG_GROUP = re.compile(rf"(?:{TAG.pattern})(?:\w+(?:{TAG.pattern}))?")
+"""A tag, or two that act as one, such as `<|close|>think<|sep|>`."""
 
 
-NEVER = "(?!)"
-"""Matches nothing."""
+class ArgumentTags(msgspec.Struct, frozen=True):
+    """The markers around each argument, if its value is plain text."""
+
+    begin: Marker = ""
+    end: Marker = ""
+    separator: Marker = ""
+    type_names: tuple[tuple[str, Marker], ...] = ()
+    """What `{type}` stands for, by JSON type."""
+    item_key: Marker = ""
+    """The key of an array's items, if arrays and objects are nested tags instead of JSON."""
+    has_cdata: bool = False
+
+    def begin_for(self, json_type: str) -> str:
+        return self.begin.replace("{type}", dict(self.type_names).get(json_type, json_type))
 
 
-class CallSyntax(NamedTuple):
-    """What constrained output writes for calls: `begin`, `call` and `end`.
+class ToolCallFormat(msgspec.Struct, frozen=True):
+    """The markers in an assistant's message, apart from those of its reasoning.
 
-    In `call`, {name} is the function's name, {arguments} are JSON, and {number} is any number.
-    `several` calls may stand between `begin` and `end`.
+    Two calls are written as a lead, and then:
+
+        section_begin call_begin BODY call_end separator call_begin BODY call_end section_end
+
+    The `notation` says what a BODY is:
+
+        object   {"name": "f", "arguments": {"key": "value"}}, as `envelope` shows it
+        json     {"key": "value"}
+        quoted   {key:<q>value<q>}, where <q> is `quote`
+        python   f(key="value")
+        tags     <parameter=key>value</parameter>, as `tags` shows it
     """
 
-    begin: str
-    call: str
-    end: str = ""
-    several: bool = False
+    notation: Literal["object", "json", "quoted", "python", "tags"] = "object"
+    section_begin: Marker = ""
+    call_begin: Marker = ""
+    call_end: Marker = ""
+    separator: Marker = ""
+    section_end: Marker = ""
+    envelope: Marker = '{"name": "{name}", "arguments": {arguments}}'
+    quote: Marker = ""
+    tags: ArgumentTags = ArgumentTags()
+    other_call_begins: Annotated[tuple[Marker, ...], msgspec.Meta(max_length=1)] = ()
+    """What the template prints for `call_begin`, if the model prefers something else."""
+    sorts_keys: bool = False
+    is_parallel: bool = True
+    """Whether a message can have several calls."""
+    lead_at_start: Marker = ""
+    lead_after_text: Marker = ""
+    lead_after_reasoning: Marker = ""
+    text_begins: Annotated[tuple[Marker, ...], msgspec.Meta(max_length=4)] = ()
+    text_end: Marker = ""
+    """Some models enclose their text in markers, too."""
+    origin: Literal["template", "assumed", "generic"] = "template"
+    """A format is assumed, or generic, if the chat template prints no calls."""
+    refusal: str = ""
+    """Why the model cannot be given tools; empty if it can."""
+
+    @property
+    def opening(self) -> str:
+        """The text before the body of the first call."""
+        return self.section_begin + self.call_begin
+
+    @property
+    def trigger(self) -> str:
+        """The marker that begins calls after a text; empty if calls can only begin the output."""
+        marker = first_marker(self.lead_after_text + self.opening)
+        return "" if marker == "[" else marker
+
+    @property
+    def outer_markers(self) -> tuple[str, str]:
+        """The texts with which calls begin and end; both are empty unless both exist."""
+        begin = first_marker(self.opening)
+        closing = TAG_GROUP.findall(self.call_end + self.section_end)
+        return (begin, closing[-1]) if "<" in begin and closing else ("", "")
+
+    def describe(self) -> str:
+        """Say in one line which syntax the model's calls have, and why."""
+        if self.refusal:
+            return f"not supported: {self.refusal}"
+        example = self.write([ToolCall("ID", "NAME", '{"KEY": "VALUE"}')]).replace("\n", "")
+        if self.origin == "template":
+            return f"as in its chat template: {example}"
+        return f"{self.origin} syntax, as its chat template prints no calls: {example}"
+
+    def write(self, calls: Sequence[ToolCall]) -> str:
+        """Write calls for a prompt, where the chat template does not."""
+        texts = [self._write_call(call, number) for number, call in enumerate(calls)]
+        return (self.section_begin + self.separator.join(texts) + self.section_end).strip()
+
+    def _write_call(self, call: ToolCall, number: int) -> str:
+        bodies = {"object": self.envelope, "python": "{name}({arguments})"}
+        text = self.call_begin + bodies.get(self.notation, "{arguments}") + self.call_end
+        values = {
+            "{name}": call.name,
+            "{id}": call.id,
+            "{number}": str(number),
+            "{arguments}": self._write_arguments(call.arguments),
+        }
+        return PLACEHOLDER.sub(lambda match: values.get(match[0], ""), text)
+
+    def _write_arguments(self, text: str) -> str:
+        try:
+            arguments = json.loads(text)
+        except ValueError:
+            return text  # The model is to see what it wrote.
+        if self.notation in ("object", "json") or not isinstance(arguments, dict):
+            return text
+        if self.notation == "quoted":
+            return self.write_value(arguments)
+        if self.notation == "python":
+            return ", ".join(f"{key}={self.write_value(value)}" for key, value in arguments.items())
+        return self.tags.separator.join(
+            self.tags.begin_for(json_type_of(value)).replace("{key}", key)
+            + self.write_value(value)
+            + self.tags.end.replace("{key}", key)
+            for key, value in arguments.items()
+        )
+
+    def write_value(self, value: Any) -> str:
+        """Write the value of one argument."""
+        if isinstance(value, str) and self.notation in ("quoted", "tags"):
+            return self.quote + value + self.quote
+        if self.notation == "quoted" and isinstance(value, list):
+            return "[" + ",".join(map(self.write_value, value)) + "]"
+        if self.notation == "quoted" and isinstance(value, dict):
+            members = (f"{key}:{self.write_value(member)}" for key, member in value.items())
+            return "{" + ",".join(members) + "}"
+        return json.dumps(value, ensure_ascii=False)
 
 
-class ToolCallFormat(NamedTuple):
-    """How a family writes calls. `begin`, `end` and `drop` are regular expressions.
-
-    Calls lie between `begin` and `end`, or the end of the output; `read` gets both, too. `drop`
-    matches markers that are neither text nor calls. `bare` calls may begin the output without a
-    marker. Grammars allow all of `forms`, so that the model chooses the one that it knows.
-    """
-
-    begin: str
-    end: str
-    read: Read
-    forms: tuple[CallSyntax, ...] = ()
-    drop: str = NEVER
-    bare: bool = False
+JSON_TYPES: dict[str, type] = {
+    "string": str,
+    "integer": int,
+    "number": float,
+    "boolean": bool,
+    "array": list,
+    "object": dict,
+    "null": type(None),
+}
 
 
-def _refuse(constant: str) -> Any:
-    raise ValueError(f"{constant} is not JSON")
+def json_type_of(value: Any) -> str:
+    return next(name for name, python_type in JSON_TYPES.items() if type(value) is python_type)
 
 
-_JSON = json.JSONDecoder(strict=False, parse_constant=_refuse)
+def first_marker(text: str) -> str:
+    """Return the start of `text`, up to its first placeholder or the end of its first tag."""
+    literal = PLACEHOLDER.split(text.strip())[0]
+    tag = TAG_GROUP.search(literal)
+    return literal[: tag.end()] if tag else literal
 
 
-def _decode(text: str, begin: int = 0) -> tuple[Any, int]:
-    try:
-        return _JSON.raw_decode(text, begin)
-    except json.JSONDecodeError as error:
-        if error.msg.startswith("Unterminated string"):
-            raise Unfinished from error
-        raise
-
-
-def _call(name: Any, arguments: Any, id: Any = None) -> ToolCall:
-    if isinstance(arguments, str):
-        arguments, _ = _decode(arguments)
-    if not isinstance(name, str) or not name.isprintable() or not isinstance(arguments, dict):
-        raise ValueError("not a call")
-    text = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
-    # Raises for half a character, which cannot be sent.
-    text.encode()
-    return ToolCall(id if isinstance(id, str) and id.isprintable() else "", name, text)
-
-
-def _read_json(head: str, tail: str = "") -> Read:
-    """Reads JSON between `head` and `tail`: the arguments if `head` has a group `name`, else an
-    object with name and arguments, or a list of such objects."""
-    heads, tails = regex.compile(rf"\s*+{head}\s*+(?=[{{\[])"), regex.compile(rf"(?:\s*+{tail})?")
-
-    def read(text: str, _: Schemas) -> Iterator[tuple[ToolCall, int]]:
-        end = 0
-        while found := heads.match(text, end):
-            value, end = _decode(text, found.end())
-            if closed := tails.match(text, end):
-                end = closed.end()
-            named = found.groupdict()
-            if named.get("name"):
-                yield _call(named["name"], value, named.get("id")), end
-            else:
-                for call in [_from_object(each) for each in _listed(value)]:
-                    yield call, end
-
-    return read
-
-
-def _listed(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [value]
-
-
-_ARGUMENT_KEYS = ("arguments", "parameters", "args")
-_CALL_KEYS = ("name", "tool_name", "id", "tool_call_id", "type")
-
-
-def _from_object(value: Any) -> ToolCall:
-    if not isinstance(value, dict):
-        raise ValueError("not a call")
-    given = (value.get(key) for key in _ARGUMENT_KEYS)
-    arguments = next((each for each in given if each is not None), None)
-    if arguments is None and value.keys() - {*_ARGUMENT_KEYS, *_CALL_KEYS}:
-        # They may be arguments, and the tool must not run without them.
-        raise ValueError("not a call")
-    name = value.get("name", value.get("tool_name"))
-    return _call(name, {} if arguments is None else arguments, value.get("id"))
-
-
-def _read_tags(call: str, key: str, value_end: str, call_end: str) -> Read:
-    """Reads calls whose arguments are plain text between tags. If `key` has a group `type`, that
-    counts instead of the schema."""
-    calls, keys = regex.compile(rf"\s*+{call}"), regex.compile(rf"\s*+{key}")
-    value_ends, call_ends = regex.compile(value_end), regex.compile(call_end)
-
-    def read(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
-        end = 0
-        while begun := calls.match(text, end):
-            end = begun.end()
-            texts, declared = {}, {}
-            while found := keys.match(text, end):
-                closed = value_ends.search(text, found.end())
-                if closed is None:
-                    raise Unfinished
-                name = found["key"].replace("&quot;", '"').replace("&amp;", "&")
-                texts[name] = text[found.end() : closed.start()]
-                if kind := found.groupdict().get("type"):
-                    declared[name] = {"type": {"true": "string", "false": None}.get(kind, kind)}
-                end = closed.end()
-            finished = call_ends.match(text, end)
-            if finished is None:
-                raise ValueError("not a call")
-            end = finished.end()
-            arguments = typed_arguments(texts, schemas.get(begun["name"], {}))
-            arguments |= typed_arguments(
-                {name: texts[name] for name in declared}, {"properties": declared}
-            )
-            yield _call(begun["name"], arguments), end
-
-    return read
-
-
-_OBJECT = '\n{"name": "{name}", "arguments": {arguments}}\n'
-
-
-def _or_json(own: Read, *markers: tuple[str, str], drop: str = NEVER) -> ToolCallFormat:
-    """The format of calls that `own` reads between one of these pairs of markers.
-
-    They may be JSON, too: no grammar can hold arguments in other notations to their schema.
-    """
-    begin, end = ("|".join(map(regex.escape, each)) for each in zip(*markers, strict=True))
-    read_json = _read_json(f"(?:{begin})?", f"(?:{end})")
-    is_json = regex.compile(rf"\s*+(?:{begin})\s*+\{{")
-
-    def read(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
-        return (read_json if is_json.match(text) else own)(text, schemas)
-
-    forms = tuple(CallSyntax(first, _OBJECT, last) for first, last in markers)
-    return ToolCallFormat(begin, end, read, forms, drop)
-
-
-def _read_unquoted(quote: str) -> Read:
-    """Reads `call:name{key:value}`, where `quote` stands before and after strings."""
-    head = regex.compile(r"<[^>]*>\s*+call:([^\s{]+)\s*+(?=\{)")
-    escaped = regex.escape(quote)
-    part = regex.compile(rf"{escaped}(.*?){escaped}|([^{{}}\[\],:<]+)(:?)", regex.DOTALL)
-
-    def as_json(found: regex.Match[str]) -> str:
-        if found[1] is not None:
-            return json.dumps(found[1])
-        return json.dumps(found[2].strip()) + ":" if found[3] else found[2]
-
-    def read(text: str, _: Schemas) -> Iterator[tuple[ToolCall, int]]:
-        if text.count(quote) % 2:
-            raise Unfinished
-        if begun := head.match(text):
-            end = text.rfind("}") + 1
-            arguments = _JSON.decode(part.sub(as_json, text[begun.end() : end]))
-            yield _call(begun[1], arguments), end
-
-    return read
-
-
-_TAG = r"\s*+(?:<[^<>]*>)?\s*+"
-
-
-def _read_python(text: str, _: Schemas) -> Iterator[tuple[ToolCall, int]]:
-    """Reads `name(key=value)`, several of them in lines or in a list."""
-    reader = PythonReader(text, regex.match(_TAG, text).end())
-    calls = [_call(*each) for each in reader.calls()]
-    if not regex.fullmatch(_TAG, text, pos=reader.position):
-        raise ValueError("not a call")
-    for call in calls:
-        yield call, reader.position
-
-
-_llama_json = _read_json(r"(?:<\|python_\w+\|>|;)?")
-
-
-def _read_llama(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
-    """Reads JSON (Llama 3) or Python (Llama 4)."""
-    bare = text.lstrip()[0] in "[{"
-    python = regex.match(r"(?:<\|python_\w+\|>)?\s*+\[|<\|python_start\|>\s*+\w", text)
-    read = _read_python if python else _llama_json
-    for call, end in read(text, schemas):
-        if bare and call.name not in schemas:
-            # Only the name tells such a call from content in JSON.
-            raise ValueError("not a call")
-        yield call, end
-
-
-def _named_tags(call: str, key: str, *outer: str) -> ToolCallFormat:
-    """Tags with an attribute `name`; one of `outer` encloses all calls."""
-    read = _read_tags(
-        rf'(?:<(?:{"|".join(outer)})>\s*+)?<{call} name="?(?P<name>[^">]+)"?/?>',
-        rf'<{key} name="?(?P<key>[^">]+)"?(?: string="(?P<type>\w+)")?>',
-        rf"</{key}>(?=\s*+(?:<{key} |</{call}>))",
-        rf"(?<=/>)|\s*+</{call}>",
-    )
-    return _or_json(read, *((f"<{name}>", f"</{name}>") for name in outer))
-
-
-def _keys_and_values(prefix: str) -> ToolCallFormat:
-    begin, end = f"<{prefix}tool_call>", f"</{prefix}tool_call>"
-    key, value = f"{prefix}arg_key>", f"{prefix}arg_value>"
-    read = _read_tags(
-        rf"{begin}\s*+(?P<name>[^\s<]+)",
-        rf"<{key}(?P<key>[^<]*)</{key}\s*+<{value}",
-        rf"</{value}(?=\s*+(?:<{key}|{end}))",
-        rf"\s*+(?={end})",
-    )
-    return _or_json(read, (begin, end))
-
-
-_TO = r"(?: |(?<=[ \n]))to=functions\.(?P<name>[^\s<]+)"
-_HARMONY = (
-    rf"(?:<\|start\|>\w+)?(?:{_TO}<\|channel\|>\w+|<\|channel\|>\w+{_TO})"
-    r"[^<{]*(?:<\|constrain\|>[^<{]*)?<\|message\|>"
+GENERIC = ToolCallFormat(
+    call_begin="<tool_call>\n", call_end="\n</tool_call>", separator="\n", origin="generic"
 )
+"""The format for models whose templates do not know tools. It is understood from any model."""
 
-PLAIN = "<tool_call>"
-"""The format for models whose templates do not know tools."""
+HARMONY = ToolCallFormat(
+    "json",
+    call_begin="<|channel|>commentary to=functions.{name} <|constrain|>json<|message|>",
+    separator="<|end|><|start|>assistant",
+    lead_after_text="<|end|><|start|>assistant",
+    lead_after_reasoning="<|start|>assistant",
+)
+"""gpt-oss writes this header, though its template prints the recipient before the channel."""
 
-FORMATS = {
-    "｜DSML｜": _named_tags(
-        "｜DSML｜ ?invoke",
-        "｜DSML｜ ?parameter",
-        "｜DSML｜function_calls",
-        "｜DSML｜tool_calls",
-        "｜DSML｜ calls",
-    ),
-    "<｜tool▁calls▁begin｜>": ToolCallFormat(
-        "<｜tool▁calls▁begin｜>",
-        "<｜tool▁calls▁end｜>",
-        _read_json(
-            r"(?:<｜tool▁calls▁begin｜>\s*+)?<｜tool▁call▁begin｜>(?:function<｜tool▁sep｜>"
-            r"(?P<name>[^\s<]+)\s*+```json|(?P<name>[^\s<]+)\s*+<｜tool▁sep｜>)",
-            r"(?:```\s*+)?<｜tool▁call▁end｜>",
-        ),
-        tuple(
-            CallSyntax(
-                "<｜tool▁calls▁begin｜>",
-                f"<｜tool▁call▁begin｜>{call}<｜tool▁call▁end｜>",
-                "<｜tool▁calls▁end｜>",
-                several=True,
-            )
-            for call in (
-                "{name}<｜tool▁sep｜>{arguments}",
-                "function<｜tool▁sep｜>{name}\n```json\n{arguments}\n```",
-            )
-        ),
-    ),
-    "<|tool_calls_section_begin|>": ToolCallFormat(
-        r"<\|tool_calls_section_begin\|>",
-        r"<\|tool_calls_section_end\|>",
-        _read_json(
-            r"(?:<\|tool_calls_section_begin\|>\s*+)?<\|tool_call_begin\|>\s*+"
-            r"(?P<id>(?:functions\.)?(?P<name>[^\s:<]+)(?::\d+)?)\s*+<\|tool_call_argument_begin\|>",
-            r"<\|tool_call_end\|>",
-        ),
-        (
-            CallSyntax(
-                "<|tool_calls_section_begin|>",
-                "<|tool_call_begin|>functions.{name}:{number}<|tool_call_argument_begin|>"
-                "{arguments}<|tool_call_end|>",
-                "<|tool_calls_section_end|>",
-                several=True,
-            ),
-        ),
-    ),
-    # Kimi K3.
-    "<|open|>": _or_json(
-        _read_tags(
-            r'(?:<\|open\|>tools<\|sep\|>)?<\|open\|>call tool="(?P<name>[^"]+)"[^<]*<\|sep\|>',
-            r'<\|open\|>argument key="(?P<key>[^"]*)"(?: type="(?P<type>\w+)")?<\|sep\|>',
-            r"<\|close\|>argument<\|sep\|>(?=<\|(?:open|close)\|>)",
-            r"\s*+<\|close\|>call<\|sep\|>",
-        ),
-        ("<|open|>tools<|sep|>", "<|close|>tools<|sep|>"),
-        drop=r"<\|(?:open|close)\|>(?:response|message)<\|sep\|>",
-    ),
-    # gpt-oss. What has no recipient among the functions is text.
-    "<|constrain|>": ToolCallFormat(
-        _HARMONY,
-        r"<\|(?:call|end|return)\|>",
-        _read_json(_HARMONY),
-        (
-            CallSyntax(
-                "<|channel|>commentary to=functions.",
-                "{name} <|constrain|>json<|message|>{arguments}",
-            ),
-        ),
-        drop=r"(?:<\|start\|>\w+)?<\|channel\|>[^<{]*(?:<\|constrain\|>[^<{]*)?<\|message\|>"
-        r"|<\|(?:call|end|return)\|>",
-    ),
-    # Cohere's, from Command R7B on.
-    "<|START_ACTION|>": ToolCallFormat(
-        r"<\|START_ACTION\|>",
-        r"<\|END_ACTION\|>",
-        _read_json(r"(?:<\|START_ACTION\|>)?", r"<\|END_ACTION\|>"),
-        (
-            CallSyntax(
-                "<|START_ACTION|>",
-                '[\n    {"tool_call_id": "{number}", "tool_name": "{name}", '
-                '"parameters": {arguments}}\n]',
-                "<|END_ACTION|>",
-            ),
-        ),
-        drop=r"<\|(?:START|END)_(?:RESPONSE|TEXT)\|>",
-    ),
+ASSUMED = {
     # Granite 3 and Phi-4-mini.
     "<|tool_call|>": ToolCallFormat(
-        r"<\|tool_call\|>",
-        r"<\|/tool_call\|>",
-        _read_json(r"(?:<\|tool_call\|>)?", r"<\|/tool_call\|>"),
-        (CallSyntax("<|tool_call|>", f"[{_OBJECT.strip()}]"),),
+        section_begin="<|tool_call|>[", separator=", ", section_end="]", origin="assumed"
+    ),
+    # LFM2.
+    "<|tool_call_start|>": ToolCallFormat(
+        "python",
+        section_begin="<|tool_call_start|>[",
+        separator=", ",
+        section_end="]<|tool_call_end|>",
+        origin="assumed",
     ),
     # OLMo 3.
-    "<function_calls>": _or_json(_read_python, ("<function_calls>", "</function_calls>")),
-    "<minimax:tool_call>": _named_tags("invoke", "parameter", "minimax:tool_call"),
-    "<atem:function_calls>": _named_tags("atem:invoke", "atem:parameter", "atem:function_calls"),
-    "<|tool_call>": _or_json(_read_unquoted('<|"|>'), ("<|tool_call>", "<tool_call|>")),
-    "<start_function_call>": _or_json(
-        _read_unquoted("<escape>"), ("<start_function_call>", "<end_function_call>")
-    ),
-    '<function name="': _or_json(
-        _read_tags(
-            '<function name="(?P<name>[^"]+)">',
-            r'<param name="(?P<key>[^"]+)">(?:<!\[CDATA\[)?',
-            r"(?:\]\]>)?</param>(?=\s*+(?:<param |</function>))",
-            r"\s*+</function>",
-        ),
-        ("<function name=", "</function>"),
-    ),
-    "<longcat_arg_key>": _keys_and_values("longcat_"),
-    "<arg_key>": _keys_and_values(""),
-    "<|tool_call_start|>": _or_json(_read_python, ("<|tool_call_start|>", "<|tool_call_end|>")),
-    "<function=": _or_json(
-        _read_tags(
-            r"(?:<tool_call>\s*+)?<function=(?P<name>[^\s<>]+)>",
-            r"<parameter=(?P<key>[^\n<>]+)>\n?",
-            # Some models forget to close a parameter.
-            r"\n?</parameter>(?=\s*+(?:<parameter=|</function>))|\n(?=<parameter=[^\n<>]+>\n)"
-            r"|\n?(?=</function>\s*+</tool_call>)",
-            r"\s*+</function>",
-        ),
-        ("<tool_call>", "</tool_call>"),
-        ("<function=", "</tool_call>"),
-    ),
-    "[TOOL_CALLS]": ToolCallFormat(
-        r"\[TOOL_CALLS\]",
-        NEVER,
-        _read_json(
-            r"(?:\[TOOL_CALLS\]\s*+)?(?:(?P<name>[^\s\[\]{}]++)\s*+"
-            r"(?:\[CALL_ID\](?P<id>[^\s\[]+))?\s*+(?:\[ARGS\])?)?"
-        ),
-        (
-            CallSyntax("[TOOL_CALLS]", "{name}[ARGS]{arguments}"),
-            CallSyntax("[TOOL_CALLS]", f"[{_OBJECT.strip()}]"),
-        ),
-    ),
-    PLAIN: ToolCallFormat(
-        "<tool_call>",
-        "</tool_call>",
-        _read_json("(?:<tool_call>)?", "</tool_call>"),
-        (CallSyntax("<tool_call>", _OBJECT, "</tool_call>"),),
-    ),
-    **dict.fromkeys(
-        # Llama 3 and 4.
-        ("<|python_tag|>", "<|python_start|>"),
-        ToolCallFormat(
-            r"<\|python_(?:tag|start)\|>",
-            r"<\|python_end\|>",
-            _read_llama,
-            (CallSyntax("", '{"name": "{name}", "parameters": {arguments}}'),),
-            bare=True,
-        ),
+    "<function_calls>": ToolCallFormat(
+        "python",
+        section_begin="<function_calls>",
+        separator="\n",
+        section_end="</function_calls>",
+        origin="assumed",
     ),
 }
-"""By the marker in the chat template, or else in the vocabulary, of models that use a format."""
+"""The formats of models whose templates print no calls, by a marker in template or vocabulary."""

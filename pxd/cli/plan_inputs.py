@@ -186,7 +186,7 @@ def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
     from pxd.models.read_cost import read_cost, read_cost_with_vision
 
     if known := entry_called(name):
-        smallest = known.repositories[0]
+        smallest = known.default_repository
         return known.cost(smallest), known.cost_with_vision(smallest) or ""
     try:
         with ExitStack() as stack:

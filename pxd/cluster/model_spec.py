@@ -6,7 +6,7 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support, Supports
 from pxd.planning.model import ModelCost
-from pxd.wire import Count, Reason
+from pxd.wire import Count, Reason, ToolSupport
 
 Digest = Annotated[str, msgspec.Meta(max_length=128)]
 
@@ -46,6 +46,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Why there is no `cost_with_vision`."""
     why_unsplit: Reason = ""
     """The executor's reason if the layers cannot be split freely."""
+    tools: ToolSupport = ToolSupport()
     support: Supports = ()
     """Which nodes run it. Without any entry, all do."""
 

@@ -28,6 +28,7 @@ from pxd.wire import (
     Shard,
     Step,
     Tensor,
+    ToolSupport,
 )
 
 DEFAULT_SCRATCH = 1 << 30
@@ -172,6 +173,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     shardings: Shardings = ()  # of all the node's executors that run the model
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
+    tools: ToolSupport = ToolSupport()
 
 
 class TokenWithLogprobs(NamedTuple):

@@ -40,7 +40,7 @@ class GrammarMasks:
 
 
 def _start_server(path: Path) -> ForkServer:
-    vocabulary = ChatTokenizer.load(path).vocabulary
+    vocabulary = ChatTokenizer.load(path).base_vocabulary
     memory.release()
     return mask_server(vocabulary)
 

@@ -81,6 +81,7 @@ from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.settings import FAST_PATHS
 from pxd.wire import (
+    MAX_REASON,
     Buffer,
     ModelVariant,
     Nack,
@@ -88,6 +89,7 @@ from pxd.wire import (
     SampledToken,
     Step,
     Tensor,
+    ToolSupport,
     WireError,
 )
 
@@ -153,8 +155,8 @@ def _result(request: int, position: int, result: SampleResult | TokenWithDrafts)
     return SampledToken(request, position, result)
 
 
-def _try_chat(path: Path) -> None:
-    """Raises `ExecutorError` if the model's tokenizer and template cannot handle chats.
+def _try_chat(path: Path) -> ToolSupport:
+    """Test the model's tokenizer and template. Raises `ExecutorError` if they cannot handle chats.
 
     This runs in the worker because both are untrusted and may take any time.
     """
@@ -169,10 +171,13 @@ def _try_chat(path: Path) -> None:
         log.info("testing the chat template, if it has one")
         limit_time(CHAT_S)
         tokenizer.probes()
+        form = tokenizer.vocabulary.tool_format
+        return ToolSupport(bool(form.refusal), form.describe()[:MAX_REASON])
     except ModelError as error:
         # Remote code runs only in the tokenizer's process, and only with --trust-remote-code.
         if not has_code(path):
             raise ExecutorError(str(error)) from error
+        return ToolSupport()
     finally:
         limit_time(None)
 
@@ -285,9 +290,9 @@ class Worker:
                 self._confine(path, offload_directory)
                 description = self._describe(Path(path), variant)
                 memory.release()
-                _try_chat(Path(path))
+                tools = _try_chat(Path(path))
                 memory.release()
-                return Described(description)
+                return Described(msgspec.structs.replace(description, tools=tools))
             case JoinGroup() | LeaveGroup():
                 if self._group is None:
                     raise ExecutorError("no shard is loaded")

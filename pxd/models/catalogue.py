@@ -77,6 +77,8 @@ class Repository(msgspec.Struct, frozen=True):
     checked: bool = True
     """If not, its name and size are from public mentions or estimated, and were never compared with
     the hub. `python -m scripts.catalogue --hub` does that."""
+    lacks_chat_template: bool = False
+    """If so, it is never offered. It only gives the cost of the entry's GGUF files."""
 
     @property
     def is_gguf(self) -> bool:
@@ -103,6 +105,12 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
     splits_gguf: bool = True
     """Whether llama.cpp can run its architecture in stages."""
 
+    @property
+    def default_repository(self) -> Repository:
+        """The files to assume while the machines are unknown."""
+        smallest = self.repositories[0]
+        return self.gguf[0] if smallest.lacks_chat_template else smallest
+
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
             cost = scaled_cost(self.cost(self.repositories[0]), repository.size)
@@ -124,7 +132,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
         """Choose the files for `nodes`: those of their fast executor if these fit with an agent's
         context, else GGUF, unless safetensors are all that can run or fit."""
         if not nodes:
-            return self.repositories[0]
+            return self.default_repository
         fast = {_fast_executor(node) for node in nodes}
         for each in self.repositories:
             if len(fast) == 1 and fast <= {*each.executors} and self._fits(each, nodes, _AGENT):
@@ -140,6 +148,8 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
         if gguf and suits:
             return gguf
         other = self.safetensors_for(nodes)
+        if other.lacks_chat_template:
+            return gguf or self.gguf[-1]
         if self._fits(other, nodes, _AT_ALL) or not self.gguf:
             return other
         return gguf or (self.gguf[-1] if any(map(self.gguf[-1].runs_on, nodes)) else other)

@@ -151,6 +151,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     aliases: list[str]
     files: dict[str, Any] = {}
     unread: str = ""
+    tool_calls: str = ""
+    """The syntax of the model's tool calls, or why it has none; empty if not yet tested."""
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

@@ -65,7 +65,7 @@ from pxd.views.status_types import (
     RemovedCopy,
     Started,
 )
-from pxd.wire import ModelOptions
+from pxd.wire import ModelOptions, ToolSupport
 from tests.memory_network import MemoryHub
 from tests.serving.views import view
 
@@ -446,6 +446,11 @@ class FakeModelFiles:
     @property
     def models(self) -> "FakeModelFiles":
         return self
+
+    specs = models
+
+    def tool_support(self, name: str) -> ToolSupport:
+        return ToolSupport(summary="generic syntax")
 
     async def config(self, name: str) -> ModelConfig:
         await trio.lowlevel.checkpoint()

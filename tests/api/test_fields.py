@@ -155,7 +155,7 @@ def test_fields_that_change_nothing(fields: dict[str, Any]) -> None:
         ({"thinking": {"type": "enabled"}}, {"enable_thinking": True, "thinking": True}),
         (
             {"reasoning": {"effort": "xhigh"}, "chat_template_kwargs": {"thinking": "so"}},
-            {"enable_thinking": True, "thinking": "so", "reasoning_effort": "high"},
+            {"enable_thinking": True, "thinking": "so", "reasoning_effort": "xhigh"},
         ),
     ],
 )

@@ -29,17 +29,17 @@ class Parcel(pydantic.BaseModel):
     ("key", "call", "argument"),
     [
         (
-            "<function=",
+            "qwen3-xml",
             "<tool_call><function=f>{}</function></tool_call>",
             "<parameter={}>{}</parameter>",
         ),
         (
-            "<arg_key>",
+            "glm",
             "<tool_call>f{}</tool_call>",
             "<arg_key>{}</arg_key><arg_value>{}</arg_value>",
         ),
         (
-            "<minimax:tool_call>",
+            "minimax",
             '<minimax:tool_call><invoke name="f">{}</invoke></minimax:tool_call>',
             '<parameter name="{}">{}</parameter>',
         ),

@@ -1,7 +1,6 @@
 """Grammars against answers, byte by byte: what a model could write, and what is refused."""
 
 import json
-import re
 from concurrent.futures import Future
 from functools import cache
 from random import Random
@@ -12,15 +11,15 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 from msgspec.structs import replace
 
-from pxd.chat.conversation import Constraint, Tool
+from pxd.chat.conversation import Constraint, Tool, ToolCall
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import LIMITS, GrammarRefused, ToolConstraint, table_of, write_grammar
 from pxd.chat.reasoning import KNOWN
-from pxd.chat.tool_formats import FORMATS, PLAIN
 from pxd.engine.sampling import ConstraintError
 from pxd.executors.structured_output import GrammarMask
 from pxd.serving.requests.output_text import OutputText
 from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
+from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 from tests.serving.requests.http_harness import masks_for
 
 END = "<|return|>"
@@ -136,6 +135,9 @@ def test_calls() -> None:
     assert fits(free, "Well, it rains")
     assert fits(free, f"Well, {rome}")
     assert not fits(free, f"Well, {oslo}")
+    none = write_grammar(vocabulary(), None, ToolConstraint(()), thinks=False)
+    assert fits(none, "Well, it rains")
+    assert not fits(none, f"Well, {rome}")
     or_yes = write_grammar(vocabulary(), YES, ToolConstraint(both), thinks=False)
     assert fits(or_yes, "yes")
     assert fits(or_yes, rome)
@@ -174,20 +176,15 @@ def write_at_random(
     return answer, False
 
 
-@pytest.mark.parametrize("key", FORMATS)
+@pytest.mark.extended("gemma4", "gpt-oss", "qwen3", "kimi", "llama", "mistral", "nested")
+@pytest.mark.parametrize("key", TEMPLATES)
 @pytest.mark.parametrize("needed", [True, False])
 def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool) -> None:
     """In each family's format, after reasoning and without any."""
-    forms = (*FORMATS[key].forms, *FORMATS[PLAIN].forms)
-    markers = {"<|constrain|>": HARMONY, "<|open|>": KNOWN[-1]}.get(key, KNOWN[0])
-    words = "".join((*(f"{form.begin}{form.call}{form.end}" for form in forms), *markers))
-    marks = sorted({*re.findall(r"<[^<>{}]+>|\[[A-Z_]+\]", words)} - {"</tool_call>"})
-    pieces = [*PIECES[:257], *(mark.encode() for mark in marks)]
+    learned = chat_tokenizer(TEMPLATES[key]).vocabulary
     random, called = Random(key), 0
-    for control in (tuple(range(256, len(pieces))), (256,)):
-        if key == "<|constrain|>" and len(control) == 1:
-            continue
-        known = Vocabulary(pieces, markers=markers, tool_format=key, eos=(256,), control=control)
+    for control in (tuple(range(256, len(learned.pieces))), learned.control):
+        known = replace(learned, control=control)
         grammar = write_grammar(known, None, ToolConstraint((KNOW, LEARN), needed), thinks=False)
         table = table_of(known)
         for _ in range(5):
@@ -197,10 +194,49 @@ def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool)
             for call in delta.calls:
                 tool = {"know": KNOW, "learn": LEARN}[call.name]
                 jsonschema.validate(json.loads(call.arguments), tool.parameters)
-            assert not needed or not delta.text.strip(), known.detokenizer().add(tokens)
+            # A call, or a list of calls, that is cut off stays text.
+            if needed and (ended or delta.calls):
+                assert not delta.text.strip(), known.detokenizer().add(tokens)
             assert not needed or not ended or delta.calls, known.detokenizer().add(tokens)
             called += len(delta.calls)
-    assert called
+    assert called or not needed
+
+
+TREE = {"properties": {"kids": {"type": "array", "items": {"$ref": "#/$defs/tree"}, "maxItems": 1}}}
+PLANT = Tool(
+    "plant",
+    parameters={
+        "properties": {
+            "code": {"type": "string", "pattern": "^[a-z]+/\\d$"},
+            "note": {"type": ["string", "null"], "maxLength": 4},
+            "n": NUMBERS,
+            "tree": {"$ref": "#/$defs/tree"},
+        },
+        "required": ["code"],
+        "additionalProperties": False,
+        "$defs": {"tree": {"type": "object", **TREE}},
+    },
+    strict=True,
+)
+
+
+@pytest.mark.parametrize("family", ["qwen3-xml", "gemma4", "olmo", "kimi-k3"])
+def test_schemas_are_enforced_in_other_notations_than_json(family: str) -> None:
+    chat = chat_tokenizer(TEMPLATES[family])
+    known = chat.vocabulary
+    grammar = write_grammar(known, None, ToolConstraint((PLANT,), needed=True), thinks=False)
+
+    def allows(**arguments: object) -> bool:
+        text = known.tool_format.write([ToolCall("", "plant", json.dumps(arguments))])
+        tokens = chat.encode_text(known.tool_format.lead_at_start + text)
+        matcher = LLMatcher(table_of(known), grammar.decode(), log_level=0, limits=LIMITS)
+        return matcher.consume_tokens(tokens) and matcher.is_accepting()
+
+    assert allows(n=9, note=None, tree={"kids": [{"kids": []}]}, code="a/1")
+    assert not allows(n=9)
+    assert not allows(code="a/b")
+    for wrong in ({"n": 10}, {"note": "longer"}, {"other": 1}, {"tree": {"kids": [{}, {}]}}):
+        assert not allows(code="a/1", **wrong)
 
 
 def nested(schema: object, depth: int) -> object:

@@ -137,7 +137,8 @@ PARTS = (
 
 def test_calls_keep_their_form_where_users_and_assistants_must_alternate(tmp_path: Path) -> None:
     template = (
-        "{{ tools }}|{% for m in messages %}{{ m.role }}:{{ m.tool_calls }}" + PARTS + ";"
+        "{{ tools }}|{% for m in messages %}{{ m.role }}:"
+        "{% for c in m.tool_calls %}<call>{{ c.function | tojson }}{% endfor %}" + PARTS + ";"
         "{{ raise_exception('no') if m.role == 'user' and not loop.first"
         " and loop.previtem.role == 'tool' }}{% endfor %}"
     )

@@ -24,9 +24,9 @@ def check(literal: str) -> None:
         value: Any = json.loads(json.dumps(ast.literal_eval(literal), default=list))
     call = f"find-text(from={literal}, n = 1,)"
     for key, text in (
-        ("<|tool_call_start|>", f"<|tool_call_start|>[{call},]<|tool_call_end|>"),
-        ("<function_calls>", f"<function_calls>\n{call}\n</function_calls>"),
-        ("<|python_start|>", f"[{call}]"),
+        ("lfm", f"<|tool_call_start|>[{call},]<|tool_call_end|>"),
+        ("olmo", f"<function_calls>\n{call}\n</function_calls>"),
+        ("llama-4", f"[{call}]"),
     ):
         expected = ("", [("find-text", {"from": value, "n": 1})])
         assert divide(key, [text], [Tool("find-text")]) == expected
@@ -55,4 +55,4 @@ def test_other_spellings(literal: str) -> None:
 @pytest.mark.parametrize("call", ["f(1)", "f(a=b)", "f(a=1+1)", "f(a=nan)", "f(a='x", "f(a=1 b=2)"])
 def test_what_is_no_literal_stays_text(call: str) -> None:
     text = f"<function_calls>{call}</function_calls>"
-    assert divide("<function_calls>", list(text)) == (text, [])
+    assert divide("olmo", list(text)) == (text, [])

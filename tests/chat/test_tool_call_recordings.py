@@ -1,4 +1,3 @@
-# ruff: noqa: RUF001 - DeepSeek writes markers with such characters
 """Recorded answers of nine families of models, and the right reading of each.
 
 The package canitoolcall has them, and the rules by which readings are compared.
@@ -9,9 +8,9 @@ from canitoolcall.fixtures import Family, Fixture, load_families, load_fixtures
 from canitoolcall.results import Observation, ParsedToolCall, ParseResult, Status
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.reasoning import KNOWN
 from pxd.serving.requests.generation import Tool
 from pxd.serving.requests.output_text import OutputText
+from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 from tests.chat.test_detokenizer import BYTE_LEVEL, vocabulary_of
 
 VOCABULARY = vocabulary_of(BYTE_LEVEL)
@@ -26,42 +25,19 @@ TEXT = {
 """Broken calls that others repair or leave out, and that are text here; and one of a tool that
 gpt-oss has by itself."""
 
-MARKERS = {
-    "gemma4": "<|channel>thought",
-    "gpt-oss": "<|channel|>analysis<|message|>",
-    "kimi-k3": "<|open|>think<|sep|>",
-    "mistral": "[THINK]",
-}
-KEYS = {
-    "deepseek": "<｜tool▁calls▁begin｜>",
-    "deepseek-dsml": "｜DSML｜",
-    "gemma4": "<|tool_call>",
-    "glm": "<arg_key>",
-    "gpt-oss": "<|constrain|>",
-    "kimi": "<|tool_calls_section_begin|>",
-    "kimi-k3": "<|open|>",
-    "llama": "<|python_tag|>",
-    "mistral": "[TOOL_CALLS]",
-    "qwen3-hermes": "<tool_call>",
-    "qwen3-xml": "<function=",
-}
-
 
 def read(fixture: Fixture, family: Family, step: int) -> ParseResult:
     """What pxd makes of an answer that comes in pieces of `step` bytes."""
-    [model, *_], kind = fixture.models, fixture.family
-    if "Kimi-K3" in model:
-        kind = "kimi-k3"
-    if any(name in model for name in ("V3.2", "V4")):
-        kind = "deepseek-dsml"
-    begin = "<think>" if "Magistral-Small-2506" in model else MARKERS.get(kind, "<think>")
+    model = fixture.models[0]
+    generations = [name for name in TEMPLATES if "-" in name and name in model.lower()]
+    learned = chat_tokenizer(TEMPLATES[max(generations, default=fixture.family)]).vocabulary
     prompts = {each.repo: each.default_generation_prompt for each in family.reference_models}
     prompt = fixture.generation_prompt
     prompt = (prompts.get(model) or "") if prompt is None else prompt
     known = Vocabulary(
         [*VOCABULARY.pieces, prompt.encode()],
-        markers=next(markers for markers in KNOWN if markers.begin == begin),
-        tool_format=KEYS[kind],
+        markers=learned.markers,
+        tool_format=learned.tool_format,
     )
     tools = [
         Tool(tool["function"]["name"], "", tool["function"].get("parameters") or {})

@@ -2,15 +2,14 @@
 """Calls in the words of each family of models, whole and in pieces."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.chat.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser, format_of
-from pxd.chat.tool_formats import FORMATS, PLAIN
-from pxd.serving.requests.generation import Tool
+from pxd.chat.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser
+from pxd.serving.requests.generation import Tool, ToolCall
+from tests.chat.made_up_templates import TEMPLATES, format_of
 
 TYPES = {"city": "string", "days": "integer", "zip": "string", "text": "string"}
 SCHEMA = {"type": "object", "properties": {name: {"type": kind} for name, kind in TYPES.items()}}
@@ -22,21 +21,34 @@ TIME = ("get_time", {})
 # Most are recordings of the package canitoolcall (Apache-2.0).
 RECORDED = [
     (
-        "<tool_call>",
+        "qwen3-hermes",
+        '<tool_call>{"name": "get_time"}\n{"name": "get_time"}</tool_call>',
+        "",
+        [TIME, TIME],
+    ),
+    (
+        "gemma4",
+        'Done.\n<|tool_call>call:get_weather{"city":<|"|>Paris<|"|>}<tool_call|>',
+        "Done.",
+        [PARIS],
+    ),
+    ("llama-4", '[get_weather(days="3", zip="4")]', "", [("get_weather", {"days": 3, "zip": "4"})]),
+    (
+        "qwen3-hermes",
         'I will.\n<tool_call>\n{"name": "get_weather", "arguments": {"city": "Paris"}}\n'
         '</tool_call>\n<tool_call>\n{"name": "get_time", "arguments": {}}\n</tool_call>',
         "I will.",
         [PARIS, TIME],
     ),
     (
-        "<tool_call>",
+        "qwen3-hermes",
         '<tool_call>\n{"name": "echo", "arguments": {"text": "Use <tool_call> ... </tool_call>"}}\n'
         "</tool_call>",
         "",
         [("echo", {"text": "Use <tool_call> ... </tool_call>"})],
     ),
     (
-        "<function=",
+        "qwen3-xml",
         "before<tool_call>\n<function=get_weather>\n<parameter=zip>\n02139\n</parameter>\n"
         "<parameter=days>\n3\n</parameter>\n<parameter=text>\nClose </parameter> and </function>."
         "\n\n</parameter>\n</function>\n</tool_call>after",
@@ -49,20 +61,20 @@ RECORDED = [
         ],
     ),
     (
-        "<arg_key>",
+        "glm",
         "<tool_call>get_weather<arg_key>city</arg_key><arg_value>  Paris </arg_value>"
         "<arg_key>days</arg_key><arg_value>3</arg_value></tool_call>\n<tool_call>get_time\n</tool_call>",
         "",
         [("get_weather", {"city": "  Paris ", "days": 3}), TIME],
     ),
     (
-        "<|tool_call>",
+        "gemma4",
         '<|tool_call>call:f{a b:{c:[1,-2e-05,<|"|>x,y} "q"<|"|>]},d:null}<tool_call|> Done.',
         " Done.",
         [("f", {"a b": {"c": [1, -2e-05, 'x,y} "q"']}, "d": None})],
     ),
     (
-        "<|constrain|>",
+        "gpt-oss",
         "<|channel|>commentary<|message|>Let me check.<|end|><|start|>assistant "
         "to=functions.get_time<|channel|>commentary <|constrain|>json<|message|>{}<|call|>"
         "<|start|>assistant<|channel|>"
@@ -71,14 +83,14 @@ RECORDED = [
         [TIME, PARIS],
     ),
     (
-        "<｜tool▁calls▁begin｜>",
+        "deepseek",
         "<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>get_weather\n"
         '```json\n{"city": "Paris"}\n```<｜tool▁call▁end｜><｜tool▁calls▁end｜>',
         "",
         [PARIS],
     ),
     (
-        "｜DSML｜",
+        "deepseek-v4.1",
         '\n\n<｜DSML｜ calls>\n<｜DSML｜ invoke name="get_weather">\n'
         '<｜DSML｜ parameter name="city" string="true">Paris</｜DSML｜ parameter>\n'
         '<｜DSML｜ parameter name="n" string="false">2.50</｜DSML｜ parameter>\n'
@@ -87,53 +99,53 @@ RECORDED = [
         [("get_weather", {"city": "Paris", "n": 2.5})],
     ),
     (
-        "[TOOL_CALLS]",
+        "mistral",
         'Hi[TOOL_CALLS]get_weather[ARGS]{"city": "Paris"}[TOOL_CALLS]get_time[ARGS]{}',
         "Hi",
         [PARIS, TIME],
     ),
     (
-        "<|python_tag|>",
+        "llama",
         '{"name": "get_weather", "parameters": {"city": "Paris"}}',
         "",
         [PARIS],
     ),
     (
-        "<|python_start|>",
+        "llama-4",
         "[get_weather(city='Paris'), get_time()]",
         "",
         [PARIS, TIME],
     ),
     (
-        "<function_calls>",
+        "olmo",
         '<function_calls>get_weather(city="Paris", text="f(</function_calls>")\nget_time()'
         "</function_calls>",
         "",
         [("get_weather", {"city": "Paris", "text": "f(</function_calls>"}), TIME],
     ),
     (
-        "<|START_ACTION|>",
+        "cohere",
         '<|START_ACTION|>[\n    {"tool_call_id": "0", "tool_name": "get_weather", "parameters": '
         '{"city": "Paris"}}\n]<|END_ACTION|>',
         "",
         [PARIS],
     ),
-    ("<|START_ACTION|>", "<|START_RESPONSE|>Hi!<|END_RESPONSE|>", "Hi!", []),
+    ("cohere", "<|START_RESPONSE|>Hi!<|END_RESPONSE|>", "Hi!", []),
     (
-        "<|tool_call|>",
+        "granite",
         '<|tool_call|>[{"name": "get_weather", "arguments": {"city": "Paris"}}]<|/tool_call|>',
         "",
         [PARIS],
     ),
     (
-        "<|tool_call|>",
+        "granite",
         '<|tool_call|> [{"name": "get_weather", "arguments": {"city": "Paris"}}, '
         '{"name": "get_time", "arguments": {}}]',
         "",
         [PARIS, TIME],
     ),
     (
-        "<|open|>",
+        "kimi-k3",
         "<|close|>response<|sep|><|open|>tools<|sep|><|open|>call "
         'tool="get_weather" index="1"<|sep|>'
         '<|open|>argument key="city" type="string"<|sep|>Paris<|close|>argument<|sep|>'
@@ -142,21 +154,21 @@ RECORDED = [
         [PARIS],
     ),
     (
-        "<tool_call>",
+        "qwen3-hermes",
         '<tool_call>{"name": "get_weather", "args": {"city": "Paris"}}</tool_call>'
         '<tool_call>{"name": "get_time", "arguments": null}</tool_call>',
         "",
         [PARIS, TIME],
     ),
     (
-        "<minimax:tool_call>",
+        "minimax",
         '<minimax:tool_call><invoke name="get_weather"><parameter name="text">a </parameter> b'
         "</parameter>\n</invoke></minimax:tool_call>",
         "",
         [("get_weather", {"text": "a </parameter> b"})],
     ),
     (
-        '<function name="',
+        "minicpm",
         '<function name="get_weather"><param name="text"><![CDATA[a </param> b]]></param>'
         "</function>",
         "",
@@ -166,7 +178,7 @@ RECORDED = [
 
 
 def divide(key: str, pieces: list[str], tools: list[Tool] = TOOLS) -> tuple[str, list]:
-    calls = ToolCallParser(key, tools)
+    calls = ToolCallParser(format_of(key), tools)
     parts = [*(calls.add(piece) for piece in pieces), calls.finish()]
     deltas = [delta for _, found in parts for delta in found]
     assert [delta.index for delta in deltas] == list(range(len(deltas)))
@@ -182,7 +194,7 @@ def test_each_family_is_understood(key: str, text: str, said: str, calls: list) 
 
 
 def test_a_models_own_ids_count() -> None:
-    calls = ToolCallParser("<|tool_calls_section_begin|>", TOOLS)
+    calls = ToolCallParser(format_of("kimi"), TOOLS)
     said, [delta] = calls.add(
         "<|tool_calls_section_begin|><|tool_call_begin|>functions.get_time:7"
         "<|tool_call_argument_begin|>{}<|tool_call_end|><|tool_calls_section_end|>"
@@ -193,16 +205,16 @@ def test_a_models_own_ids_count() -> None:
 @pytest.mark.parametrize(
     ("key", "text"),
     [
-        ("<tool_call>", "a < b\n\n"),
-        ("<tool_call>", "<tool_call>not JSON</tool_call>"),
-        ("<tool_call>", '<tool_call>{"name": "f", "arguments": {"a": "cu'),
-        ("<tool_call>", '<tool_call>{"name": "f", "arguments": {"a": 1e999}}</tool_call>'),
-        ("<tool_call>", '<tool_call>{"name": "f", "arguments": {"a": "\\ud800"}}</tool_call>'),
-        ("<tool_call>", "<tool_call>" + "[" * 5000 + "</tool_call>"),
-        ("<tool_call>", '<tool_call>{"name": "get_weather", "city": "Paris"}</tool_call>'),
-        ("<arg_key>", "<tool_call>get_ti"),
-        ("<|python_tag|>", '{"name": "Paris", "parameters": {}}'),
-        ("<|python_tag|>", '{"a": 1} is a dict'),
+        ("qwen3-hermes", "a < b\n\n"),
+        ("qwen3-hermes", "<tool_call>not JSON</tool_call>"),
+        ("qwen3-hermes", '<tool_call>{"name": "f", "arguments": {"a": "cu'),
+        ("qwen3-hermes", '<tool_call>{"name": "f", "arguments": {"a": 1e999}}</tool_call>'),
+        ("qwen3-hermes", '<tool_call>{"name": "f", "arguments": {"a": "\\ud800"}}</tool_call>'),
+        ("qwen3-hermes", "<tool_call>" + "[" * 5000 + "</tool_call>"),
+        ("qwen3-hermes", '<tool_call>{"name": "get_weather", "city": "Paris"}</tool_call>'),
+        ("glm", "<tool_call>get_ti"),
+        ("llama", '{"name": "Paris", "parameters": {}}'),
+        ("llama", '{"a": 1} is a dict'),
     ],
 )
 def test_what_is_broken_or_no_call_stays_text(key: str, text: str) -> None:
@@ -212,24 +224,24 @@ def test_what_is_broken_or_no_call_stays_text(key: str, text: str) -> None:
 
 def test_a_broken_call_does_not_spoil_the_next() -> None:
     text = '<tool_call>{"name"}</tool_call> <tool_call>{"name": "get_time"}</tool_call>'
-    assert divide("<tool_call>", list(text)) == ('<tool_call>{"name"}</tool_call> ', [TIME])
+    assert divide("qwen3-hermes", list(text)) == ('<tool_call>{"name"}</tool_call> ', [TIME])
 
 
 def test_too_much_is_text_and_so_is_all_after_it() -> None:
     call = '<tool_call>{"name": "get_time"}</tool_call>'
     for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_EOS_TOKENS + 1)):
         text = '<tool_call>{"name": "' + begun
-        assert divide(PLAIN, [text, call]) == (text + call, [])
+        assert divide("qwen3-hermes", [text, call]) == (text + call, [])
 
 
 def test_without_tools_calls_are_text() -> None:
     text = '<tool_call>{"name": "get_time"}</tool_call>'
-    assert divide(PLAIN, list(text), []) == (text, [])
+    assert divide("qwen3-hermes", list(text), []) == (text, [])
 
 
 def test_a_call_on_a_line_of_its_own_is_found_in_pieces() -> None:
     call = "to=functions.get_time<|channel|>commentary<|constrain|>json<|message|>{}<|call|>"
-    assert divide("<|constrain|>", list("\n" + call)) == ("", [TIME])
+    assert divide("gpt-oss", list("\n" + call)) == ("", [TIME])
 
 
 MARKERS = [
@@ -250,28 +262,14 @@ MARKERS = [
 ]
 
 
-@given(st.data(), st.sampled_from(sorted(FORMATS)))
+@given(st.data(), st.sampled_from(sorted(TEMPLATES)))
 def test_any_text_gives_the_same_in_pieces(data: st.DataObject, key: str) -> None:
     parts = [
         part for text in (text for k, text, *_ in RECORDED if k == key) for part in text.split()
     ]
-    words = st.lists(st.sampled_from([*MARKERS, key, *parts]), max_size=12)
+    form = format_of(key)
+    call = form.write([ToolCall("1", "get_weather", '{"city": "Rome"}')])
+    parts += [call, call[: len(call) // 2], form.text_end, form.call_end, *form.text_begins]
+    words = st.lists(st.sampled_from([*MARKERS, *parts]), max_size=12)
     text = "".join(data.draw(words))
     assert divide(key, list(text)) == divide(key, [text])
-
-
-@pytest.mark.parametrize(
-    ("template", "vocabulary", "key"),
-    [
-        ("{{ tools }}<tool_call>\n<function=f>", [], "<function="),
-        ("{{ tools }}<tool_call>{{ tool_call.name }}", ["<|python_tag|>"], "<tool_call>"),
-        ("{{ tools }}", ["<|python_tag|>"], "<|python_tag|>"),
-        (None, ["｜DSML｜", "<｜tool▁calls▁begin｜>"], "｜DSML｜"),
-        ("{{ messages }}", [], PLAIN),
-    ],
-)
-def test_a_format_shows_in_the_template_or_else_in_the_vocabulary(
-    template: str | None, vocabulary: list[str], key: str
-) -> None:
-    tokenizer = SimpleNamespace(chat_template=template, get_vocab=lambda: dict.fromkeys(vocabulary))
-    assert format_of(tokenizer) == key

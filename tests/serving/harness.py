@@ -23,7 +23,7 @@ from pxd.chat.reasoning import ReasoningParser
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
 from pxd.chat.tokenizer_process import EncodedPrompt
-from pxd.chat.tool_formats import PLAIN
+from pxd.chat.tool_formats import GENERIC
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.engine.blocks import blocks_for
@@ -106,7 +106,7 @@ class FakeTokenizer:
     penalty_window = markers = None
     stops = ()
     defaults = RequestDefaults()
-    tool_format = PLAIN
+    tool_format = GENERIC
 
     embedding = EmbeddingConfig()
 

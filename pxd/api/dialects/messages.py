@@ -251,11 +251,20 @@ def _turn(turn: Turn, param: str) -> list[Message]:
                 result = _pieces(block.content, f"{param}[{number}].content")
                 message = message_of("tool", result, tool_call_id=block.tool_use_id)
                 results.append(_as_error(message) if block.is_error else message)
+            case "text" if results and _is_reminder(block.text):
+                # As a user's turn, it would make templates drop the reasoning of the whole task.
+                results[-1] = replace(results[-1], content=f"{results[-1].content}\n\n{block.text}")
             case _:
                 pieces += _pieces([block], param, number)
     own = message_of(role, pieces, reasoning=joined(reasonings), calls=tuple(calls))
     said = own.content or own.images or own.reasoning or calls or not results
     return [*results, own] if said else results
+
+
+def _is_reminder(text: str) -> bool:
+    """Whether a text is a note of Claude Code itself, and not of its user."""
+    text = text.strip()
+    return text.startswith("<system-reminder>") and text.endswith("</system-reminder>")
 
 
 def _as_error(result: Message) -> Message:

@@ -172,6 +172,9 @@ def show_model(
         for model in client.status().stored:
             if model.name == view.model:
                 print_wrapped(_details(model))
+                if "completion" in model.capabilities:
+                    tool_calls = clean(view.tool_calls) or "tested when the model loads"
+                    print_wrapped(f"Tool calls: {tool_calls}")
         show("", table(*columns, width=screen_width()), "")
         print_wrapped(" ".join(filter(None, (PRECEDENCE, unread_note(view)))))
 

@@ -33,7 +33,7 @@ def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
     sampling = {key.removeprefix(prefix): values[key] for key in values if key.startswith(prefix)}
     layers = layers_of(file)
     if not layers:
-        return _LLAMA_CPP | _renamed(sampling) if sampling else {}
+        return _LLAMA_CPP | _renamed(sampling)
     if "adapter" in layers:
         raise ModelError(
             "its Modelfile has an ADAPTER, which pxd cannot apply: use the original model and "

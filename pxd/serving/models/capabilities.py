@@ -35,7 +35,7 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
     inserts = infill_template(added, ModelConfig.read(directory).infill_template)
     vision = read_vision(directory)
     optional = {
-        "thinking": thinks is not None,
+        "thinking": thinks is not None or "reasoning_content" in (template or ""),
         "insert": bool(inserts),
         "vision": vision is not None and not vision.refusal,
     }

@@ -59,6 +59,12 @@ class Inventory:
         self._listed = -math.inf
         self._stale: set[str] = set()
         self._scanning = trio.Lock()
+        self._without_tools: set[str] = set()
+
+    def withdraw_tools(self, files_digest: str) -> None:
+        """Stop listing `tools` for these files. A scan cannot tell, as it runs no chat template."""
+        self._without_tools.add(files_digest)
+        self._cluster.changed.notify()
 
     def invalidate(self, name: str) -> None:
         """Scan the disk again, because files of a model were added or deleted."""
@@ -180,7 +186,12 @@ class Inventory:
     def _record_of(self, name: str, here: _Found) -> HeldModel:
         [source, *_] = self._cluster.sources_of(name)
         source = source if source != name else ""
-        return msgspec.structs.replace(here.held, source=source, is_original=here.own)
+        capabilities = here.held.capabilities
+        if here.held.fingerprint in self._without_tools:
+            capabilities = tuple(ability for ability in capabilities if ability != "tools")
+        return msgspec.structs.replace(
+            here.held, capabilities=capabilities, source=source, is_original=here.own
+        )
 
     def _read(self, name: str, before: _Found | None) -> _Found | None:
         """None if there are no files."""

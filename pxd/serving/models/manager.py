@@ -55,7 +55,7 @@ class ModelManager:
         self._server = FileServer(network, cluster, library)
         self.receiver = self._fetcher.receiver
         self.models = ModelSource(cluster, library, self._fetcher, converter, self._check)
-        self.specs = ModelSpecs(cluster, self.models, describe)
+        self.specs = ModelSpecs(cluster, self.models, describe, self._inventory.withdraw_tools)
         self.tokenizers = Tokenizers(cluster, self.models, library, nursery)
         self.downloads = Downloads(
             cluster,

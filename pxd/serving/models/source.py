@@ -220,7 +220,10 @@ class ModelSource:
             # Only a file that is gone is a reason to change the format; a network error is not.
             await in_thread(hugging_face.find_gguf, repository.id)
         except NoSuchModel as error:
-            other = (await in_thread(entry.safetensors_for, nodes)).id
+            fallback = await in_thread(entry.safetensors_for, nodes)
+            if fallback.lacks_chat_template:
+                raise
+            other = fallback.id
             notes.append(f"Using {other} because {repository.id} is unavailable: {error}.")
             return other
         why = (

@@ -21,7 +21,7 @@ from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource, Step, in_thread
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
 log = logging.getLogger("pxd.serving.models")
 
@@ -44,7 +44,10 @@ class ModelSpecs:
         cluster: Cluster,
         source: ModelSource,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
+        on_tools_refused: Callable[[str], None] = lambda _: None,
     ) -> None:
+        """`on_tools_refused` gets the digest of a model whose tool calls cannot be read."""
+        self._on_tools_refused = on_tools_refused
         self._cluster, self._source, self._describe = cluster, source, describe
         self._described: dict[str, DescribedModel] = {}
         self._describing = trio.Lock()
@@ -91,12 +94,22 @@ class ModelSpecs:
             revision=model.revision,
             context=model.description.context,
             cost=cost,
+            tools=model.description.tools,
             why_unsplit=model.description.unsupported[:MAX_REASON],
         )
         with_vision = await self._cost_with_vision(name, model, variant)
         if isinstance(with_vision, Cause):
             return msgspec.structs.replace(spec, why_no_images=with_vision)
         return msgspec.structs.replace(spec, cost_with_vision=with_vision, why_no_images=None)
+
+    def tool_support(self, name: str) -> ToolSupport:
+        """Return what the plan, or else this node's last description, says of a model's tools."""
+        if (planned := self._cluster.planned(name)) and planned.spec.is_known:
+            return planned.spec.tools
+        known = self._described.get(name)
+        if known and self._source.revision(name).matches(known.revision):
+            return known.description.tools
+        return ToolSupport()
 
     def holders(self, name: str) -> list[str]:
         """The members that have files of a model, and so can describe it without a download."""
@@ -109,6 +122,8 @@ class ModelSpecs:
         step("testing whether it runs here")
         vision = await in_thread(read_vision, path)
         description = await self._describe(path, _as_text(DEFAULT_VARIANT, vision))
+        if description.tools.is_refused:
+            self._on_tools_refused(revision.files_digest)
         if left_out := (await in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
         cost = merged_cost(description, await in_thread(_read_cost, path))

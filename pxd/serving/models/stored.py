@@ -56,12 +56,14 @@ def _joined(copies: dict[str, HeldModel], revision: Revision, *, vision: bool) -
     # Nodes that fetch it later have not modified it.
     same = [held for held in copies.values() if held.fingerprint == best.fingerprint]
     modified = min((each.details.modified for each in same if each.details.modified), default=0)
-    vision = vision and not lack_vision(same)
+    missing = set() if vision and not lack_vision(same) else {"vision"}
+    if any(held.capabilities and "tools" not in held.capabilities for held in same):
+        missing.add("tools")  # Only the node that described the model knows.
     return StoredModel(
         name=best.name,
         source=next((held.source for held in (best, *copies.values()) if held.source), ""),
         size=best.size,
-        capabilities=[each for each in best.capabilities if vision or each != "vision"],
+        capabilities=[ability for ability in best.capabilities if ability not in missing],
         max_context=best.context,
         complete=bool(complete),
         is_outdated=not current and best.readable,

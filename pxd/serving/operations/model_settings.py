@@ -55,7 +55,10 @@ class SettingsManager:
                 files, problem = msgspec.to_builtins(config.settings), ""
             except (ModelError, OSError) as error:
                 problem = str(error)
-        return SettingsView(name, self.table.of(name), self.aliases_of(name), files, problem)
+        tools = self._model_manager.specs.tool_support(name)
+        return SettingsView(
+            name, self.table.of(name), self.aliases_of(name), files, problem, tools.summary
+        )
 
     async def change(
         self,

@@ -281,8 +281,10 @@ class ChatIngress:
         """Raises `InvalidRequest` for a constraint that is wrong or cannot be enforced."""
         constraint, tools = generation.constraint, generation.tools
         calls = None
-        if generation.must_call or (tools and constraint) or any(tool.strict for tool in tools):
-            calls = ToolConstraint(tools, generation.must_call, generation.one_call)
+        is_restricted = any(tool.strict or not tool.is_allowed for tool in tools)
+        if generation.must_call or (tools and constraint) or is_restricted:
+            allowed = tuple(tool for tool in tools if tool.is_allowed)
+            calls = ToolConstraint(allowed, generation.must_call, generation.one_call)
         elif constraint is None:
             return b""
         try:

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.tool_calls import ToolCallParser
-from pxd.chat.tool_formats import FORMATS
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.serving.requests.stop_strings import StopMatcher
 from pxd.wire import Finish, Logprobs
@@ -34,10 +33,11 @@ class OutputText:
         self._detokenizer = vocabulary.detokenizer()
         self._stops = StopMatcher(stops)
         self._reasoning = vocabulary.reasoning_parser(prompt)
-        self._calls, self._one_call = ToolCallParser(vocabulary.tool_format, tools), one_call
-        form, *_ = FORMATS[vocabulary.tool_format].forms
-        if tools and form.end:
-            self._reasoning.call = form.begin, form.end
+        allowed = [tool for tool in tools if tool.is_allowed]
+        self._calls = ToolCallParser(vocabulary.tool_format, allowed)
+        self._one_call = one_call
+        if allowed:
+            self._reasoning.call = vocabulary.tool_format.outer_markers
         self._decoded = self._emitted = 0
         self._waiting: deque[tuple[int, TokenLogprobs]] = deque()
 

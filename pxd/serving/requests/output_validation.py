@@ -14,6 +14,7 @@ class Validation:
     def __init__(self, chat: TokenizerProcess, generation: Generation, tenant: str) -> None:
         self._chat, self._tenant = chat, tenant
         self._strict = {tool.name: tool.parameters for tool in generation.tools if tool.strict}
+        self._excluded = {tool.name for tool in generation.tools if not tool.is_allowed}
         wanted = generation.constraint
         schema = wanted.text if wanted and wanted.kind == "json_schema" else ""
         self._schema = schema if needs_validation(schema) else ""
@@ -23,8 +24,12 @@ class Validation:
         """Call before a client gets `delta`. Raises `GenerationFailed`."""
         for call in delta.calls:
             self._schema = ""
-            schema = json.dumps(self._strict.get(call.name))
-            if needs_validation(schema):
+            if call.name in self._excluded:
+                raise GenerationFailed(
+                    f"the model called {call.name}, which tool_choice excludes; try again"
+                )
+            if call.name in self._strict:
+                schema = json.dumps(self._strict[call.name])
                 await self._validate(schema, call.arguments, f"call of {call.name}")
         if self._schema:
             self._text.append(delta.text)

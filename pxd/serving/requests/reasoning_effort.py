@@ -4,8 +4,6 @@ from typing import Any
 
 from pxd.cluster.model_settings import Reasoning
 
-_EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}
-"""Levels that few chat templates know."""
 LOW_EFFORT_TOKENS = 1024
 """The smallest budget of Anthropic's API."""
 
@@ -18,7 +16,7 @@ def thinking_options(effort: str | bool | None) -> dict[str, Any]:
     switches = {"enable_thinking": thinks, "thinking": thinks}
     if not thinks or not isinstance(effort, str):
         return switches
-    return switches | {"reasoning_effort": _EFFORTS.get(effort, effort)}
+    return switches | {"reasoning_effort": effort}
 
 
 def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
@@ -41,6 +39,6 @@ def reasoning_budget(
         return setting
     if options.get("enable_thinking") is False:
         return 0
-    if options.get("reasoning_effort") == "low":
+    if options.get("reasoning_effort") in ("minimal", "low"):
         return LOW_EFFORT_TOKENS if setting is None else min(setting, LOW_EFFORT_TOKENS)
     return setting

@@ -291,7 +291,8 @@ def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[st
     )
     task = model.encoder or next(filter(None, tasks), "")
     sees = model.spec.is_known and not why_no_images(model, members)
-    return [task] if task else ["completion", "tools", *own, *["vision"] * sees]
+    tools = [] if model.spec.tools.is_refused else ["tools"]
+    return [task] if task else ["completion", *tools, *own, *["vision"] * sees]
 
 
 def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:

@@ -199,7 +199,8 @@ def test_tool_choice(
         model="demo", messages=OPENAI_CHAT[:1], tools=tools, tool_choice=choice
     )
     [(_, _, generation)] = server.daemon.ingress.calls
-    assert [tool.name for tool in generation.tools] == names
+    assert len(generation.tools) == len(tools)
+    assert [tool.name for tool in generation.tools if tool.is_allowed] == names
     assert generation.must_call == must_call
 
 

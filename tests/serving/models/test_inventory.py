@@ -52,6 +52,9 @@ async def test_the_record_follows_what_is_here(
     assert held.external == du(*tiny.iterdir())
     write_model(tmp_path / "absent")
     await trio.sleep(RESCAN_S)
+    assert "tools" in held.capabilities
+    record.inventory.withdraw_tools(held.fingerprint)
+    assert "tools" not in (await record.now("tiny", "absent"))["tiny"].capabilities
     assert record.published.keys() == {"absent", "tiny"}
     shutil.rmtree(tiny)
     record.inventory.invalidate("tiny")

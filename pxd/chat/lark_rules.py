@@ -1,0 +1,88 @@
+"""Collects the rules of a grammar in llguidance's dialect of Lark."""
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+
+from llguidance import regex_to_lark
+
+
+class LarkRules:
+    """Each method returns an expression, and adds the rules that it needs to `lines`."""
+
+    def __init__(self, control: Mapping[str, int]) -> None:
+        """`control` has the ids of the tokens that no text matches, by their spelling."""
+        self.lines = ['%llguidance {"no_forcing": true}', "TEXT: /(?s:.*)/"]
+        self._control = control
+        self._names: dict[str, str] = {}
+        self._literals: dict[str, str] = {}
+        self._num_names = 0
+
+    def new_name(self) -> str:
+        self._num_names += 1
+        return f"r{self._num_names}"
+
+    def rule(self, expression: str, attributes: str = "") -> str:
+        """Name an expression. Equal expressions share one rule."""
+        definition = f"{attributes}: {expression}"
+        if definition not in self._names:
+            self._names[definition] = self.new_name()
+            self.lines.append(self._names[definition] + definition)
+        return self._names[definition]
+
+    def choice(self, expressions: Iterable[str]) -> str:
+        return self.rule(" | ".join(dict.fromkeys(part.strip() or '""' for part in expressions)))
+
+    def space(self) -> str:
+        """A little white space, or none."""
+        return self.rule('(" " | "\\n"){0,8}')
+
+    def literal(self, text: str) -> str:
+        """Exactly this text, which may contain control tokens.
+
+        The lexer is greedy and never backtracks. So each character is a lexeme, or markers that
+        begin alike would hide each other.
+        """
+        if text and text not in self._literals:
+            symbols = []
+            for piece in self._split(text):
+                if piece in self._control:
+                    symbols.append(f"<[{self._control[piece]}]>")
+                else:
+                    symbols += map(quoted, piece)
+            self._literals[text] = self.rule(" ".join(symbols))
+        return self._literals.get(text, "")
+
+    def up_to(self, marker: str, text: str = "TEXT") -> str:
+        """A text that matches the terminal `text`, and ends with the first `marker`."""
+        start = self._split(marker)[0]
+        rest = self.literal(marker.removeprefix(start))
+        if not start:
+            return f"{self.terminal(text)} {rest}"
+        if rest:
+            return f"{self.terminal(f'({text}) {quoted(start)}')} {rest}"
+        return self.rule(f"{self.terminal(text)} {quoted(start)}", "[lazy]")
+
+    def terminal(self, expression: str) -> str:
+        """Make one lexeme of an expression."""
+        if expression not in self._names:
+            self._names[expression] = self.new_name().upper()
+            self.lines.append(f"{self._names[expression]}: {expression}")
+        return self._names[expression]
+
+    def _split(self, text: str) -> list[str]:
+        """Split a text into plain texts, which may be empty, and control tokens between them."""
+        names = sorted((name for name in self._control if name and name in text), key=len)
+        if not names:
+            return [text]
+        return re.split(f"({'|'.join(map(re.escape, reversed(names)))})", text)
+
+
+def quoted(text: str) -> str:
+    """One lexeme for a plain text."""
+    return json.dumps(text, ensure_ascii=False)
+
+
+def escaped(text: str) -> str:
+    """A plain text as a part of a regular expression."""
+    return regex_to_lark(re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text))
