@@ -274,7 +274,11 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         change("models/use", UseBody, use),
         change("models/unpin", ModelBody, unpin),
         change("models/stop", ModelBody, stop_model),
-        change("models/show", ModelBody, lambda body: daemon.model_settings.show(body.model)),
+        change(
+            "models/show",
+            ModelBody,
+            lambda body: daemon.model_settings.show_with_split_note(body.model),
+        ),
         change("models/set", SettingsBody, configure, rule=CONFIGURE),
         change("models/add", NamedBody, add),
         change(

@@ -26,6 +26,7 @@ MAX_CHOSEN = 8
 MAX_DEMANDS = 24
 MAX_SOURCES = 2 * MAX_CHOSEN
 MAX_QUARANTINED = MAX_DOWNGRADES = 8
+MAX_REJECTED_CUTS = 8
 MAX_FAST_PATH_REASON = 160
 MAX_QUARANTINE_REASON = 500
 
@@ -340,6 +341,13 @@ class Quarantine(msgspec.Struct, frozen=True, array_like=True, order=True):
     reason: Annotated[str, msgspec.Meta(max_length=MAX_QUARANTINE_REASON)]
 
 
+class RejectedCut(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A cut that plans must avoid, since a node's executor has rejected a stage that has it."""
+
+    files_digest: Annotated[str, msgspec.Meta(max_length=128)]
+    layer: Count
+
+
 class Downgrade(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A model that a node does not run on its preferred executor, though that accepted it."""
 
@@ -502,6 +510,9 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     drained_until: Timestamp = 0.0
     """When the drain ends by itself, by the node's own clock; 0 if it does not."""
     quarantined: Annotated[tuple[Quarantine, ...], msgspec.Meta(max_length=MAX_QUARANTINED)] = ()
+    rejected_cuts: Annotated[
+        tuple[RejectedCut, ...], msgspec.Meta(max_length=MAX_REJECTED_CUTS)
+    ] = ()
     """Models that it cannot run for now, so that their plans leave it out."""
     downgrades: Annotated[tuple[Downgrade, ...], msgspec.Meta(max_length=MAX_DOWNGRADES)] = ()
     """Models whose plans must count on the sizes of its last executor."""
@@ -582,6 +593,7 @@ class RecordChanges(TypedDict, total=False):
     drain_forced: bool
     drained_until: float
     quarantined: tuple[Quarantine, ...]
+    rejected_cuts: tuple[RejectedCut, ...]
     downgrades: tuple[Downgrade, ...]
     faults: tuple[Fault, ...]
     former_members: tuple[FormerMember, ...]

@@ -30,6 +30,28 @@ class Description(msgspec.Struct, frozen=True):
 
 
 def describe(name: str, snapshot: Snapshot) -> Description:
+    """Describe a model as its executors do, without the cuts that a node has rejected since."""
+    description = _from_executors(name, snapshot)
+    spec = description.spec
+    rejected = {
+        cut.layer
+        for member in snapshot.members.values()
+        for cut in member.record.rejected_cuts
+        if cut.files_digest == spec.files_digest
+    }
+    if not rejected:
+        return description
+
+    def narrowed(cost: ModelCost) -> ModelCost:
+        return replace(cost, splits=tuple(cut for cut in cost.splits if cut not in rejected))
+
+    with_vision = narrowed(spec.cost_with_vision) if spec.cost_with_vision else None
+    return replace(
+        description, spec=replace(spec, cost=narrowed(spec.cost), cost_with_vision=with_vision)
+    )
+
+
+def _from_executors(name: str, snapshot: Snapshot) -> Description:
     """The plan in force describes a loaded model, so nobody is asked after a leader's death."""
     options, members = snapshot.settings.of(name).options, snapshot.members
     own = members[snapshot.leader].record.software

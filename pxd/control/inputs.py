@@ -138,6 +138,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
             record.tensor_parallel,
             record.slow > 0,
             tuple(each.model for each in record.quarantined),
+            record.rejected_cuts,
         )
         for record in present_nodes(members)
     )

@@ -47,6 +47,10 @@ class Mismatch(ModelRefused):
     """Two ways to compute the same differ by more than rounding explains."""
 
 
+class StageRejected(ModelRefused):
+    """These layers would be computed wrongly as one stage, but other cuts may work."""
+
+
 class NoMemory(ExecutorError):
     """Too little memory is free for a load."""
 
@@ -174,6 +178,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
     tools: ToolSupport = ToolSupport()
+    outcomes: dict[str, bytes] = {}  # of trials that hold for all its variants; see `findings.py`
 
 
 class TokenWithLogprobs(NamedTuple):

@@ -78,6 +78,8 @@ class ReadyExecutors:
         self._until, self._keeps_ready, self._renewal = 0.0, True, trio.CancelScope()
         self._refused: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
+        self._proofs: dict[str, dict[str, bytes]] = {}
+        """llama.cpp's proofs of cuts, by the digest of the files. They hold for all variants."""
         self.borrow_memory: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
         """Makes room for a process that describes a model beside stages, if memory is limited."""
 
@@ -164,7 +166,9 @@ class ReadyExecutors:
                 found[kind] = ModelRefused(why)
                 continue
             try:
-                found[kind] = await self._describe(kind, device, path, files_digest, variant)
+                description = await self._describe(kind, device, path, files_digest, variant)
+                found[kind] = description
+                self._proofs[files_digest] = description.outcomes
             except ExecutorError as error:
                 found[kind] = error
                 if isinstance(error, ModelRefused) and kind != kinds[-1]:
@@ -185,11 +189,14 @@ class ReadyExecutors:
         if description := hardware.load_cached(file, key, ModelDescription):
             return description
         files = await trio.to_thread.run_sync(_inodes, path)
+        proofs = self._proofs.get(files_digest, {}) if kind == LLAMA_CPP else None
         async with self.borrow_memory() if self._is_crowded else nullcontext():
             executor = await self._take(kind, device)
             try:
                 with trio.move_on_after(DESCRIBE_TIMEOUT_S):
-                    description = await executor.describe(path, self._offload_directory, variant)
+                    description = await executor.describe(
+                        path, self._offload_directory, variant, proofs
+                    )
             except ExecutorDied as error:
                 if executor.crashed:
                     raise ModelRefused(f"its files crash {KINDS[kind].title}: {error}") from error

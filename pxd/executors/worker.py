@@ -38,6 +38,7 @@ from pxd.executors.protocol import (
     NoMemory,
     SampleResult,
     StageInfo,
+    StageRejected,
     StepRejected,
     TokenWithDrafts,
     TokenWithLogprobs,
@@ -262,8 +263,13 @@ class Worker:
         try:
             return self._execute(command)
         except ExecutorError as error:
-            kinds = isinstance(error, ModelRefused), isinstance(error, GpuUnusable)
-            return Failed(str(error)[:REASON_CHARACTERS], *kinds, _lacks_memory(error))
+            return Failed(
+                str(error)[:REASON_CHARACTERS],
+                refused=isinstance(error, ModelRefused),
+                no_gpu=isinstance(error, GpuUnusable),
+                no_memory=_lacks_memory(error),
+                stage_rejected=isinstance(error, StageRejected),
+            )
         except Exception as error:
             # Nothing in a model directory may end the process.
             log.exception("%s failed", type(command).__name__)
@@ -286,9 +292,9 @@ class Worker:
                     return Loaded(engine.rebuild(target))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())
-            case Describe(path, offload_directory, variant):
+            case Describe(path, offload_directory, variant, outcomes):
                 self._confine(path, offload_directory)
-                description = self._describe(Path(path), variant)
+                description = self._describe(Path(path), variant, outcomes)
                 memory.release()
                 tools = _try_chat(Path(path))
                 memory.release()
@@ -373,9 +379,15 @@ class Worker:
             confine(model_paths(Path(model)), [Path(writable)] if writable else [], computes=True)
             self._is_confined = True
 
-    def _describe(self, path: Path, variant: ModelVariant) -> ModelDescription:
+    def _describe(
+        self, path: Path, variant: ModelVariant, earlier: dict[str, bytes] | None
+    ) -> ModelDescription:
         try:
-            return self._backend.describe(path, variant)
+            if earlier is None:
+                return self._backend.describe(path, variant)
+            with remembering(earlier) as outcomes:
+                description = self._backend.describe(path, variant)
+            return msgspec.structs.replace(description, outcomes=outcomes)
         except ExecutorError as error:
             if self._other is None or not _runs(self._other, path, variant):
                 raise

@@ -74,6 +74,8 @@ class Describe(msgspec.Struct, frozen=True, tag="describe"):
     offload_directory: str = ""
     """For a later `Load`: the sandbox cannot be widened then."""
     variant: ModelVariant = DEFAULT_VARIANT
+    outcomes: dict[str, bytes] | None = None
+    """From the description of another variant. With None, no trial is remembered."""
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
@@ -177,6 +179,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     refused: bool = False  # as `ModelRefused` says
     no_gpu: bool = False  # as `GpuUnusable` says
     no_memory: bool = False  # as `NoMemory` says
+    stage_rejected: bool = False  # as `StageRejected` says
 
 
 Command = (

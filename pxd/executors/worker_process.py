@@ -38,6 +38,7 @@ from pxd.executors.protocol import (
     NoMemory,
     Progress,
     StageInfo,
+    StageRejected,
     StepResult,
 )
 from pxd.executors.watchdog import StepWatchdog, image_limit
@@ -273,9 +274,13 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         return (await self._request(Load(spec), Loaded, progress)).info
 
     async def describe(
-        self, path: Path, offload_directory: str = "", variant: ModelVariant = DEFAULT_VARIANT
+        self,
+        path: Path,
+        offload_directory: str = "",
+        variant: ModelVariant = DEFAULT_VARIANT,
+        outcomes: dict[str, bytes] | None = None,
     ) -> ModelDescription:
-        command = Describe(str(path), offload_directory, variant)
+        command = Describe(str(path), offload_directory, variant, outcomes)
         return (await self._request(command, Described)).description
 
     async def measure(self) -> Device:
@@ -360,6 +365,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 raise GpuUnusable(call.reply.reason)
             if call.reply.no_memory:
                 raise NoMemory(call.reply.reason)
+            if call.reply.stage_rejected:
+                raise StageRejected(call.reply.reason)
             raise (ModelRefused if call.reply.refused else ExecutorError)(call.reply.reason)
         if not isinstance(call.reply, expected):
             raise ExecutorDied(self._death or "the worker sent an unexpected reply")

@@ -240,6 +240,11 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
         return self.layers > 0 and lengths | {len(self.kv_bytes_per_token)} == {self.layers}
 
     @property
+    def is_unsplittable_gguf(self) -> bool:
+        """Whether it is a GGUF decoder without cuts. Other formats may still be sharded."""
+        return self.gguf and self.layers > 1 and not self.splits and not self.encoder
+
+    @property
     def total_bytes(self) -> int:
         """Bytes of all weights of the language model, on one node."""
         return sum(self.layer_bytes) + self.ends_bytes()
@@ -367,7 +372,7 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: Annotated[str, msgspec.Meta(max_length=128)] = ""
     ranges: Annotated[tuple[tuple[Layer, _Amount], ...], msgspec.Meta(max_length=MAX_RANGES)] = ()
     one_node: bool = False
-    """Whether only the largest node counts, as the model is an encoder."""
+    """Whether only the largest node counts, as the model cannot be split."""
     context: Size = 0
     """The tokens that it must have; 0 for the shortest context."""
     fitting_context: Size = 0

@@ -39,7 +39,7 @@ def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) 
 
 def _of_memory(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     offers, settings, layers = inputs.offers, inputs.settings, sizes.model.layers
-    if sizes.model.encoder and len(offers) > 1:
+    if (sizes.model.encoder or sizes.model.is_unsplittable_gguf) and len(offers) > 1:
         largest = max(offers, key=lambda o: (o.memory - o.taken - fixed_bytes(o, settings), o.id))
         return replace(_of_memory(replace(inputs, offers=(largest,)), sizes), one_node=True)
     reached, _ = farthest_placement(sizes, budgets_of(inputs))

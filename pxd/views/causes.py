@@ -135,7 +135,7 @@ def missing_memory(cause: Cause | None, members: Members) -> str:
 
 def _shortage(cause: Cause, model: str, members: Members) -> str:
     shortage = missing_memory(cause, members)
-    return "; ".join(filter(None, (shortage, cause.detail, *_left_out(model, members))))
+    return "; ".join(filter(None, (cause.detail, shortage, *_left_out(model, members))))
 
 
 def _left_out(model: str, members: Members) -> list[str]:

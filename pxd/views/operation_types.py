@@ -153,6 +153,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     unread: str = ""
     tool_calls: str = ""
     """The syntax of the model's tool calls, or why it has none; empty if not yet tested."""
+    split_note: str = ""
+    """Sentences on why it cannot be split, and on the memory that one machine needs for it."""
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ def explain_shortage(shortage: Shortage, names: Mapping[str, str]) -> str:
         clauses.append("it would fit with `--no-vision`")
     elif shortage.vision_bytes:
         clauses.append(f"`--no-vision` saves {in_gib(shortage.vision_bytes)[0]} of that")
-    return "an encoder runs on one node; on the largest, " * shortage.one_node + "; ".join(clauses)
+    return "it must fit on one node; on the largest, " * shortage.one_node + "; ".join(clauses)
 
 
 def _missing(shortage: Shortage, node: str) -> str:

@@ -87,6 +87,10 @@ class Metadata(Mapping[str, Any]):
         data = self.encoded.get(key, b"")
         return _LENGTH.unpack_from(data, 8)[0] if data[:4] == struct.pack("<I", ARRAY) else None
 
+    def item_type(self, key: str) -> int:
+        """Return the type of the items of a value that is an array."""
+        return int.from_bytes(self.encoded[key][4:8], "little")
+
 
 class GgufHeader(NamedTuple):
     """Shared between readers: do not change it."""
@@ -166,8 +170,9 @@ def encode_metadata(values: Mapping[str, Any]) -> Metadata:
 
 
 def write_file(path: Path, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
-    """Write a whole file. `arrays` are NumPy's, in float32 or float16."""
-    tensors = {k: GgufTensor(v.shape[::-1], int(v.itemsize == 2)) for k, v in arrays.items()}
+    """Write a whole file. `arrays` are NumPy's, in float32, float16 or int32."""
+    types = {"float32": 0, "float16": 1, "int32": 26}
+    tensors = {k: GgufTensor(v.shape[::-1], types[v.dtype.name]) for k, v in arrays.items()}
     head, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
     with path.open("wb") as file:
         file.write(head)

@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
+from pxd.cluster.records import RejectedCut
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.describer import Describer
@@ -108,6 +109,16 @@ async def test_if_all_refuse_each_gives_its_reason_until_one_comes_that_runs_it(
 async def test_a_cut_suits_the_executors_on_both_sides(clock: MockClock) -> None:
     async with mixed(8, cutting(2, 3), b=cutting(2, 4)) as leader:
         assert (leader.used, leader.cuts) == ({"a", "b"}, {2})
+
+
+async def test_a_cut_that_a_node_has_rejected_is_planned_anew(clock: MockClock) -> None:
+    models = cutting(2, 3, 4)
+    async with mixed(8, models, b=models) as leader:
+        [cut] = leader.cuts
+        leader.record("b", rejected_cuts=(RejectedCut(leader.model().spec.files_digest, cut),))
+        await leader.run_for(5)
+        [new_cut] = leader.cuts
+        assert new_cut != cut
 
 
 @pytest.mark.parametrize("other", [lambda: cutting(2), lambda: cutting(3, width=2)])

@@ -1,7 +1,7 @@
 """A real daemon serves the shapes of real models on the simulated card."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
@@ -107,3 +107,26 @@ def test_a_conversation_grows_to_the_listed_context_and_is_computed_once(
         chat.turn(context - chat.total_tokens - 2 * ANSWER_TOKENS, max_tokens=None)
         assert chat.total_tokens == context
         assert listed_context(daemon, shape) == context
+
+
+@pytest.mark.extended
+def test_wide_hidden_states_cross_between_two_cards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """DeepSeek V4 sends 64 KiB for each token, and its first layers need the token ids."""
+    skip_without_card()
+    monkeypatch.setattr(Daemon, "_hardware", b"")
+    model = write_shape("deepseek-v4-flash", tmp_path)
+    options = ("--executor", "llama.cpp", "--max-layers", "23", "--model", str(model))
+    with ExitStack() as stack:
+        ticket = None
+        for name in ("anna", "ben"):
+            card = SimulatedCard(tmp_path / f"{name}-card", 4000, computes=False, ms_per_graph=6)
+            daemon = Daemon(tmp_path, name, *options, join=ticket, environment=card.environment())
+            stack.callback(daemon.end)
+            ticket = daemon.ticket()
+        daemon.wait_status(serving_on(2), "the model is split")
+        card.new_events()
+        chat = Conversation(daemon, card)
+        for message_tokens in (MAX_MESSAGE_TOKENS, *LAST_MESSAGES):
+            chat.turn(message_tokens)

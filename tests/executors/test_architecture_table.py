@@ -30,9 +30,9 @@ def test_every_architecture_has_a_row() -> None:
     assert len(names) > 100
     assert set(names) <= set(CONFIGS), "tests/tiny_configs.py lacks some"
     table = TABLE.read_text()
-    assert set(cells(table)) == set(names), "run scripts/architectures"
+    assert set(cells(table)) == set(names), "run scripts/architectures mlx"
     assert "| differs |" not in table, "correct such a model, or refuse it"
-    assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/architectures"
+    assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/architectures mlx"
 
 
 def test_what_is_written_can_be_read() -> None:
@@ -62,4 +62,4 @@ def test_dry_runs_find_the_cuts_that_the_table_lists() -> None:
     assert done.returncode == 0, done.stderr[-3000:]
     found = msgspec.json.decode(done.stdout.splitlines()[-1], type=dict[str, str])
     told = {name: columns[0] for name, columns in cells(TABLE.read_text()).items()}
-    assert found == told, "run scripts/architectures"
+    assert found == told, "run scripts/architectures mlx"

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from pxd.weights.gguf import GgufHeader, GgufTensor, encode_header, encode_metadata
 from tests.executors.llama_cpp.tiny import BYTES, DEEPSEEK4, SPECIAL, TEMPLATE, Shapes
 
+I32 = 26
 F32, Q4_0, Q1_0 = 0, 2, 41  # of `ggml_type`
 WORDS = [
     "".join(letters)
@@ -228,6 +229,9 @@ def _deepseek_v4_flash() -> ModelShape:
         "hyper_connection.sinkhorn_iterations": 20,
     }
     layers = [layer_by_ratio[ratio] for ratio in ratios]
+    for index in range(3):  # These choose their experts by the token.
+        layers[index] = layers[index] | {"ffn_gate_tid2eid": (6, vocab_size)}
+        del layers[index]["exp_probs_b.bias"]
     output = _hyper_connection("output_hc", width, 4, 1) | {"output": (width, vocab_size)}
     return ModelShape("deepseek4", width, vocab_size, settings, layers, output)
 
@@ -265,6 +269,8 @@ def _tokenizer_metadata(vocab_size: int) -> dict[str, Any]:
 
 
 def _smallest_type(name: str, shape: tuple[int, ...]) -> int:
+    if name.endswith("tid2eid"):
+        return I32
     if len(shape) == 1 or name.endswith(("bias", "conv1d", "ape")):
         return F32
     return Q1_0 if shape[0] % 128 == 0 else Q4_0

@@ -169,6 +169,8 @@ def show_model(
             Column("from", [row.origin or "-" for row in rows.values()]),
         )
         print_wrapped(clean(view.model) + _aliases(view.aliases, ", also called "))
+        if view.split_note:
+            print_wrapped(clean(view.split_note))
         for model in client.status().stored:
             if model.name == view.model:
                 print_wrapped(_details(model))

@@ -2,16 +2,18 @@
 
 import ctypes
 import re
+from collections.abc import Callable
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.llama_cpp.graph_output import GraphOutput
+from pxd.executors.llama_cpp.graph import Graph, GraphHook
 from pxd.executors.llama_cpp.library import find_gpus, llama, logged
 from pxd.executors.llama_cpp.memory import find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
+from pxd.executors.llama_cpp.stage_ports import HiddenStateIO, StagePorts
 from pxd.models.rope_scaling import Yarn
 from pxd.wire import Buffer
 
@@ -32,7 +34,7 @@ class ContextOptions(NamedTuple):
 
     kv_bits: int = 16
     yarn: Yarn | None = None
-    output: bytes = b""  # the name of the tensor with hidden states to return, instead of logits
+    ports: StagePorts = StagePorts()
     pooling: int = llama.LLAMA_POOLING_TYPE_NONE  # an encoder's
     flash_attention: bool = True  # where the device has it
     op_offload: bool = True  # whether a GPU computes long batches with the host's weights
@@ -53,12 +55,13 @@ class ContextSize(NamedTuple):
 class Batch(NamedTuple):
     """The tokens of one call of `llama_decode`."""
 
-    inputs: NDArray[Any]  # int32 token ids (tokens,), or float32 embeddings (tokens, hidden)
+    inputs: NDArray[Any]  # int32 token ids (tokens,), or float32 values (tokens, width)
     positions: Integers  # (tokens,)
     sequences: Integers  # (tokens,)
     outputs: NDArray[np.bool_]  # (tokens,): whose logits are wanted
     rope: Integers | None = None  # (3, tokens): time, row and column; see `stage_header`'s `grids`
     causal: bool = True
+    is_image: bool = False  # the inputs come from a vision encoder, so they bypass the input port
 
 
 class NoContext(MemoryError):
@@ -68,11 +71,22 @@ class NoContext(MemoryError):
 class LlamaContext:
     """Runs batches, and edits sequences. Failures raise `RuntimeError` or `MemoryError`."""
 
-    def __init__(self, model: LlamaModel, size: ContextSize, options: ContextOptions) -> None:
-        """Raises `NoContext`."""
+    def __init__(
+        self,
+        model: LlamaModel,
+        size: ContextSize,
+        options: ContextOptions,
+        on_graph: Callable[[Graph], None] | None = None,
+    ) -> None:
+        """Allocate the context. Without ports, `on_graph` gets its graphs. Raises `NoContext`."""
         self.model = model
         self._options = options
-        self._hidden = GraphOutput(options.output) if options.output else None
+        self.ports = options.ports
+        self._hook: GraphHook | None = None
+        # llama.cpp rounds its largest batch up to a multiple of the sequences.
+        self._hidden_io = HiddenStateIO(self.ports, size.batch + size.sequences)
+        if self.ports.input or self.ports.output:
+            on_graph = self._hidden_io.connect
         self._threads = 0
         self._is_causal: bool | None = None
         params = llama.llama_context_default_params()
@@ -96,18 +110,20 @@ class LlamaContext:
             params.rope_scaling_type = llama.LLAMA_ROPE_SCALING_TYPE_YARN
             params.rope_freq_scale = 1 / options.yarn.factor
             params.yarn_orig_ctx = options.yarn.original
-        if self._hidden is not None:
-            params.samplers = self._hidden.samplers
+        if on_graph is not None:
+            self._hook = GraphHook(on_graph)
+            params.samplers = self._hook.samplers
             params.n_samplers = 1
             params.n_outputs_max_per_seq = 1
         with logged() as messages:
             self.pointer = llama.llama_init_from_model(model.pointer, params)
         if not self.pointer:
             raise NoContext(messages.reason)
-        buffers = dict(_COMPUTE_BUFFER.findall("\n".join(messages.lines)))
+        logged_sizes = "\n".join(line for line in messages.lines if "MiB" in line)
+        buffers = dict(_COMPUTE_BUFFER.findall(logged_sizes))
         self.compute_bytes = int(max(map(float, buffers.values()), default=0) * 2**20)
         """The largest of the devices' buffers for a step."""
-        caches = _CACHE_SIZE.findall("\n".join(messages.lines))
+        caches = _CACHE_SIZE.findall(logged_sizes)
         self.cache_bytes = int(sum(map(float, caches)) * 2**20)
         """The size of all KV and state, which llama.cpp logs to a hundredth of a MiB."""
         self.memory = llama.llama_get_memory(self.pointer)
@@ -117,8 +133,12 @@ class LlamaContext:
             snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
         )
         self._buffers = _BatchBuffers(batch)
-        if options.feeds_mtp:
-            llama.llama_set_embeddings_nextn(self.pointer, True, False)
+        if options.feeds_mtp or self.ports.reads_tokens:
+            self.keep_all_rows()
+
+    def keep_all_rows(self) -> None:
+        """Have the last layer compute all tokens, as for an MTP head, and not only the outputs."""
+        llama.llama_set_embeddings_nextn(self.pointer, True, False)
 
     @cached_property
     def paged_kv(self) -> int | None:
@@ -136,9 +156,9 @@ class LlamaContext:
     def close(self) -> None:
         if getattr(self, "pointer", None):
             llama.llama_free(self.pointer)
-        if self._hidden is not None:
-            self._hidden.close()
-        self.pointer = self.memory = self._hidden = None
+        if self._hook is not None:
+            self._hook.close()
+        self.pointer = self.memory = self._hook = None
 
     __del__ = close
 
@@ -153,12 +173,14 @@ class LlamaContext:
         Args:
             copy: If false, the logits are only valid until the next batch, or until `close`.
         """
-        if self._hidden is not None:
-            # The last layer leaves out the tokens that are no outputs.
-            self._run(batch._replace(outputs=np.ones_like(batch.outputs)))
+        if self.ports.output is not None:
+            # The last layer leaves out the tokens that are no outputs. With the whole vocabulary,
+            # their logits would take too much memory, so such a stage has `keep_all_rows` instead.
+            outputs = np.full_like(batch.outputs, not self.ports.reads_tokens)
+            self._run_with_input(batch._replace(outputs=outputs))
             llama.llama_synchronize(self.pointer)
-            return self._hidden.read(len(batch.inputs), self.model.hidden_size)
-        self._run(batch)
+            return self._hidden_io.read(len(batch.inputs))
+        self._run_with_input(batch)
         num_outputs = batch.outputs.tolist().count(True)
         logits = self._output(llama.llama_get_logits, num_outputs, self.model.vocab_size)
         return logits.copy() if copy else logits
@@ -196,9 +218,19 @@ class LlamaContext:
         if not source:
             raise RuntimeError("llama.cpp has computed no output")
         values = (ctypes.c_float * (rows * width)).from_address(ctypes.addressof(source.contents))
-        return np.frombuffer(values, np.float32).reshape(rows, width)
+        return np.frombuffer(memoryview(values), np.float32).reshape(rows, width)
+
+    def _run_with_input(self, batch: Batch) -> None:
+        """Start a batch, whose inputs go to the input port if there is one."""
+        if self.ports.input is None or batch.is_image:
+            self._run(batch)
+            return
+        self._hidden_io.write(batch.inputs)
+        self._run(batch._replace(inputs=np.zeros(len(batch.inputs), np.int32)))
+        self._hidden_io.check_input(batch.inputs)
 
     def _run(self, batch: Batch) -> None:
+        """Start a batch with `llama_decode`."""
         inputs = batch.inputs
         positions = batch.positions
         is_embedded = inputs.ndim == 2

@@ -5,12 +5,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from pxd.executors.findings import once
 from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.mtp_head import mtp_bytes
 from pxd.executors.llama_cpp.sizes import measure_layers
-from pxd.executors.llama_cpp.split import EMBEDDING, LM_HEAD, find_splits, stage_header
+from pxd.executors.llama_cpp.split_proof import SplitProver, Splits
+from pxd.executors.llama_cpp.stage_header import placeholder_bytes, stage_header
 from pxd.executors.llama_cpp.vision import why_no_images
 from pxd.executors.model_files import (
     DEFAULT_CONTEXT,
@@ -33,23 +35,29 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     if model.layers != files.layers:
         raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")
     sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
-    splits, why_whole = find_splits(header)
+    splits = once("splits", Splits, SplitProver(header).find_splits)
     description = describe_with(
         files,
-        hidden_size=model.hidden_size,
+        hidden_size=splits.width or model.hidden_size,
         context=files.context or llama.llama_model_n_ctx_train(model.pointer) or DEFAULT_CONTEXT,
         kv_bytes_per_token=sizes.planned_token,
         state_bytes=sizes.planned_state,
-        splits=splits,
-        why_whole=why_whole,
+        splits=splits.cuts,
+        why_whole=splits.why_whole,
     )
     layer_bytes = tuple(map(operator.add, files.layer_bytes, sizes.planned_overhead))
     lm_head_bytes = files.lm_head_bytes
-    if splits and LM_HEAD in header.tensors:
-        lm_head_bytes += stage_header(header, splits[-1], files.layers).tensors[EMBEDDING].nbytes
+    embedding_bytes = files.embedding_bytes
+    if splits.cuts:
+        lm_head_bytes += placeholder_bytes(stage_header(header, splits.cuts[-1], files.layers))
+    if splits.reads_tokens:
+        embedding_bytes += placeholder_bytes(
+            stage_header(header, 0, splits.cuts[0], reads_tokens=True)
+        )
     return replace(
         description,
         layer_bytes=layer_bytes,
+        embedding_bytes=embedding_bytes,
         lm_head_bytes=lm_head_bytes,
         mtp_bytes=mtp_bytes(header, sizes),
         why_no_images=why_no_images(path)[:MAX_REASON] if vision_to_run(path, variant) else "",

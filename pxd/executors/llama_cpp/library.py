@@ -41,7 +41,7 @@ class TypeTraits(ctypes.Structure):
     )
 
 
-class _Tensor(ctypes.Structure):
+class GgmlTensor(ctypes.Structure):
     """The beginning of `ggml_tensor`."""
 
     _fields_ = (
@@ -54,6 +54,9 @@ class _Tensor(ctypes.Structure):
         ("flags", ctypes.c_int32),
         ("src", _P * 10),
         ("view_src", _P),
+        ("view_offs", _SIZE),
+        ("data", _P),
+        ("name", ctypes.c_char * 64),
     )
 
 
@@ -71,16 +74,27 @@ declare("ggml_nrows", ctypes.c_int64, _P)
 declare("ggml_get_type_traits", ctypes.POINTER(TypeTraits), ctypes.c_int)
 declare("ggml_backend_tensor_get", None, _P, _P, _SIZE, _SIZE)
 declare("ggml_backend_cpu_buffer_type", _P)
+declare("ggml_backend_buft_alloc_buffer", _P, _P, _SIZE)
+declare("ggml_backend_buffer_get_base", _P, _P)
+declare("ggml_backend_buffer_free", None, _P)
+declare("ggml_backend_tensor_alloc", ctypes.c_int, _P, _P, _P)
+declare("ggml_backend_unload", None, _P)
+declare("ggml_backend_dev_backend_reg", _P, _P)
 declare("ggml_backend_dev_count", _SIZE)
 declare("ggml_backend_dev_get", _P, _SIZE)
 declare("ggml_backend_dev_type", ctypes.c_int, _P)
 declare("ggml_backend_dev_memory", None, _P, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
 declare("ggml_set_output", None, _P)
-declare("ggml_graph_get_tensor", _P, _P, ctypes.c_char_p)
+declare("ggml_set_input", None, _P)
+declare("ggml_op_name", ctypes.c_char_p, ctypes.c_int)
+declare("ggml_is_contiguous", ctypes.c_bool, _P)
+declare("ggml_dup_tensor", _P, _P, _P)
+declare("ggml_build_forward_expand", None, _P, _P)
+declare("ggml_graph_clear", None, _P)
 declare("ggml_graph_n_nodes", ctypes.c_int, _P)
-declare("ggml_graph_node", ctypes.POINTER(_Tensor), _P, ctypes.c_int)
+declare("ggml_graph_node", ctypes.POINTER(GgmlTensor), _P, ctypes.c_int)
 # llama-ext.h has C++ names.
-_graph_reserve = declare(
+graph_reserve = declare(
     "_Z19llama_graph_reserveP13llama_contextjjj", _P, _P, *[ctypes.c_uint32] * 3
 )
 
@@ -90,7 +104,7 @@ def viewed_tensors(context: int) -> set[int]:
 
     This allocates a small buffer on the device, even in a simulation. Raises `NoMemory`.
     """
-    graph = _graph_reserve(context, *[llama.llama_n_seq_max(context)] * 3)
+    graph = graph_reserve(context, *[llama.llama_n_seq_max(context)] * 3)
     if not graph:
         raise NoMemory("the device has no free memory; close other programs that use it")
     count = ggml.ggml_graph_n_nodes(graph)
@@ -169,18 +183,23 @@ def on_log(level: int, data: bytes, _: object) -> None:
         log.error("llama.cpp: %s", text)
 
 
-_AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
 
 
-@_AbortCallback  # type: ignore[untyped-decorator]
+def abort_reason(message: bytes) -> str:
+    """Return the message of an abort, without the directory in which llama.cpp was built."""
+    return "llama.cpp aborted: " + message.decode(errors="replace").rpartition("/src/")[2]
+
+
+@AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
     """The process ends after this, and its last output says why. ggml would start a debugger."""
     if _listeners and _listeners[-1].errors:
         # CUDA logs the cause, and then aborts with a mere "CUDA error".
         log.error("llama.cpp: %s", _listeners[-1].errors[0])
-    log.error("llama.cpp aborted: %s", message.decode(errors="replace").rpartition("/src/")[2])
+    log.error("%s", abort_reason(message))
 
 
-declare("ggml_set_abort_callback", _P, _AbortCallback)(_on_abort)
+declare("ggml_set_abort_callback", _P, AbortCallback)(_on_abort)
 llama.llama_log_set(on_log, None)
 llama.llama_backend_init()

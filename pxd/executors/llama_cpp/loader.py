@@ -1,12 +1,14 @@
 """Loads layers of a GGUF model."""
 
 import os
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from pxd.cluster.records import VISION_ENCODER
 from pxd.executors.fast_paths import is_allowed, record_fast_path, try_fast_path, use_fast_path
+from pxd.executors.findings import once
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
@@ -20,17 +22,16 @@ from pxd.executors.llama_cpp.model import (
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead, mtp_bytes
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.sizes import measure_layers
-from pxd.executors.llama_cpp.split import (
+from pxd.executors.llama_cpp.split_proof import SplitProver
+from pxd.executors.llama_cpp.stage_header import (
     EMBEDDING,
     count_layers,
-    find_splits,
-    output_name,
     stage_header,
 )
+from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.llama_cpp.vision import VisionEncoder
 from pxd.executors.model_files import (
     as_executor_error,
-    check_cuts,
     explained,
     read_files,
     vision_to_run,
@@ -72,12 +73,17 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
             record_fast_path(VISION_ENCODER, str(refusal))
             projector = None
     grids = projector is not None and projector.mrope
-    is_whole, stage = len(layers) == files.layers and not grids, header
+    is_whole = len(layers) == files.layers and not grids
+    stage = header
+    ports = StagePorts()
     if not is_whole:
-        check_cuts(files, find_splits(header)[0], spec.start, spec.end)
-        stage = stage_header(header, spec.start, spec.end, grids=grids)
+        prove = partial(SplitProver(header).prove_stage, spec.start, spec.end, grids=grids)
+        ports = once(f"ports with grids={grids}", StagePorts, prove)
+        stage = stage_header(
+            header, spec.start, spec.end, reads_tokens=ports.reads_tokens, grids=grids
+        )
     stage = with_long_rope(stage)
-    options = ContextOptions(spec.variant.kv_bits, files.yarn, b"" if last else output_name(stage))
+    options = ContextOptions(spec.variant.kv_bits, files.yarn, ports)
     options = _with_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
     measured = measure_layers(simulated, options)
@@ -114,7 +120,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
         snapshots=measured.is_paged and measured.can_snapshot and use_fast_path("state-snapshots"),
     )
-    embedding = Embedding(header) if spec.start == 0 and not is_whole else None
+    has_vocabulary = is_whole or ports.reads_tokens
+    embedding = Embedding(header) if spec.start == 0 and not has_vocabulary else None
     return LlamaRunner(
         allocator,
         spec.cache_target,

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, logged
-from pxd.executors.llama_cpp.split import EMBEDDING, count_layers, embedding_scale
 from pxd.executors.llama_cpp.stage_file import open_stream
+from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
 from pxd.weights.gguf import STRING, UINT32, GgufHeader, Metadata, encode_value
 
@@ -39,6 +39,8 @@ class LlamaModel:
         # A CPU repacks weights, which a mapped file would then hold a second time.
         if isinstance(source, GgufHeader) or not find_gpus():
             params.load_mode = llama.LLAMA_LOAD_MODE_NONE
+        if isinstance(source, GgufHeader):
+            params.lazy_mode = llama.LLAMA_LAZY_MODE_OFF  # A stream cannot be mapped.
 
         def goes_on(done: float, _: object) -> bool:
             progress(done)
@@ -138,7 +140,6 @@ class Embedding:
 
     def __init__(self, header: GgufHeader) -> None:
         self._tensor = tensor = header.tensors[EMBEDDING]
-        self._scale = np.float32(embedding_scale(header))
         self.width, self.vocab_size = tensor.shape
         assert tensor.path is not None
         self._file = tensor.path.open("rb", 0)
@@ -157,7 +158,7 @@ class Embedding:
             to_float(data, values.ctypes.data, values.size)
         else:
             values = np.frombuffer(data, np.float32)
-        return values.reshape(-1, self.width) * self._scale
+        return values.reshape(-1, self.width)
 
     def __del__(self) -> None:
         self._file.close()

@@ -9,7 +9,8 @@ from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, Floats,
 from pxd.executors.llama_cpp.library import llama, logged
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.sizes import LayerSizes
-from pxd.executors.llama_cpp.split import count_layers
+from pxd.executors.llama_cpp.stage_header import count_layers
+from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.mtp import MAX_PASS
 from pxd.weights.gguf import GgufHeader
 from pxd.wire import MTP_CONTEXT
@@ -47,7 +48,7 @@ class LlamaMtpHead(LlamaContext):
     ) -> None:
         """`embedding` is needed if the model was loaded without its own. Raises `NoContext`."""
         size = ContextSize(MTP_CONTEXT, 1, batch=MAX_PASS, outputs=1)
-        super().__init__(model, size, options._replace(is_mtp=True))
+        super().__init__(model, size, options._replace(is_mtp=True, ports=StagePorts()))
         # The other graphs have a hidden state for every token. Masked, they would return the first.
         self._is_masked = model.architecture == "qwen3next"
         llama.llama_set_embeddings_nextn(self.pointer, True, self._is_masked)

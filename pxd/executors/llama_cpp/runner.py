@@ -46,8 +46,12 @@ class LlamaRunner:
         encode_image: EncodeImage | None,
         mtp_head: LlamaMtpHead | None,
     ) -> None:
-        """A first stage from `stage_header` needs the `embedding`. With a `projector`, it takes
-        images."""
+        """Allocate the KV cache.
+
+        Args:
+            embedding: For a first stage whose model was loaded without the vocabulary.
+            projector: If given, the stage takes images.
+        """
         self._allocator = allocator
         self.kv_cache = allocator.allocate(target)
         self.ops = NumpyOps()
@@ -55,11 +59,14 @@ class LlamaRunner:
         model = self._context.model
         self._threads = ThreadCount(count_cores()).half()
         self._has_grids, first = projector is not None and projector.mrope, layers.start == 0
+        ports = self._context.ports
+        self._input_width = ports.input.width if ports.input else model.hidden_size
+        output_width = ports.output.width if ports.output else self._input_width
         self.config = RunnerConfig(
             first=first,
             last=last,
             vocab_size=(embedding or model).vocab_size,
-            hidden_bytes=4 * model.hidden_size,
+            hidden_bytes=4 * output_width,
             takes_images=projector is not None,
             encode_image=encode_image,
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
@@ -77,7 +84,7 @@ class LlamaRunner:
         self.kv_cache = self._allocator.allocate(target)
 
     def input_width(self, _dtype: DType) -> int:
-        return self._context.model.hidden_size
+        return self._input_width
 
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Return float32 hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)``."""
@@ -183,7 +190,8 @@ def _with_images(call: Batch, part: slice, images: BatchImages) -> Batch:
     if images.rope_positions is not None:
         call = call._replace(rope=images.rope_positions[:, part].astype(np.int32))
     if high > low and images.embeddings is not None:
-        call = call._replace(inputs=np.concatenate(images.embeddings[:, low:high], axis=1))
+        embeddings = np.concatenate(images.embeddings[:, low:high], axis=1)
+        call = call._replace(inputs=embeddings, is_image=True)
     if high > low and images.attention_ends is not None:
         if images.attention_ends[part.start] != call.positions[-1]:
             raise RuntimeError("the tokens of an image do not fit into one call of llama.cpp")

@@ -11,8 +11,9 @@ from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.fast_paths import is_allowed
 from pxd.executors.llama_cpp.library import count_cores, find_gpus, llama, logged, on_log
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
-from pxd.executors.llama_cpp.split import EMBEDDING, why_whole
-from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.llama_cpp.split_proof import SplitProver
+from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
+from pxd.executors.protocol import ExecutorError, ModelRefused, StageRejected
 from pxd.models.gguf.directory import MMPROJ, read_model
 from pxd.models.gguf.projector import Projector
 from pxd.models.image_inputs import ImageInputs
@@ -30,8 +31,12 @@ class _Usage(ctypes.Structure):
 
 def why_no_images(directory: Path) -> str:
     """Simulate loading the encoder, and say why that fails; empty if it does not."""
-    if Projector(directory).mrope and (reason := why_whole(read_model(directory))):
-        return f"{reason}, so pxd cannot give it the positions of an image"
+    if Projector(directory).mrope:
+        header = read_model(directory)
+        try:
+            SplitProver(header).prove_stage(0, count_layers(header), grids=True)
+        except StageRejected:
+            return "pxd cannot give this model the positions of an image"
     prototype = ctypes.CFUNCTYPE(_Usage, ctypes.c_char_p, mtmd.mtmd_context_params)
     simulate = prototype(("_Z21mtmd_get_memory_usagePKc19mtmd_context_params", mtmd._libmtmd))
     with logged() as messages:

@@ -59,6 +59,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         inner = max(_each(header, "feed_forward_length", count))
         kv = (1 + (32 * hidden + 12 * inner + 8 * (model_files.context or 0)) // count,) * count
         windows = ()
+    num_streams = typed(header, ".hyper_connection.count", _Count, 1) or 1
     cost = ModelCost(
         layer_bytes=model_files.layer_bytes,
         embedding_bytes=model_files.embedding_bytes,
@@ -72,7 +73,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         state_bytes=state,
         experts=experts,
         lm_head_flops=2 * hidden * (model_files.vocabulary or 0),
-        hidden_size=hidden,
+        hidden_size=hidden * num_streams,
         activation_bytes=4,
         context=model_files.context or 0,
         encoder=task,

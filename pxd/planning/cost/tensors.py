@@ -22,7 +22,7 @@ VISION = re.compile(
 """The vision encoder and its projector, by transformers' and mlx-vlm's names."""
 EMBEDDING = re.compile(
     r"(^|\.)(embed_tokens|wte|tok_embeddings|word_embeddings|embeddings?|embed_in|embed)\."
-    r"|^token_embd\."
+    r"|^(per_layer_)?token_embd\."
 )
 LM_HEAD = re.compile(r"(^|\.)(lm_head|output|embed_out|head|ff_out)\.")
 _EXPERTS = re.compile(r"\.(experts|switch_mlp|switch_glu)\.")

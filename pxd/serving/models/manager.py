@@ -22,6 +22,7 @@ from pxd.serving.models.scrubber import Scrubber
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.specs import ModelSpecs
 from pxd.serving.models.tokenizers import Tokenizers
+from pxd.serving.models.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL
 from pxd.views.causes import explain
 from pxd.wire import ModelOptions, ModelVariant
@@ -106,6 +107,8 @@ class ModelManager:
             if spec and spec.why_no_images and options.vision == "on":
                 refusal = ExecutorError if spec.has_vision_encoder else ModelError
                 raise refusal(f"--vision is not possible: {explain(spec.why_no_images, name, {})}")
+            if spec:
+                check_fits_unsplit(name, spec, options.context, self._cluster.members)
         except ExecutorError:
             if not self.specs.has_other_executors:
                 raise

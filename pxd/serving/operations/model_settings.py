@@ -16,10 +16,13 @@ from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
 from pxd.serving.models.name_resolution import aliases_in_force, known_sources, resolve_alias
+from pxd.serving.models.unsplittable import split_note
 from pxd.serving.operations.access_control import AccessControl
 from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 
 FILES_TIMEOUT_S = 10.0
+DESCRIBE_TIMEOUT_S = 18.0
+"""Both timeouts together stay below the command's."""
 
 
 class SettingsManager:
@@ -59,6 +62,31 @@ class SettingsManager:
         return SettingsView(
             name, self.table.of(name), self.aliases_of(name), files, problem, tools.summary
         )
+
+    async def show_with_split_note(self, asked: str) -> SettingsView:
+        """Like `show`, and say whether the model can be split, which may take seconds."""
+        view = await self.show(asked)
+        if view.unread:
+            return view
+        note = "Whether it can be split is not known yet; `pxd pin` checks that."
+        with trio.move_on_after(DESCRIBE_TIMEOUT_S):
+            note = await self._split_note(view.model)
+        return msgspec.structs.replace(view, split_note=note)
+
+    async def _split_note(self, name: str) -> str:
+        """Say if a GGUF model cannot be split. It is described now, unless it has been before."""
+        options = self.table.of(name).options
+        members = self._cluster.members
+        if (planned := self._cluster.planned(name)) and planned.spec.is_known:
+            return split_note(name, planned.spec, options.context, members)
+        held = (held for record in self._cluster.live_records() for held in record.models)
+        if not any(copy.name == name and copy.details.format == "gguf" for copy in held):
+            return ""
+        try:
+            spec = await self._model_manager.specs.spec(name, options)
+        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+            return f"This machine cannot tell whether it can be split: {error}"
+        return split_note(name, spec, options.context, members)
 
     async def change(
         self,

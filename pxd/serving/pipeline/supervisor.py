@@ -15,7 +15,14 @@ import trio
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plan_memory import all_reservations, usable_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.cluster.records import FETCH_SHARE, Device, FailureCause, LoadStep
+from pxd.cluster.records import (
+    FETCH_SHARE,
+    MAX_REJECTED_CUTS,
+    Device,
+    FailureCause,
+    LoadStep,
+    RejectedCut,
+)
 from pxd.engine.capabilities import Capabilities
 from pxd.executors.fallbacks import ExecutorFailure, Outcome, Selection
 from pxd.executors.health_check import agrees
@@ -29,6 +36,7 @@ from pxd.executors.protocol import (
     ModelRefused,
     NoMemory,
     StageInfo,
+    StageRejected,
 )
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
@@ -253,6 +261,8 @@ class Supervisor:
         if self.fault:
             self._host.cluster.faults.add(model.name, "health-check", what)
         outcome: Outcome = "retry"
+        if isinstance(error, StageRejected) and self._report_rejected_cut():
+            return outcome, what
         if self._attempt and (failure := self._blame(self._attempt, error)):
             outcome = self._fall_back(self._attempt, failure)
         if outcome == "fall-back":
@@ -271,6 +281,19 @@ class Supervisor:
         is_files = outcome == "exhausted" and not isinstance(error, NoMemory)
         backoff.advise(model.name, self._advice if is_files else "")
         return outcome, self.with_advice(what) if is_files else what
+
+    def _report_rejected_cut(self) -> bool:
+        """Have the leader plan without one of this stage's cuts. Return whether that can help."""
+        model = self.assignment.model
+        stage = self.assignment.stage
+        cut = RejectedCut(
+            model.spec.files_digest, stage.end if stage.end < model.layers else stage.start
+        )
+        rejected = {*self._host.cluster.record.rejected_cuts, cut}
+        if cut.layer == 0 or len(rejected) > MAX_REJECTED_CUTS:
+            return False
+        self._host.cluster.update(rejected_cuts=tuple(sorted(rejected)))
+        return True
 
     def _blame(self, attempt: _Attempt, error: Exception) -> ExecutorFailure | None:
         """None if no other way to run the model would have done better."""

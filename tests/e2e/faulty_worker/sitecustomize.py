@@ -16,12 +16,12 @@ def break_flash_attention(fault: str) -> None:
 
     decode = LlamaContext.decode
 
-    def faulty(context, batch):
+    def faulty(context, batch, **options):
         if context._options.flash_attention and batch.positions.max() > 200:
             if fault == "hang":
                 threading.Event().wait()
             raise RuntimeError("the kernel takes at most 200 keys")
-        return decode(context, batch)
+        return decode(context, batch, **options)
 
     LlamaContext.decode = faulty
 

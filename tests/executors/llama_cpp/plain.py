@@ -1,6 +1,7 @@
 """llama.cpp as its own programs use it, and pxd's engines with their logits, to compare the two."""
 
 import ctypes
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ import numpy as np
 
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.executors.threads import ThreadCount
 from pxd.models.gguf.linked_directory import linked_directory
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline
@@ -50,7 +52,9 @@ def load_stages(
     """Also returns the list that gets the logits of each step."""
     directory = linked_directory(file, file.parent / "linked")
     pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
-    runner: Any = pipeline.engines[-1].runner
+    for engine in pipeline.engines:
+        runner: Any = engine.runner
+        runner._threads = ThreadCount(1)  # Attention rounds differently with more.
     forward = runner.forward
 
     def record(batch: ForwardBatch) -> ForwardOutput:
@@ -60,3 +64,34 @@ def load_stages(
 
     runner.forward = record
     return pipeline, logits
+
+
+def batch_logits(file: Path, layers: int, cuts: Sequence[int]) -> np.ndarray:
+    """Return the logits ``(samples, vocab)`` of three requests that share their steps.
+
+    The first is longer than the windows of generated models, and than DeepSeek V4's blocks. It runs
+    alone if the model takes one request at a time.
+    """
+    pipeline, logits = load_stages(file, layers, cuts)
+    max_requests = min(info.capabilities.max_requests for info in pipeline.infos)
+    tokens_by_request = [
+        {1: 130},
+        {2: 5, 1: 9, 3: 40},
+        {3: 1, 1: 1, 2: 1},
+        {2: 1, 1: 1, 3: 3},
+        {1: 1},
+        {1: 1},
+    ]
+    positions = Counter[int]()
+    rng = np.random.default_rng(0)
+    for step in tokens_by_request:
+        rows = [
+            (request, positions[request], rng.integers(2, 100, count).tolist(), 1)
+            for request, count in step.items()
+            if request <= max_requests
+        ]
+        pipeline.step(rows)
+        positions.update(step)
+    assert np.isfinite(logits).all()
+    assert len(np.unique(logits, axis=0)) > 1, "the logits do not depend on the tokens"
+    return np.array(logits)

@@ -131,14 +131,20 @@ def test_a_hybrid_gives_the_same_tokens_in_one_pass_for_each_step(
     assert len(steps) < 50, "draft tokens are sampled with the request's noise"
 
 
-@pytest.mark.parametrize("fault", ["missing", "incomplete"])
+@pytest.mark.parametrize("fault", ["missing", "not-finite"])
 def test_a_model_answers_without_a_usable_head(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.delitem(MTP, "nextn.eh_proj" if fault == "missing" else "nextn.hnorm")
-    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), SPLIT)
+    if fault == "missing":
+        monkeypatch.delitem(MTP, "nextn.eh_proj")
+    file = with_head(tmp_path, "qwen35")
+    if fault == "not-finite":
+        with file.open("r+b") as opened:
+            opened.seek(read_header(file).tensors[f"blk.{LAYERS}.nextn.enorm.weight"].offset)
+            opened.write(np.float32("nan").tobytes())
+    pipeline = start(directory_of(file, tmp_path), SPLIT)
     reasons = [path.reason for path in pipeline.infos[-1].fast_paths if path.name == "mtp"]
-    assert ["hnorm" in reason for reason in reasons] == [True] * (fault == "incomplete")
+    assert ["not finite" in reason for reason in reasons] == [True] * (fault == "not-finite")
     assert not pipeline.infos[-1].capabilities.has_mtp
     assert len(pipeline.run([PROMPT[:20]], 3, drafts=3)[0].tokens) == 3
 

@@ -1,8 +1,7 @@
 """Stages of each architecture, against plain llama.cpp on the whole file."""
 
-import os
-from collections.abc import Sequence
-from itertools import combinations, pairwise
+from collections.abc import Callable, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -11,20 +10,29 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
+
+from pxd.executors import findings
 from pxd.executors.backends import Backend
-from pxd.executors.llama_cpp import split
+from pxd.executors.llama_cpp import split_proof
 from pxd.executors.llama_cpp.library import llama
-from pxd.executors.llama_cpp.model import simulate
-from pxd.executors.llama_cpp.split import ARCHITECTURES, EMBEDDING, find_splits, stage_header
+from pxd.executors.llama_cpp.loader import load_runner
+from pxd.executors.llama_cpp.split_proof import SplitProver
+from pxd.executors.llama_cpp.stage_header import EMBEDDING, stage_header
+from pxd.executors.protocol import LoadSpec, StageRejected
 from pxd.models.gguf.linked_directory import linked_directory
 from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
-from tests.executors.llama_cpp.plain import PlainLlama, load_stages
+from tests.executors.llama_cpp.plain import PlainLlama, batch_logits, load_stages
 from tests.executors.llama_cpp.tiny import FAMILIES, SHORT_WINDOW, short_window, tiny_gguf
 
-TABLE = Path(split.__file__).with_name("ARCHITECTURES.md")
-SPLIT_FAMILIES = {name: family for name, family in FAMILIES.items() if name != "deepseek4"}
+MIN_STAGES = {
+    "deepseek-v3": 55, "deepseek4": 20, "gemma3": 22, "gemma4": 24, "gemma4-experts": 15,
+    "glm-4.7-flash": 43, "glm-5.2": 21, "gpt-oss": 12, "kimi-linear": 6, "minicpm-v": 6,
+    "minimax-m3": 57, "mistral4": 32, "nemotron_h": 8, "nemotron_h_moe": 7, "qwen35": 8,
+    "qwen35moe": 10, "qwen3next": 12, "qwen3vl": 34, "qwen3vlmoe": 46, "smollm3": 9,
+}  # fmt: skip
+"""The stages into which a family must be divisible. The others are cut before any layer."""
 CHUNKS = (0, SHORT_WINDOW + 8, 2 * SHORT_WINDOW + 9, 2 * SHORT_WINDOW + 10, 2 * SHORT_WINDOW + 11)
 TOKENS = np.random.default_rng(0).integers(0, 256, CHUNKS[-1]).tolist()
 
@@ -33,7 +41,7 @@ def check_exact(
     file: Path, layers: int, splits: Sequence[Sequence[int]], kv_bits: Any = 16
 ) -> None:
     plain = PlainLlama(file, kv_bits)
-    if Backend("llama.cpp").describe(linked_directory(file, file.parent / "linked")).mtp_bytes:
+    if read_header(file).setting("nextn_predict_layers"):
         # As `llama-server` with MTP. The last layer then runs all tokens, and rounds otherwise.
         llama.llama_set_embeddings_nextn(plain.context, True, False)
     expected = [plain.decode(TOKENS[start:end]) for start, end in pairwise(CHUNKS)]
@@ -45,36 +53,38 @@ def check_exact(
         np.testing.assert_array_equal(logits, expected, f"cut at {cuts}")
 
 
-@pytest.mark.extended("gemma4-experts-16", "glm4moe-16", "nemotron_h_moe-8")
+@pytest.mark.extended("deepseek4-16", "glm4moe-16", "nemotron_h_moe-8")
 @pytest.mark.parametrize("kv_bits", [16, 8])
-@pytest.mark.parametrize("family", SPLIT_FAMILIES)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
-    cuts, why_whole = find_splits(read_header(file))
-    assert not why_whole
+    cuts = SplitProver(read_header(file)).find_splits().cuts
+    assert cuts
     check_exact(file, layers, [cuts], kv_bits)
 
 
 @pytest.mark.extended("gpt-oss-24")
 @pytest.mark.parametrize(
-    ("family", "layers"), [(name, n) for name, each in SPLIT_FAMILIES.items() for n in each.depths]
+    ("family", "layers"), [(name, n) for name, family in FAMILIES.items() for n in family.depths]
 )
 def test_up_to_three_stages_are_exact_at_real_depths(
     tmp_path: Path, family: str, layers: int
 ) -> None:
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
-    cuts, _ = find_splits(read_header(file))
+    cuts = SplitProver(read_header(file)).find_splits().cuts
+    assert len(cuts) + 1 >= MIN_STAGES.get(family, layers)
     check_exact(file, layers, [(), cuts[:1], (cuts[len(cuts) // 3], cuts[-1])])
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("family", ["deepseek-v3", "deepseek-lite", "mistral4"])
-def test_no_stage_is_taken_for_a_smaller_model(tmp_path: Path, family: str) -> None:
-    layers = FAMILIES[family].depths[-1]
-    header = read_header(tiny_gguf(family, layers, tmp_path))
-    for start, end in combinations((0, *find_splits(header)[0], layers), 2):
-        assert simulate(stage_header(header, start, end)).layers == end - start
+@pytest.mark.parametrize("on_card", [False, True], ids=["cpu", "card"])
+def test_overwritten_inputs_serve_several_sequences(
+    request: pytest.FixtureRequest, tmp_path: Path, on_card: bool
+) -> None:
+    if on_card:
+        request.getfixturevalue("card")
+    file = tiny_gguf("gemma4", 8, tmp_path, short_window("gemma4"))
+    np.testing.assert_array_equal(batch_logits(file, 8, (2, 6)), batch_logits(file, 8, ()))
 
 
 def changed(header: GgufHeader, metadata: dict[str, Any], **tensors: GgufTensor) -> GgufHeader:
@@ -93,58 +103,104 @@ def test_what_depends_on_the_whole_file_is_spelled_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "setting",
+    ("family", "spoil"),
     [
-        {".block_count": "8"},
-        {".block_count": 4_000_000_000},
-        {".nextn_predict_layers": 99},
-        {".attention.head_count_kv": [1]},
-        {".attention.sliding_window_pattern": ["a"] * 8},
-        {".attention.sliding_window_pattern": 0.5},
+        pytest.param(
+            "gemma3",
+            lambda stage: changed(
+                stage, {".attention.sliding_window_pattern": [True, True, False, True]}
+            ),
+            id="shifted-window-pattern",
+        ),
+        pytest.param(
+            "gemma3",
+            lambda stage: changed(stage, {".attention.sliding_window": 1023}),
+            id="shorter-window",
+        ),
+        pytest.param(
+            "deepseek-v3",
+            lambda stage: changed(stage, {".expert_weights_scale": 2.4}),
+            id="wrong-scale",
+        ),
+        pytest.param("llama", lambda stage: stage_header(stage, 0, 3), id="missing-layer"),
+        pytest.param(
+            "llama",
+            lambda stage: changed(
+                stage, {}, **{"blk.1.ffn_up.weight": stage.tensors["blk.2.ffn_up.weight"]}
+            ),
+            id="another-layers-weights",
+        ),
+        pytest.param(
+            "mistral3",
+            lambda stage: changed(stage, {".attention.temperature_scale": 0.2}),
+            id="other-content-of-an-input",
+        ),
     ],
+)
+def test_the_proof_rejects_a_wrong_stage(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    family: str,
+    spoil: Callable[[GgufHeader], GgufHeader],
+) -> None:
+    # With one RoPE base, only masks and caches tell the two kinds of layers apart.
+    settings = {"rope.freq_base_swa": 10_000.0, "rope.scaling.original_context_length": 4}
+    header = read_header(tiny_gguf(family, 8, tmp_path, settings))
+    prover = SplitProver(header)
+    prover.prove_stage(2, 6)
+    monkeypatch.setattr(
+        split_proof, "stage_header", lambda *_, **__: spoil(stage_header(header, 2, 6))
+    )
+    with pytest.raises(StageRejected, match=r"differently|other inputs"):
+        prover.prove_stage(2, 6)
+
+
+@pytest.mark.parametrize(
+    ("family", "layers", "stage", "reason"),
+    [
+        pytest.param("qwen35", 8, (0, 3), "aborted", id="hybrid-without-attention"),
+        pytest.param("smollm3", 8, (1, 8), "differently", id="rope-by-index"),
+        pytest.param("deepseek-v3", 30, (2, 28), "cannot load", id="taken-for-lite"),
+        pytest.param("deepseek4", 8, (2, 8), "differently", id="experts-by-token"),
+        pytest.param("glm-5.2", 12, (3, 12), "crosses", id="shared-indexer"),
+    ],
+)
+def test_the_proof_finds_what_llama_cpp_derives(
+    tmp_path: Path, family: str, layers: int, stage: tuple[int, int], reason: str
+) -> None:
+    header = read_header(tiny_gguf(family, layers, tmp_path))
+    with pytest.raises(StageRejected, match=reason):
+        SplitProver(header).prove_stage(*stage)
+
+
+def test_proofs_are_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = linked_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
+    backend = Backend("llama.cpp")
+    spec = LoadSpec(path=str(directory), start=1, end=2)
+    with findings.remembering({}) as outcomes:
+        backend.describe(directory)
+        load_runner(spec, lambda _: None)
+    monkeypatch.delattr("os.fork")
+    with findings.remembering(outcomes):
+        assert backend.describe(directory, ModelVariant(kv_bits=8)).splits == (1, 2)
+        load_runner(spec, lambda _: None)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [{".block_count": "8"}, {".block_count": 4_000_000_000}, {".nextn_predict_layers": 99}],
     ids=str,
 )
-def test_bad_settings_are_errors(tmp_path: Path, setting: dict[str, Any]) -> None:
+def test_a_bad_number_of_layers_is_an_error(tmp_path: Path, setting: dict[str, Any]) -> None:
     with pytest.raises(ModelError, match="damaged"):
-        find_splits(changed(read_header(tiny_gguf("gpt-oss", 8, tmp_path)), setting))
+        SplitProver(changed(read_header(tiny_gguf("gpt-oss", 8, tmp_path)), setting))
 
 
-WHOLE: dict[str, tuple[str, dict[str, Any]]] = {
-    "Gemma 3 27B": ("gemma3", {".block_count": 62}),
-    "Gemma 4 E2B and E4B": ("gemma4", {".embedding_length_per_layer_input": 256}),
-    "a Gemma 4 with shared KV": ("gemma4", {".attention.shared_kv_layers": 2}),
-    "files with `prism.hadamard`": ("qwen3", {"prism.hadamard.version": 1}),
-    "a Llama with uneven layers": ("llama", {".expert_used_count": [1, 2] * 4}),
-    **{
-        title: ("llama", {"general.architecture": name})
-        for title, name in (
-            ("DeepSeek V4", "deepseek4"),
-            ("GLM-5.3-Flash", "glm5-next"),
-            ("Kimi K3", "kimi-k3"),
-            ("Qwen3.8-Flash-Next", "qwen4exp"),
-        )
-    },
-}
-
-
-@pytest.mark.extended
-def test_the_table_says_what_is_split(tmp_path: Path) -> None:
-    assert {each.architecture for each in SPLIT_FAMILIES.values()} == ARCHITECTURES
-    lines = [TABLE.read_text().partition("\n|")[0]]
-    lines += "| architecture | tested as | layers: max stages |", "| --- | --- | --- |"
-    for name, family in SPLIT_FAMILIES.items():
-        headers = {
-            n: read_header(tiny_gguf(name, n, tmp_path / f"{name}{n}")) for n in family.depths
-        }
-        stages = ", ".join(f"{n}: {len(find_splits(each)[0]) + 1}" for n, each in headers.items())
-        lines.append(f"| `{family.architecture}` | {name} | {stages} |")
-    lines += "", "| not split, for example | why |", "| --- | --- |"
-    for number, (title, (name, settings)) in enumerate(WHOLE.items()):
-        header = changed(read_header(tiny_gguf(name, 8, tmp_path / str(number))), settings)
-        cuts, why = find_splits(header)
-        assert not cuts
-        lines.append(f"| {title} | {why} |")
-    text = "\n".join(lines) + "\n"
-    if os.environ.get("PXD_REWRITE"):
-        TABLE.write_text(text)
-    assert TABLE.read_text() == text, "to rewrite the table, run this test with PXD_REWRITE=1"
+@pytest.mark.parametrize("pattern", [["a"] * 8, 0.5], ids=str)
+def test_a_model_with_a_bad_setting_has_no_cuts(tmp_path: Path, pattern: object) -> None:
+    header = read_header(tiny_gguf("gpt-oss", 8, tmp_path))
+    splits = SplitProver(
+        changed(header, {".attention.sliding_window_pattern": pattern})
+    ).find_splits()
+    assert not splits.cuts
+    assert "llama.cpp" in splits.why_whole

@@ -170,7 +170,8 @@ def _compress_ratio(i: int) -> int:
 
 def _deepseek4(i: int) -> Shapes:
     projections = ("attn_q_a", "attn_q_b", "attn_kv", "attn_output_a", "attn_output_b")
-    shapes = NORMS | MOE | ROUTER_BIAS | _mlp("_shexp") | dict.fromkeys(projections, (WIDTH, WIDTH))
+    shapes = NORMS | MOE | _mlp("_shexp") | dict.fromkeys(projections, (WIDTH, WIDTH))
+    shapes |= {"ffn_gate_tid2eid": (2, VOCAB_SIZE)} if i < 3 else ROUTER_BIAS
     shapes |= _norms("attn_q_a_norm attn_kv_a_norm") | {"attn_sinks": (1,)}
     for part in ("hc_attn", "hc_ffn"):
         shapes |= {f"{part}_fn": (4 * WIDTH, 24), f"{part}_base": (24,), f"{part}_scale": (3,)}
@@ -186,7 +187,7 @@ DEEPSEEK4 = ROUTED | {
     "attention.head_count": 1, "attention.key_length": WIDTH, "attention.value_length": WIDTH,
     "rope.dimension_count": 32, "expert_shared_count": 1, "expert_gating_func": 4,
     "expert_weights_scale": 1.0, "expert_weights_norm": True, "swiglu_clamp_exp": 10.0,
-    "hash_layer_count": 0, "attention.q_lora_rank": WIDTH, "attention.sliding_window": 128,
+    "hash_layer_count": 3, "attention.q_lora_rank": WIDTH, "attention.sliding_window": 128,
     "attention.output_group_count": 1, "attention.output_lora_rank": WIDTH,
     "attention.indexer.head_count": 1, "attention.indexer.key_length": 128,
     "attention.indexer.top_k": 512, "attention.compress_ratios": _compress_ratio,
@@ -349,6 +350,8 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
         values = rng.standard_normal(shape[::-1], np.float32)
         if name.endswith("ssm_a"):
             values = -np.exp(values - 2)
+        elif name.endswith("tid2eid"):  # the experts of each token
+            values = rng.random((shape[1], EXPERTS)).argsort()[:, : shape[0]].astype(np.int32)
         elif name.endswith("bias"):
             values *= 0.1
         elif len(shape) == 1 or "norm" in name or name.endswith("ssm_d"):

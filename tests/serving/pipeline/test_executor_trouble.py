@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.cluster.member_list import Member
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
-from pxd.executors.protocol import ExecutorDied, ModelRefused
+from pxd.executors.protocol import ExecutorDied, ModelRefused, StageRejected
 from pxd.serving.pipeline import step_limits
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, PAUSES_S
 from pxd.serving.pipeline.head import CAUTION_S
@@ -210,6 +210,22 @@ async def test_loads_that_keep_failing_are_quarantined_until_reset(
         node.plane.report()
         assert node.view.record.quarantined == ()
         await cluster.ready(plan)
+
+
+class RejectsStage(ArithmeticExecutor):
+    async def load(self, spec: object, progress: object) -> None:  # type: ignore[override]
+        raise StageRejected("it is taken for a smaller model")
+
+
+async def test_a_rejected_stage_costs_a_cut_and_not_the_node(clock: MockClock) -> None:
+    async with ServingCluster("a", "b").running() as cluster:
+        node = cluster.nodes["b"]
+        node.executor_type = RejectsStage
+        [model] = cluster.publish("a", "b").models
+        await cluster.until(lambda: node.view.record.rejected_cuts)
+        [cut] = node.view.record.rejected_cuts
+        assert cut.layer == model.pipelines[0].stages[1].start
+        assert node.view.record.quarantined == ()
 
 
 class Refuses(ArithmeticExecutor):

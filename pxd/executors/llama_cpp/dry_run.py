@@ -1,0 +1,173 @@
+"""Has llama.cpp build a model's graph and fill its inputs, without weights or computation."""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.llama_cpp.context import Batch, ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.graph import (
+    INPUT_FLAG,
+    TOKEN_IDS,
+    Graph,
+    HostBuffer,
+    is_identity,
+    skip_identities,
+    tensor_at,
+)
+from pxd.executors.llama_cpp.library import GgmlTensor, ggml
+from pxd.executors.llama_cpp.model import simulate
+from pxd.executors.llama_cpp.stage_ports import hidden_nodes
+from pxd.weights.gguf import GgufHeader
+
+NUM_TOKENS = 13
+"""The size of the batch: a prime, so that no other dimension is taken for it."""
+NO_LAYER = -1
+_CELLS = 16_384
+"""More than any window or top-k, so that the graph shows those."""
+_UNWRITTEN = 0xA5
+_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$")
+_VARYING_NAME = re.compile(rb"^leaf_\d+|-\d+$")
+_SHAPE = slice(GgmlTensor.ne.offset, GgmlTensor.nb.offset)
+_OPERATION = slice(GgmlTensor.ne.offset, GgmlTensor.flags.offset)
+"""The bytes of a tensor with its shape, strides, operator and parameters."""
+
+
+class DryRun:
+    """A context of a model without weights. Its layer 0 is `first_layer` of the whole model.
+
+    Only for `run_forked`: nothing is freed, and llama.cpp may abort.
+    """
+
+    def __init__(self, header: GgufHeader, first_layer: int = 0) -> None:
+        self._header = header
+        self._first_layer = first_layer
+        self.model = simulate(header)
+        self._buffers: dict[int, HostBuffer] | None = None
+        size = ContextSize(_CELLS, 1, batch=NUM_TOKENS, outputs=NUM_TOKENS)
+        self.context = LlamaContext(self.model, size, ContextOptions(), on_graph=self._on_graph)
+        self.context.set_threads(1)
+
+    def _on_graph(self, graph: Graph) -> None:
+        self.graph = graph
+        """The latest graph. The first has a full KV cache."""
+        self._nodes = graph.nodes()
+        self._leaves = graph.leaves()
+        if self._buffers is None:
+            return
+        for address in self._leaves:
+            if tensor_at(address).flags & INPUT_FLAG:
+                buffer = self._buffers[address] = HostBuffer(ggml.ggml_nbytes(address))
+                buffer.data[:] = _UNWRITTEN
+                buffer.attach(address)
+        ggml.ggml_graph_clear(graph.pointer)
+
+    def fill_inputs(self, inputs: NDArray[Any]) -> set[int]:
+        """Run a batch on an emptied graph, and return digests of its masks, positions and so on.
+
+        Args:
+            inputs: Token ids ``(NUM_TOKENS,)``, or embeddings ``(NUM_TOKENS, hidden)``.
+        """
+        self._buffers = {}
+        positions = np.arange(NUM_TOKENS, dtype=np.int32)
+        sequences = np.zeros(NUM_TOKENS, np.int32)
+        self.context.decode(Batch(inputs, positions, sequences, outputs=np.zeros(NUM_TOKENS, bool)))
+        buffers = self._buffers
+        self._buffers = None
+        return {
+            hash(buffer.data.tobytes())
+            for address, buffer in buffers.items()
+            if tensor_at(address).name != TOKEN_IDS and (buffer.data != _UNWRITTEN).any()
+        }
+
+    def find_tensor(self, name: bytes) -> int:
+        """Return the first tensor with that name. Raises `LookupError`."""
+        for address in (*self._leaves, *self._nodes):
+            if tensor_at(address).name == name:
+                return address
+        raise LookupError(f"its graph has no tensor {name.decode()}")
+
+    def digests(self, given: Mapping[int, int]) -> dict[int, int]:
+        """Return a Merkle digest of each tensor: those with equal digests have equal values.
+
+        Args:
+            given: The digests of tensors that get their values from elsewhere.
+        """
+        digests = {address: self._leaf_digest(address) for address in self._leaves}
+        digests.update(given)
+        shapes = {address: bytes(tensor_at(address))[_SHAPE] for address in self._leaves}
+        for address in self._nodes:
+            tensor = tensor_at(address)
+            raw = bytes(tensor)
+            shapes[address] = raw[_SHAPE]
+            if address in given:
+                continue
+            if is_identity(tensor):
+                digests[address] = digests[tensor.src[0]]
+                continue
+            sources = [(digests[source], shapes[source]) for source in _sources(address)]
+            digests[address] = hash((tensor.type, raw[_OPERATION], *sources))
+        return digests
+
+    def _leaf_digest(self, address: int) -> int:
+        tensor = tensor_at(address)
+        if weight := self._header.tensors.get(tensor.name.decode()):
+            return hash(weight)  # It has the place in the file, which a placeholder lacks.
+        name = _VARYING_NAME.sub(b"", _LAYER_NUMBER.sub(b"", tensor.name))
+        return hash((name, self._layer_of(address), tensor.type, *tensor.ne))
+
+    def _layer_of(self, leaf: int) -> int:
+        number = _LAYER_NUMBER.search(tensor_at(leaf).name)
+        return self._first_layer + int(number[0]) if number else NO_LAYER
+
+    def cache_accesses(self) -> Iterator[tuple[int, int]]:
+        """Yield the nodes that view or write KV or state, each with the layer that owns that."""
+        layers = {}
+        for address in self._leaves:
+            leaf = tensor_at(address)
+            if leaf.buffer and leaf.name.decode() not in self._header.tensors:
+                layers[address] = self._layer_of(address)
+        for address in self._nodes:
+            if (cache := tensor_at(address).view_src) in layers:
+                yield address, layers[cache]
+
+    def layer_inputs(self) -> dict[int, int]:
+        """Return the hidden states that enter each layer, where nothing else does.
+
+        Such a tensor is a dominator: all paths from the embeddings to the logits lead through it.
+        """
+        last_layer = {address: self._layer_of(address) for address in self._leaves}
+        for address in self._nodes:
+            layers = (last_layer[source] for source in _sources(address))
+            last_layer[address] = max(layers, default=NO_LAYER)
+        hidden = dict.fromkeys(hidden_nodes(self.graph))
+        inputs: dict[int, int] = {}
+        needed = {self.graph.logits}
+        for address in reversed(hidden):
+            if address not in needed:
+                continue
+            needed.remove(address)
+            if not needed:
+                inputs.setdefault(last_layer[address] + 1, skip_identities(address))
+            needed.update(source for source in _sources(address) if source in hidden)
+        return inputs
+
+    def find_path(self, is_target: Callable[[int], bool]) -> tuple[int, ...] | None:
+        """Return the shortest path to a target for `follow_sources`; None if there is none."""
+        queue = [skip_identities(self.graph.logits)]
+        paths: dict[int, tuple[int, ...]] = {queue[0]: ()}
+        for address in queue:
+            if is_target(address):
+                return paths[address]
+            for index, source in enumerate(tensor_at(address).src[:]):
+                if source and (origin := skip_identities(source)) not in paths:
+                    paths[origin] = (*paths[address], index)
+                    queue.append(origin)
+        return None
+
+
+def _sources(address: int) -> list[int]:
+    """Return a node's operands. A cast names itself as its destination, which is left out."""
+    return [source for source in tensor_at(address).src[:] if source and source != address]

@@ -1,0 +1,264 @@
+"""Proves from a model's header that a stage computes the same bits as its layers in the whole file.
+
+llama.cpp builds the graphs of both, without weights. Given the same hidden states, the stage must
+produce its output by the same operations on the same weights, and make the same accesses to its
+caches. For one short batch, its masks and other inputs must have the same content, too.
+
+So no architecture needs to be known here. `scripts/architectures llama.cpp` tests the proof itself.
+"""
+
+import logging
+import math
+from collections.abc import Sequence
+from functools import cached_property, partial
+from operator import indexOf
+from statistics import mode
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.llama_cpp.dry_run import NO_LAYER, NUM_TOKENS, DryRun
+from pxd.executors.llama_cpp.forked import JobFailed, run_all_forked, run_forked
+from pxd.executors.llama_cpp.graph import TOKEN_IDS, tensor_at
+from pxd.executors.llama_cpp.library import ggml, graph_reserve, llama
+from pxd.executors.llama_cpp.model import with_long_rope, without_tokenizer
+from pxd.executors.llama_cpp.stage_header import count_layers, stage_header
+from pxd.executors.llama_cpp.stage_ports import (
+    InputPort,
+    OutputPort,
+    StagePorts,
+    follow_sources,
+    hidden_nodes,
+)
+from pxd.executors.protocol import StageRejected
+from pxd.weights.gguf import GgufHeader
+
+log = logging.getLogger("pxd.executors")
+
+NEVER_SPLIT = {"graniteswitch": "special tokens choose the adapters of all its layers"}
+"""Architectures that could pass the proof and still differ, with the reason."""
+
+_PLACEHOLDER_DIGEST = 0
+_PLACEHOLDER_TOKENS = np.zeros(NUM_TOKENS, np.int32)
+
+
+class Splits(NamedTuple):
+    """Where a model may be cut."""
+
+    cuts: tuple[int, ...] = ()  # the layers with which a later stage may begin
+    width: int = 0  # the most values of a token that cross a cut
+    reads_tokens: bool = False  # see `StagePorts`
+    why_whole: str = ""  # if there are no cuts
+
+
+class _Boundary(NamedTuple):
+    digest: int
+    width: int
+
+
+class _Reference(NamedTuple):
+    """The digests of the whole file's graph."""
+
+    boundaries: dict[int, _Boundary]  # by layer; 0 has the embeddings, and the end has the logits
+    cache_accesses: list[set[int]]  # of each layer
+    entry_rank: int  # of the first layer's input, in `hidden_nodes`
+    inputs: set[int]
+    window: int
+
+
+class SplitProver:
+    """Proves stages of one model. Raises `ModelError` if its number of layers is invalid."""
+
+    def __init__(self, header: GgufHeader) -> None:
+        self._header = with_long_rope(without_tokenizer(header))
+        self._num_layers = count_layers(header)
+
+    @cached_property
+    def _reference(self) -> _Reference:
+        if reason := NEVER_SPLIT.get(self._header.architecture):
+            raise JobFailed(reason)
+        return run_forked(partial(_trace_whole, self._header), _Reference)
+
+    def find_splits(self) -> Splits:
+        """Return the cuts for which both halves are proven, and the layers since the last cut.
+
+        Other stages between these cuts are likely to pass, but need their own proof.
+        """
+        try:
+            boundaries = self._reference.boundaries
+        except JobFailed as error:
+            return Splits(why_whole=str(error))
+        candidates = sorted(boundaries.keys() - {0, self._num_layers})
+        if not candidates:
+            return Splits(why_whole="more than the hidden state crosses every layer")
+        tails, tail_errors = self._prove_all([range(cut, self._num_layers) for cut in candidates])
+        heads, head_errors = self._prove_all([range(tail.start) for tail in tails])
+        if not heads:
+            reason = mode((head_errors or tail_errors).values())
+            if reason.startswith("llama.cpp"):  # Its own words would suggest a damaged file.
+                log.info("no stage of the model loads: %s", reason)
+                reason = "llama.cpp cannot run only some of its layers"
+            return Splits(why_whole=reason)
+        first_cut, *later_cuts = sorted(head.stop for head in heads)
+        cuts = [first_cut]
+        for cut in later_cuts:
+            # A hybrid's stage, for example, needs a layer of each kind.
+            proven, _ = self._prove_all([range(cuts[-1], cut)])
+            if proven:
+                cuts.append(cut)
+        width = max(boundaries[cut].width for cut in cuts)
+        return Splits(tuple(cuts), width, any(ports.reads_tokens for ports in heads.values()))
+
+    def prove_stage(self, start: int, end: int, *, grids: bool = False) -> StagePorts:
+        """Prove the stage of layers [start, end), and return its ports.
+
+        Args:
+            grids: The stage must take embeddings, as only those can have an image's positions.
+
+        Raises:
+            StageRejected: The stage would not be exact.
+        """
+        layers = range(start, end)
+        try:
+            proven, errors = self._prove_all([layers])
+        except JobFailed as error:
+            raise StageRejected(f"the model cannot be split: {error}") from error
+        if errors:
+            raise StageRejected(f"the model cannot be split at these layers: {errors[layers]}")
+        ports = proven[layers]
+        enters_at_lookup = ports.input is not None and ports.input.rank == 0
+        if grids:
+            # llama.cpp undoes a Hadamard rotation only for its own lookup.
+            if not enters_at_lookup or "prism.hadamard.version" in self._header.metadata:
+                raise StageRejected("these layers cannot take the positions of an image")
+            return ports._replace(input=None)
+        # With a port, llama.cpp would allocate three more buffers for the last stage's logits.
+        if end == self._num_layers and enters_at_lookup and self._takes_embeddings(start):
+            return ports._replace(input=None)
+        return ports
+
+    def _prove_all(
+        self, stages: Sequence[range]
+    ) -> tuple[dict[range, StagePorts], dict[range, str]]:
+        """Return the ports of the stages that are proven, and why the others are not."""
+        reference = self._reference
+
+        def check(layers: range, reads_tokens: bool) -> StagePorts:
+            stage = stage_header(self._header, layers.start, layers.stop, reads_tokens=reads_tokens)
+            return _check_stage(reference, stage, layers, reads_tokens)
+
+        proven: dict[range, StagePorts] = {}
+        errors: dict[range, str] = {}
+        for reads_tokens in (False, True):
+            jobs = [partial(check, layers, reads_tokens) for layers in stages]
+            for layers, result in zip(stages, run_all_forked(jobs, StagePorts), strict=True):
+                if isinstance(result, JobFailed):
+                    errors.setdefault(layers, str(result))
+                else:
+                    proven[layers] = result
+                    errors.pop(layers, None)
+            # Only a first stage can have the token ids.
+            stages = [layers for layers in errors if layers.start == 0]
+        return proven, errors
+
+    def _takes_embeddings(self, start: int) -> bool:
+        stage = stage_header(self._header, start, self._num_layers)
+        try:
+            return run_forked(partial(_treats_embeddings_as_tokens, stage), bool)
+        except JobFailed:
+            return False
+
+
+def _trace_whole(header: GgufHeader) -> _Reference:
+    run = DryRun(header)
+    num_layers = count_layers(header)
+    lookup = next(hidden_nodes(run.graph), None)
+    if lookup is None:
+        raise JobFailed("its input is more than a lookup of embeddings")
+    digests = run.digests({})
+    layer_inputs = run.layer_inputs()
+    entry_rank = indexOf(hidden_nodes(run.graph), layer_inputs.get(0, lookup))
+    if run.model.input_size > run.model.hidden_size:
+        entry_rank = 0  # Later stages lack DeepStack's padding.
+    tensors = {**layer_inputs, 0: lookup, num_layers: run.graph.logits}
+    boundaries = {
+        layer: _Boundary(digests[address], width)
+        for layer, address in tensors.items()
+        if layer <= num_layers and (width := _width(address))
+    }
+    cache_accesses: list[set[int]] = [set() for _ in range(num_layers)]
+    for address, layer in run.cache_accesses():
+        if not NO_LAYER < layer < num_layers:
+            raise JobFailed("it has a cache that belongs to no single layer")
+        cache_accesses[layer].add(digests[address])
+    inputs = run.fill_inputs(_sample_tokens(run))
+    return _Reference(boundaries, cache_accesses, entry_rank, inputs, run.model.window)
+
+
+def _check_stage(
+    whole: _Reference, stage: GgufHeader, layers: range, reads_tokens: bool
+) -> StagePorts:
+    """Return the ports of a stage. Raises `JobFailed` if it differs from its part of `whole`."""
+    if not {layers.start, layers.stop} <= whole.boundaries.keys():
+        raise JobFailed("more than the hidden state crosses this cut")
+    incoming = whole.boundaries[layers.start]
+    outgoing = whole.boundaries[layers.stop]
+    run = DryRun(stage, layers.start)
+
+    given = {}
+    input_port = None
+    if not reads_tokens:
+        input_port = InputPort(whole.entry_rank if layers.start else 0, incoming.width)
+        entry = input_port.find(run.graph)
+        if _width(entry) != incoming.width or tensor_at(entry).view_src:
+            raise JobFailed("its first layer takes another input than later ones")
+        given = {entry: incoming.digest, run.find_tensor(TOKEN_IDS): _PLACEHOLDER_DIGEST}
+
+    digests = run.digests(given)
+    path = run.find_path(lambda address: digests[address] == outgoing.digest)
+    is_last = layers.stop == len(whole.cache_accesses)
+    if path is None or (is_last and path) or run.model.window != whole.window:
+        raise JobFailed("a stage would compute its layers differently from the whole model")
+    cache_accesses = {digests[address] for address, _ in run.cache_accesses()}
+    if cache_accesses != set().union(*whole.cache_accesses[layers.start : layers.stop]):
+        raise JobFailed("its layers share their KV cache")
+
+    inputs = run.fill_inputs(_sample_tokens(run) if reads_tokens else _PLACEHOLDER_TOKENS)
+    if not inputs <= whole.inputs:
+        raise JobFailed("a stage would get other inputs than the whole model, or lack the tokens")
+    if reads_tokens:
+        run.context.keep_all_rows()
+        graph_reserve(run.context.pointer, NUM_TOKENS, 1, 1)
+        if _width(follow_sources(run.graph, path)) != outgoing.width:
+            raise JobFailed("llama.cpp would not return the hidden states of all tokens")
+    output_port = None if is_last else OutputPort(path, outgoing.width)
+    return StagePorts(input_port, output_port, reads_tokens)
+
+
+def _treats_embeddings_as_tokens(stage: GgufHeader) -> bool:
+    """Whether a batch of embeddings gets the graph of tokens. Some models take it for an image."""
+    with_tokens = DryRun(stage)
+    entry_name = tensor_at(next(hidden_nodes(with_tokens.graph))).name
+    token_inputs = with_tokens.fill_inputs(_PLACEHOLDER_TOKENS)
+    with_embeddings = DryRun(stage)
+    embeddings = np.zeros((NUM_TOKENS, with_embeddings.model.hidden_size), np.float32)
+    if not token_inputs <= with_embeddings.fill_inputs(embeddings):
+        return False
+
+    def logits_digest(run: DryRun) -> int:
+        return run.digests({run.find_tensor(entry_name): _PLACEHOLDER_DIGEST})[run.graph.logits]
+
+    return logits_digest(with_tokens) == logits_digest(with_embeddings)
+
+
+def _sample_tokens(run: DryRun) -> NDArray[np.int32]:
+    return np.linspace(0, run.model.vocab_size - 1, NUM_TOKENS).astype(np.int32)
+
+
+def _width(address: int) -> int:
+    """Return a tensor's values for each token; 0 unless it is float32, one token after another."""
+    tensor = tensor_at(address)
+    shape = [size for size in tensor.ne if size != 1]
+    is_dense = tensor.type == llama.GGML_TYPE_F32 and ggml.ggml_is_contiguous(address)
+    return math.prod(shape[:-1]) if is_dense and shape[-1:] == [NUM_TOKENS] else 0

@@ -1,0 +1,194 @@
+"""Makes the header of a stage: a smaller GGUF file, whose layers are numbered from 0.
+
+llama.cpp derives some settings from a layer's index or from the number of layers, and a stage's
+header spells them out. These rules only make more cuts possible: where one is missing or wrong,
+`split_proof.py` rejects the stage. Bad metadata raises `ModelError`.
+"""
+
+import re
+
+from pxd.planning.cost import tensors as tensor_names
+from pxd.weights.errors import ModelError
+from pxd.weights.gguf import (
+    BOOL,
+    STRING,
+    TYPES,
+    UINT32,
+    GgufHeader,
+    GgufTensor,
+    Metadata,
+    encode_value,
+)
+
+EMBEDDING = "token_embd.weight"
+LM_HEAD = "output.weight"
+MAX_LAYERS = 512
+
+_LAYER = re.compile(r"blk\.(\d{1,9})\.(.*)")
+_TENSOR_NAMES = "general.tensor_extra.name"  # of those with a precision of their own
+_WINDOWS = "attention.sliding_window_pattern"
+_INDEXERS = "attention.indexer.types"
+_NGRAM_LAYERS = "ple.layers"
+_LEADING_COUNTS = ("leading_dense_block_count", "hash_layer_count", "n_deepstack_layers")
+"""Settings that say how many of the first layers are of some kind."""
+_OTHER_ARRAYS = ("ple.", "rope.dimension_sections")
+"""Settings that are not per layer, even if they are as long as a shallow model."""
+_SMALLEST_TYPES = (41, 42, 2, 1)  # Q1_0, Q2_0, Q4_0, F16
+
+
+def count_layers(header: GgufHeader) -> int:
+    """Return the number of decoder layers, without MTP layers."""
+    count = _number(header, "block_count") - _number(header, "nextn_predict_layers")
+    if not 0 < count <= MAX_LAYERS:
+        raise ModelError(f"the GGUF file is damaged: it claims {count} layers")
+    return count
+
+
+def stage_header(
+    header: GgufHeader,
+    start: int,
+    end: int,
+    *,
+    reads_tokens: bool = False,
+    grids: bool = False,
+    mtp: bool = False,
+) -> GgufHeader:
+    """Return the file of layers [start, end).
+
+    Before the last stage, the vocabulary has one token, as llama.cpp keeps logits for every row.
+
+    Args:
+        reads_tokens: Keep the vocabulary and the embeddings, for a first stage.
+        grids: llama.cpp addresses KV by the first of a token's four M-RoPE positions, the time,
+            which all tokens of an image share. With `grids`, it rotates by the fourth instead, so
+            that the first can be the token's index.
+        mtp: Add the file's MTP head, which is the block after the last layer.
+    """
+    is_last = end == count_layers(header)
+    blocks = range(start, end + 1 if mtp else end)
+    vocab_size = _vocab_size(header) if is_last or reads_tokens else 1
+
+    settings = _sliced_settings(header, blocks) | _implied_settings(header, range(start, end))
+    settings["block_count"] = encode_value(UINT32, len(blocks))
+    settings["nextn_predict_layers"] = encode_value(UINT32, 1 if mtp else 0)
+    settings["vocab_size"] = encode_value(UINT32, vocab_size)
+    # Tokens ignore the file's order, but embeddings would not.
+    settings["rope.section_order"] = encode_value(STRING, "zyxt" if grids else "tyxz")
+    encoded = {
+        key: value
+        for key, value in header.metadata.encoded.items()
+        if not key.startswith(("tokenizer.", "split."))
+    }
+    encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
+    encoded |= {f"{header.architecture}.{name}": value for name, value in settings.items()}
+    if header.metadata.array_length(_TENSOR_NAMES):
+        names = [_renamed(str(name), blocks) for name in header.metadata[_TENSOR_NAMES]]
+        encoded[_TENSOR_NAMES] = encode_value(STRING, names)
+
+    tensors = {}
+    is_head_tied = is_last and LM_HEAD not in header.tensors
+    for name, tensor in header.tensors.items():
+        # A node has only the tensors of `ModelFiles.tensors_for`.
+        if _LAYER.fullmatch(name):
+            is_needed = True
+        elif tensor_names.EMBEDDING.search(name):
+            is_needed = reads_tokens or (is_head_tied and name == EMBEDDING)
+        else:
+            is_needed = is_last or not tensor_names.LM_HEAD.search(name)
+        if new_name := _renamed(name, blocks):
+            tensors[new_name] = tensor if is_needed else _placeholder(header, tensor, vocab_size)
+    return _without_unused_tensors(GgufHeader(Metadata(encoded), tensors))
+
+
+def placeholder_bytes(stage: GgufHeader) -> int:
+    """Return the size of the tensors that a stage has only because llama.cpp demands them."""
+    return sum(tensor.nbytes for tensor in stage.tensors.values() if tensor.path is None)
+
+
+def _renamed(name: str, blocks: range) -> str:
+    """Return a tensor's name in the stage of `blocks`; empty if it is in another stage."""
+    layer = _LAYER.fullmatch(name)
+    if layer is None:
+        return name
+    return f"blk.{int(layer[1]) - blocks.start}.{layer[2]}" if int(layer[1]) in blocks else ""
+
+
+def _placeholder(header: GgufHeader, tensor: GgufTensor, vocab_size: int) -> GgufTensor:
+    """Return the smallest tensor of zeros that llama.cpp accepts in place of `tensor`."""
+    shape = tensor.shape
+    if shape[-1] == _vocab_size(header):
+        shape = (*shape[:-1], vocab_size)
+    if len(shape) == 1 or shape[-1] == 1:
+        return GgufTensor(shape, 0)
+    return GgufTensor(
+        shape, next(kind for kind in _SMALLEST_TYPES if shape[0] % TYPES[kind][1] == 0)
+    )
+
+
+def _without_unused_tensors(stage: GgufHeader) -> GgufHeader:
+    """Drop shared tensors that none of the stage's layers uses, which llama.cpp would refuse."""
+    tensors = dict(stage.tensors)
+    windows = stage.setting(_WINDOWS)
+    if stage.architecture == "gemma4" and isinstance(windows, list) and all(windows):
+        tensors.pop("rope_freqs.weight", None)
+    if stage.setting(_NGRAM_LAYERS) == []:
+        tensors.pop("per_layer_token_embd.weight", None)
+        tensors.pop("per_layer_token_embd.scale", None)
+    return stage._replace(tensors=tensors)
+
+
+def _sliced_settings(header: GgufHeader, blocks: range) -> dict[str, bytes]:
+    """Return the settings that are about certain layers, narrowed to `blocks` and encoded."""
+    metadata = header.metadata
+    prefix = f"{header.architecture}."
+    num_layers = count_layers(header)
+    settings = {}
+    for key in metadata:
+        if not key.startswith(prefix):
+            continue
+        name = key.removeprefix(prefix)
+        length = metadata.array_length(key) or 0
+        if name in _LEADING_COUNTS:
+            count = min(_number(header, name), blocks.stop) - blocks.start
+            settings[name] = encode_value(UINT32, max(0, count))
+        elif name == _NGRAM_LAYERS and length:
+            layers = [blocks.index(layer) for layer in metadata[key] if layer in blocks]
+            settings[name] = encode_value(UINT32, layers)
+        elif num_layers <= length <= MAX_LAYERS and not name.startswith(_OTHER_ARRAYS):
+            values = metadata[key][blocks.start : blocks.stop]
+            settings[name] = encode_value(metadata.item_type(key), values)
+    return settings
+
+
+def _implied_settings(header: GgufHeader, layers: range) -> dict[str, bytes]:
+    """Return settings that the file leaves to llama.cpp, as `src/models/` derives them, encoded."""
+    settings = {}
+    match header.architecture:
+        case "gemma3" if header.setting(_WINDOWS) is None:
+            settings[_WINDOWS] = encode_value(BOOL, [layer % 6 < 5 for layer in layers])
+        case "glm-dsa" if header.setting(_INDEXERS) is None:
+            if _number(header, "context_length") >= 1 << 20:  # GLM-5.2
+                has_indexer = [layer < 2 or layer % 4 == 2 for layer in layers]
+                settings[_INDEXERS] = encode_value(BOOL, has_indexer)
+        case "deepseek2" | "mistral4":
+            if "blk.0.attn_q_a.weight" not in header.tensors:
+                settings["attention.q_lora_rank"] = encode_value(UINT32, 0)
+            is_glm_flash = count_layers(header) in (47, 48) and _vocab_size(header) == 154_880
+            if is_glm_flash and not _number(header, "expert_gating_func"):
+                settings["expert_gating_func"] = encode_value(UINT32, 2)  # sigmoid
+    return settings
+
+
+def _vocab_size(header: GgufHeader) -> int:
+    tensor = header.tensors.get(EMBEDDING)
+    if tensor is None or len(tensor.shape) != 2 or max(tensor.shape) >> 31:
+        raise ModelError(f"the GGUF file is damaged: {EMBEDDING} is missing or has an odd shape")
+    return tensor.shape[1]
+
+
+def _number(header: GgufHeader, name: str) -> int:
+    """Return a setting that is a count; 0 if it is missing."""
+    value = header.setting(name, 0)
+    if not isinstance(value, int) or not 0 <= value < 1 << 32:
+        raise ModelError(f"the GGUF file is damaged: {name} is not a count")
+    return value

@@ -1,0 +1,27 @@
+"""Explains what a GGUF model needs if its layers cannot be split across machines."""
+
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.pipeline_status import Members
+from pxd.control.inputs import inputs_of
+from pxd.models.errors import ModelError
+from pxd.planning.fallbacks import holds_model, with_fallbacks
+from pxd.planning.shortage import find_shortage
+from pxd.views.shortage import explain_shortage, in_gib
+
+
+def split_note(name: str, spec: ModelSpec, context: int, members: Members) -> str:
+    """Return sentences on why a model stays whole, and the memory for that; empty if it splits."""
+    if not spec.cost.is_unsplittable_gguf:
+        return ""
+    [needed] = in_gib(find_shortage(inputs_of(name, spec.cost, members, context)).needed_bytes)
+    return f"{spec.why_unsplit}. It needs at least {needed} of memory on one machine."
+
+
+def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Members) -> None:
+    """Raise `ModelError` if a model cannot be split, and none of the `members` holds all of it."""
+    if not spec.cost.is_unsplittable_gguf:
+        return
+    inputs = with_fallbacks(inputs_of(name, spec.cost, members, context))
+    if inputs.offers and not holds_model(inputs):
+        shortage = explain_shortage(find_shortage(inputs), {})
+        raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")

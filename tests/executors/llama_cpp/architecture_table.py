@@ -1,0 +1,104 @@
+"""Splits a random model of each of llama.cpp's architectures, and writes ARCHITECTURES.md."""
+
+import argparse
+import subprocess
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from pxd.executors import llama_cpp
+from pxd.executors.backends import Backend
+from pxd.executors.protocol import ExecutorError
+from pxd.models.gguf.linked_directory import linked_directory
+from pxd.weights.errors import ModelError
+from scripts.llama_cpp_source import llama_cpp_source
+from tests.executors.llama_cpp.plain import batch_logits
+from tests.simulated_card.build import installed_libraries
+
+TABLE = Path(llama_cpp.__file__).with_name("ARCHITECTURES.md")
+COLUMNS = "| architecture | layers | cuts | result |\n| --- | --- | --- | --- |\n"
+MIN_LAYERS = 9
+"""Enough for three stages of a model that can be cut at every fourth layer."""
+EXACT = "exact"
+FAILED = "FAILED"
+
+
+def build_generator(directory: Path) -> Path:
+    """Compile generate_model.cpp against the installed llama.cpp."""
+    source = llama_cpp_source()
+    libraries = installed_libraries()
+    program = directory / "generate_model"
+    includes = [
+        f"-I{source / part}" for part in ("", "common", "include", "ggml/include", "vendor")
+    ]
+    # The rest of llama.cpp's test program would need its `common` library.
+    drop_unused = "-Wl,-dead_strip" if sys.platform == "darwin" else "-Wl,--gc-sections"
+    command = ["c++", "-std=c++17", "-O1", "-ffunction-sections", "-fdata-sections", drop_unused]
+    command += [*includes, str(Path(__file__).with_name("generate_model.cpp")), f"-o{program}"]
+    command += [f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama", "-lggml", "-lggml-base"]
+    subprocess.run(command, check=True)
+    return program
+
+
+def generate(generator: Path, architecture: str, file: Path) -> bool:
+    """Write a model, and return whether that worked. Some architectures have a fixed depth."""
+    for min_layers in (MIN_LAYERS, 1):
+        command = [str(generator), architecture, str(min_layers), str(file)]
+        if subprocess.run(command, capture_output=True, check=False).returncode == 0:
+            return True
+    return False
+
+
+def check_model(file: Path) -> tuple[object, ...]:
+    """Compare a model's logits in one, two and three stages. Return the table's cells."""
+    try:
+        description = Backend("llama.cpp").describe(linked_directory(file, file.parent / "linked"))
+    except (ExecutorError, ModelError) as error:
+        return "", "", f"refused: {error}"
+    layers = description.layers
+    cuts = description.splits
+    if not cuts:
+        return layers, "", "whole: " + description.unsupported.partition(": ")[2]
+    expected = batch_logits(file, layers, ())
+    for chosen in {(cuts[len(cuts) // 2],), tuple(sorted({cuts[0], cuts[-1]}))}:
+        if not (batch_logits(file, layers, chosen) == expected).all():
+            return layers, "", f"{FAILED}: the logits differ with cuts at {chosen}"
+    return layers, "any" if len(cuts) == layers - 1 else " ".join(map(str, cuts)), EXACT
+
+
+def check_architecture(generator: Path, architecture: str) -> str:
+    """Return an architecture's row. Its model runs in another process, which may crash."""
+    with TemporaryDirectory() as scratch, ProcessPoolExecutor(1) as pool:
+        file = Path(scratch, "model.gguf")
+        cells: tuple[object, ...] = ("", "", "llama.cpp generates no model of it")
+        if generate(generator, architecture, file):
+            result = pool.submit(check_model, file)
+            error = result.exception()
+            cells = ("", "", f"{FAILED}: {error!r}") if error else result.result()
+    return f"| {architecture} | {' | '.join(map(str, cells))} |\n"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser("scripts/architectures llama.cpp", description=__doc__)
+    parser.add_argument("architectures", nargs="*", help="update only these rows")
+    wanted = parser.parse_args().architectures
+    introduction, _, old_rows = TABLE.read_text().partition(COLUMNS)
+    rows = {row.split()[1]: row for row in old_rows.splitlines(keepends=True)} if wanted else {}
+    with TemporaryDirectory() as scratch:
+        print("compiling llama.cpp's generator of models", file=sys.stderr)
+        generator = build_generator(Path(scratch))
+        known = subprocess.check_output([generator], text=True).split()
+        if unknown := set(wanted) - set(known):
+            parser.error(f"llama.cpp cannot generate {', '.join(sorted(unknown))}")
+        for architecture in wanted or sorted(known):
+            rows[architecture] = check_architecture(generator, architecture)
+            print(rows[architecture], end="", flush=True)
+    TABLE.write_text(introduction + COLUMNS + "".join(sorted(rows.values())))
+    print(f"{sum(f'| {EXACT} |' in row for row in rows.values())} of {len(rows)} split exactly")
+    if failed := [name for name, row in rows.items() if FAILED in row]:
+        sys.exit(f"mend split_proof.py, or add these to its NEVER_SPLIT: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
