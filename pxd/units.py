@@ -82,3 +82,8 @@ def _bare_number(text: str) -> float | None:
 def layer_range(start: int, end: int) -> str:
     """Layers [start, end) as people count them: from 1, and including the last."""
     return f"{end}" if end == start + 1 else f"{start + 1}–{end}"
+
+
+def cdiv(numerator: int, denominator: int) -> int:
+    """Divide, and round up."""
+    return -(-numerator // denominator)
