@@ -105,8 +105,7 @@ def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
         kv_bytes_per_token=kv if sharding.replicated_kv else tuple(map(kv_part, kv)),
         state_bytes=state if sharding.replicated_state else tuple(map(part, state)),
         experts=(),
-        lm_head_bytes=part(model.lm_head_bytes) if sharding.divides_lm_head else lm_head,
-        tied=model.tied and not sharding.divides_lm_head,
+        lm_head_bytes=lm_head,
         mtp_bytes=0,
         vision=None if shard.rank else model.vision,
     )

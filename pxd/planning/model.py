@@ -132,9 +132,6 @@ class Sharding(msgspec.Struct, frozen=True, kw_only=True):
     """Given if there are fewer of them than `units`. Every rank then holds at least one."""
     replicated_state: bool = False
     """Whether every rank holds each request's whole state, as of undivided recurrent layers."""
-    divides_lm_head: bool = False
-    """Whether every rank holds its share of `lm_head`, apart from the embedding. Else rank 0 has
-    all of it."""
     refusal: Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)] = ""
 
 

@@ -27,7 +27,7 @@ from scripts.benchmarks.errors import BenchError, CannotRun
 from scripts.benchmarks.nodes import Cluster, started_nodes
 from scripts.benchmarks.speculation import TEXTS, WARM_UP
 
-OPTIONS = ("--executor", "torch", "--devices", "cpu")
+OPTIONS = ("--executor", "mlx", "--devices", "cpu")
 POLL_S = 2.0
 """Rarely, as the nodes compute on the same cores."""
 CALM_S, LIMIT_S = IDLE_S + 10, 600.0

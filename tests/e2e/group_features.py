@@ -1,6 +1,6 @@
 """Asks groups of real daemons for every feature, and compares their answers with one node's.
 
-    python -m tests.e2e.group_features [--executor KIND] [--model FAMILY] [LAYOUT...]
+    python -m tests.e2e.group_features [--model FAMILY] [LAYOUT...]
 
 The models are tiny and in float32. Texts must be equal and numbers within 1e-4, and no group may
 break. Prints a line for each layout.
@@ -8,7 +8,6 @@ break. Prints a line for each layout.
 
 import argparse
 import base64
-import itertools
 import json
 import os
 import sys
@@ -24,7 +23,7 @@ from tokenizers import Tokenizer
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.engine.cache_sizes import MAX_RUNNING
 from tests.e2e.daemons import DEADLINE_S, Daemon, Status, cluster, pipelines
-from tests.executors.family_matrix import KINDS, text
+from tests.executors.family_matrix import text
 from tests.executors.shard_cases import TOLERANCE
 from tests.models.adapters import RANK, write_peft
 from tests.vision_models import make_vision_model, noise_png
@@ -305,11 +304,9 @@ def make_models(family: str, directory: Path) -> Path:
     return path
 
 
-def answers(
-    path: Path, kind: str, layout: Layout, features: Sequence[str]
-) -> Iterator[tuple[str, Any]]:
+def answers(path: Path, layout: Layout, features: Sequence[str]) -> Iterator[tuple[str, Any]]:
     """Start a cluster, and ask it for each feature."""
-    options = ["--executor", kind, "--model", str(path), "--tp", str(layout.ranks[0])]
+    options = ["--executor", "mlx", "--model", str(path), "--tp", str(layout.ranks[0])]
     options += ["--devices", ",".join(["cpu"] * layout.devices)] if layout.devices > 1 else []
     options += ["--memory", str(layout.devices * MEMORY), "--kv-offload", "256M"]
     options += ["--speculate", "on", *layout.options]
@@ -325,11 +322,9 @@ def answers(
             yield name, answer
 
 
-def check(
-    path: Path, kind: str, layout: Layout, wanted: dict[str, Any]
-) -> Iterator[tuple[str, float]]:
+def check(path: Path, layout: Layout, wanted: dict[str, Any]) -> Iterator[tuple[str, float]]:
     """Each feature's difference from `wanted`. Raises `AssertionError` if it is too large."""
-    for name, answer in answers(path, kind, layout, [*wanted]):
+    for name, answer in answers(path, layout, [*wanted]):
         error = difference(answer, wanted[name])
         assert error < TOLERANCES.get(name, TOLERANCE), f"{name} is off by {error:.0e}"
         yield name, error
@@ -338,7 +333,6 @@ def check(
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.e2e.group_features")
     parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(LAYOUTS))
-    parser.add_argument("--executor", choices=KINDS, action="append")
     parser.add_argument("--model", choices=FAMILIES, action="append")
     parser.add_argument("--feature", choices=FEATURES, action="append")
     given = parser.parse_args()
@@ -346,14 +340,14 @@ def main() -> int:
         parser.error(f"no such layout: {', '.join(unknown)}")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     right = True
-    for family, kind in itertools.product(given.model or FAMILIES, given.executor or KINDS):
+    for family in given.model or FAMILIES:
         with tempfile.TemporaryDirectory(prefix="pxd-groups-") as directory:
             path = make_models(family, Path(directory))
-            wanted = dict(answers(path, kind, ONE_NODE, given.feature or [*FEATURES]))
-            for name in given.layouts or (n for n in LAYOUTS if n != "ring" or kind == "mlx"):
-                print(f"{family}, {kind}, {name}:", end=" ", flush=True)
+            wanted = dict(answers(path, ONE_NODE, given.feature or [*FEATURES]))
+            for name in given.layouts or LAYOUTS:
+                print(f"{family}, {name}:", end=" ", flush=True)
                 try:
-                    for feature, error in check(path, kind, LAYOUTS[name], wanted):
+                    for feature, error in check(path, LAYOUTS[name], wanted):
                         print(f"{feature} {error:.0e},", end=" ", flush=True)
                     print("ok")
                 except AssertionError as error:

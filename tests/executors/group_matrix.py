@@ -1,17 +1,16 @@
-"""Compares all logits of groups with those of one node, in float32, on MLX and PyTorch.
+"""Compares all logits of groups with those of one node, in float32, on MLX.
 
-    python -m tests.executors.group_matrix [--executor KIND] [--only PART] [NAME...]
+    python -m tests.executors.group_matrix [--only PART] [NAME...]
 
 Prints the max difference in each case, or why the model is not grouped. The parts:
 
   families       today's families, with and without images; also against transformers
-  architectures  every architecture that an executor groups
+  architectures  every architecture that MLX groups
   formats        every format of quantised weights, in a dense model and in one with experts
   ring           every architecture that MLX groups, over its ring
 """
 
 import argparse
-import dataclasses
 import itertools
 import os
 import subprocess
@@ -24,8 +23,6 @@ from typing import NamedTuple
 
 import numpy as np
 import transformers
-from transformers import CONFIG_MAPPING
-from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import Backend
@@ -35,7 +32,6 @@ from pxd.planning.model import Sharding
 from tests import vision_models
 from tests.executors import family_matrix, image_matrix, shard_cases
 from tests.executors.families import FAMILIES, FURTHER, Family, Reference
-from tests.executors.family_matrix import KINDS
 from tests.executors.rewritten import save_changed
 from tests.executors.scheduled import ScheduledPipeline
 from tests.executors.shard_cases import TOLERANCE, logits
@@ -43,14 +39,8 @@ from tests.executors.stored_formats import FORMATS, Format
 from tests.executors.test_formats import in_mxfp4, stored_as
 from tests.executors.thread_group import load_groups
 from tests.tiny_configs import (
-    CONFIGS,
-    EXPERTS,
     FULL,
-    LINEAR_ATTENTION,
-    MLA,
     SLIDING,
-    VOCABULARY,
-    Config,
 )
 from tests.tiny_models import QUANTIZATIONS
 from tests.torch_models import MLX_VLM_ONLY, make_torch_model
@@ -62,19 +52,8 @@ WIDE |= {"intermediate_size": 512, "moe_intermediate_size": 256}
 """Sizes that four ranks can share also in quantised weights."""
 OTHERS = {
     "Llama with biases": Family("llama", {"attention_bias": True, "mlp_bias": True}),
-    "Gemma 4 E2B": Family("gemma4_text"),
 }
 """Their settings change how they are divided."""
-
-SETTINGS: dict[str, Config] = {
-    "cohere_compass_text": {"rope_parameters": {FULL: {"rope_type": "default", "rope_theta": 1e4}}},
-    "gemma3n_text": {"num_kv_shared_layers": 0, "vocab_size_per_layer_input": VOCABULARY}
-    | {"hidden_size_per_layer_input": 16, "activation_sparsity_pattern": [0.95] * 3 + [0.0] * 3},
-    "helium": {"head_dim": 8},
-    "olmoe": {"head_dim": 8},
-    "solar_open": {"partial_rotary_factor": 1.0},
-}
-"""What some of transformers' architectures need to be tiny."""
 
 AnyReference = Reference | image_matrix.ImageReference
 
@@ -83,7 +62,6 @@ class Model(NamedTuple):
     """`make` saves it in a directory, and returns transformers' model too if that is compared."""
 
     name: str
-    kinds: tuple[str, ...]
     make: Callable[[Path], Path | AnyReference]
     must_group: bool = False
 
@@ -104,33 +82,14 @@ def families() -> Iterator[Model]:
 
     for name, family in (FAMILIES | OTHERS | FURTHER).items():
         if family.architecture not in MLX_VLM_ONLY:
-            yield Model(name, KINDS, partial(Reference, with_four_kv_heads(family)))
+            yield Model(name, partial(Reference, with_four_kv_heads(family)))
     for name in vision_models.FAMILIES:
-        yield Model(f"{name} with images", KINDS, partial(seeing, name))
-
-
-def make_transformers_model(model_type: str, path: Path) -> Path:
-    """A tiny one, with the default of every setting but its sizes."""
-    if model_type in CONFIGS:
-        family = Family(model_type)
-    else:
-        fields = {field.name for field in dataclasses.fields(CONFIG_MAPPING[model_type])}
-        sizes = LINEAR_ATTENTION | (MLA if "kv_lora_rank" in fields else EXPERTS)
-        own = {name: value for name, value in sizes.items() if name in fields}
-        family = Family("llama", own | {"model_type": model_type})
-    if "kv_lora_rank" not in CONFIGS[family.architecture] | family.changes:
-        family = with_four_kv_heads(family)
-    changes = family.changes | SETTINGS.get(model_type, {})
-    return Reference(family._replace(changes=changes), path).path
+        yield Model(f"{name} with images", partial(seeing, name))
 
 
 def architectures() -> Iterator[Model]:
-    left_out = {"phi4_multimodal", "qwen4_exp", *MLX_VLM_ONLY}  # The first is as phi3.
     for name in sorted(mlx_sharding.CHECKED):
-        yield Model(name, ("mlx",), partial(shard_cases.make_model, name), must_group=True)
-    for name in sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.keys() - left_out):
-        if getattr(CONFIG_MAPPING[name], "base_model_tp_plan", None):
-            yield Model(name, ("torch",), partial(make_transformers_model, name))
+        yield Model(name, partial(shard_cases.make_model, name), must_group=True)
 
 
 def quantize(base: Path, form: Format) -> Path:
@@ -148,15 +107,15 @@ def formats() -> Iterator[Model]:
 
     for name, forms in FORMATS.items():
         for number, form in enumerate(forms, 1):
-            yield Model(f"{name} ({number})", KINDS, partial(make, "qwen3", form))
+            yield Model(f"{name} ({number})", partial(make, "qwen3", form))
             # mlx-lm stores all experts of a layer in one tensor, as below.
-            kinds = ("torch",) if name.startswith("MLX") else KINDS
-            yield Model(f"{name} ({number}), experts", kinds, partial(make, "qwen3_moe", form))
+            if not name.startswith("MLX"):
+                yield Model(f"{name} ({number}), experts", partial(make, "qwen3_moe", form))
     for name, bits in itertools.product(("qwen3_moe", "qwen3_5_moe", "gpt_oss"), QUANTIZATIONS):
         # With seed 0, a router scores two experts equally, and rounding chooses between them.
         made = partial(shard_cases.make_model, name, quantize=bits, seed=1)
-        yield Model(f"MLX: {bits}, {name}", ("mlx",), made, must_group=True)
-    yield Model("MXFP4 of gpt-oss", KINDS, make_gpt_oss)
+        yield Model(f"MLX: {bits}, {name}", made, must_group=True)
+    yield Model("MXFP4 of gpt-oss", make_gpt_oss)
 
 
 def divisions(sharding: Sharding) -> list[tuple[int, ...]]:
@@ -167,16 +126,16 @@ def divisions(sharding: Sharding) -> list[tuple[int, ...]]:
 
 
 def pipelines(
-    path: Path, kind: str, description: ModelDescription, *, staged: bool
+    path: Path, description: ModelDescription, *, staged: bool
 ) -> Iterator[tuple[str, ScheduledPipeline]]:
     """The whole model on a group; then, if `staged`, a group as each of up to three stages."""
     layers, splits, shares = description.layers, description.splits, divisions(description.sharding)
     for own in shares:
-        yield ":".join(map(str, own)), load_groups(path, (0, layers), kind, [own])
+        yield ":".join(map(str, own)), load_groups(path, (0, layers), "mlx", [own])
     if staged and (cuts := sorted({*splits[len(splits) // 3 :][:1], *splits[-1:]})):
         units = description.sharding.units
         stages = [(units - 1, 1), shares[0], (1, units - 1)][-1 - len(cuts) :]
-        yield f"{len(stages)} stages", load_groups(path, (0, *cuts, layers), kind, stages)
+        yield f"{len(stages)} stages", load_groups(path, (0, *cuts, layers), "mlx", stages)
 
 
 def cases(reference: AnyReference, pipeline: ScheduledPipeline) -> Iterator[tuple[str, float]]:
@@ -186,13 +145,13 @@ def cases(reference: AnyReference, pipeline: ScheduledPipeline) -> Iterator[tupl
     return image_matrix.cases(reference, pipeline)
 
 
-def check(model: Model, made: Path | AnyReference, kind: str) -> bool:
+def check(model: Model, made: Path | AnyReference) -> bool:
     """Print a line. Returns whether all groups are right, or the model may be refused and is."""
     path, reference = (made, None) if isinstance(made, Path) else (made.path, made)
-    print(f"{model.name}, {kind}:", end=" ", flush=True)
+    print(f"{model.name}:", end=" ", flush=True)
     try:
-        description = Backend(kind).describe(path)
-        alone = load_groups(path, (0, description.layers), kind, [()])
+        description = Backend("mlx").describe(path)
+        alone = load_groups(path, (0, description.layers), "mlx", [()])
     except ExecutorError as error:
         print(f"does not run: {error}")
         return not model.must_group and model.name not in FAMILIES
@@ -202,7 +161,7 @@ def check(model: Model, made: Path | AnyReference, kind: str) -> bool:
     errors = {}
     try:
         wanted = logits(alone)
-        for label, pipeline in pipelines(path, kind, description, staged=reference is not None):
+        for label, pipeline in pipelines(path, description, staged=reference is not None):
             errors[label] = float(np.abs(logits(pipeline) - wanted).max())
         if reference is not None:
             errors["transformers"] = float(np.max([e for _, e in cases(reference, pipeline)]))
@@ -222,7 +181,6 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="only names that begin like this")
-    parser.add_argument("--executor", choices=KINDS)
     parser.add_argument("--only", choices=[*parts, "ring"], action="append")
     given = parser.parse_args()
     chosen, names = given.only or [*parts, "ring"], tuple(given.names) or ""
@@ -231,13 +189,12 @@ def main() -> int:
     transformers.logging.disable_progress_bar()
     results = []
     for model in (model for part in parts if part in chosen for model in parts[part]()):
-        kinds = [kind for kind in model.kinds if given.executor in (None, kind)]
-        if kinds and model.name.startswith(names):
+        if model.name.startswith(names):
             with tempfile.TemporaryDirectory(prefix="pxd-families-") as directory:
                 made = model.make(Path(directory, "model"))
-                results += [check(model, made, kind) for kind in kinds]
+                results.append(check(model, made))
     on_ring = [name for name in (*sorted(mlx_sharding.CHECKED), "images") if name.startswith(names)]
-    if "ring" in chosen and given.executor != "torch" and on_ring:
+    if "ring" in chosen and on_ring:
         for ranks, some in (("2", on_ring), ("3", on_ring[:1]), ("4", on_ring[:1])):
             command = [sys.executable, "-m", "tests.executors.mlx_ring", "--ranks", ranks, *some]
             results.append(subprocess.run(command, check=False).returncode == 0)

@@ -12,6 +12,7 @@ from pxd.executors.stage_memory import RESERVE
 from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.weights.quant_config import hub_config, mlx_config
+from pxd.wire import Shard
 
 torch = pytest.importorskip("torch")
 
@@ -258,6 +259,13 @@ def test_other_kinds_are_refused_before_anything_is_read(
     for look in (lambda: describe(path), lambda: load(path)):
         with pytest.raises(ExecutorError, match=reason):
             look()
+
+
+def test_tensor_parallelism_is_refused() -> None:
+    assert "use MLX or SGLang" in describe(DEMO_DIRECTORY).sharding.refusal
+    spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=1, shard=Shard(0, (1, 1)))
+    with pytest.raises(ExecutorError, match="use MLX or SGLang"):
+        loader.load_runner(spec, lambda _: None)
 
 
 def load(path: Path) -> Any:

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 from triton.runtime.interpreter import GridExecutor
 
 from pxd.executors.sglang import runtime
-from pxd.executors.torch.nccl import NcclCollective
+from pxd.executors.sglang.nccl import NcclCollective
 from tests.sglang import plain_kernels
 
 _PLAIN_KERNELS = {

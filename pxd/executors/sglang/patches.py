@@ -11,6 +11,8 @@ from pxd.patches import Patch
 CHECKED_ON = {"sglang": (VERSION,)}
 PRIVATE_NAMES = (
     "sglang.srt.model_executor.forward_batch_info:ForwardBatch._init_num_token_non_padded",
+    "torch.distributed:ProcessGroupGloo._Options._devices",
+    "torch.distributed:ProcessGroupGloo._Options._timeout",
     "torch.utils._pytree:tree_leaves",
 )
 

@@ -5,11 +5,11 @@ from typing import Any
 import torch
 
 from pxd.executors.group.collective import Collective, Messenger
+from pxd.executors.sglang.nccl import NcclCollective
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import SglangStageSpec
 from pxd.executors.sglang.tensor_parallel import group_all_reduce
 from pxd.executors.sglang.validation import validate_group
-from pxd.executors.torch.nccl import NcclCollective
 from pxd.wire import CollectiveKind, LinkSpec
 
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import torch
 
 from pxd.executors.group.collective import Collective
-from pxd.executors.torch.nccl import all_reduce_tensor
+from pxd.executors.sglang.nccl import all_reduce_tensor
 from pxd.wire import Shard
 
 _SHARDED = ("tp", "attn_tp", "moe_tp")

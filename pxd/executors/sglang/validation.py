@@ -31,13 +31,13 @@ from pxd.executors.group.collective import Collective
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.sglang import runtime
+from pxd.executors.sglang.nccl import NcclCollective
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import Reference, SglangStageSpec
 from pxd.executors.stage_memory import WeightsDoNotFit
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
-from pxd.executors.torch.nccl import NcclCollective
 from pxd.executors.validate import Outputs, Span, Validator, judge
 from pxd.models.describe import ModelFiles
 from pxd.process import memory

@@ -1,8 +1,6 @@
 """Describes a model for planning, from its files and a dry run without weights."""
 
-import logging
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import torch
@@ -14,20 +12,18 @@ from pxd.executors.model_files import (
     splits_with_images,
     vision_to_run,
 )
-from pxd.executors.protocol import ModelDescription, ModelRefused
+from pxd.executors.protocol import ModelDescription
 from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes
 from pxd.executors.torch.repack import quantization_of
-from pxd.executors.torch.sharding import ShardingPlan
 from pxd.executors.torch.skeleton import make_skeleton, read_config
-from pxd.executors.torch.split import TorchSplitPlan, dry_run_each_kind, plan_stages
+from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
-from pxd.models.describe import ModelFiles
-from pxd.planning.model import MAX_REFUSAL, Sharding
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant, Shard
+from pxd.planning.model import Sharding
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
-log = logging.getLogger("pxd.executors.torch")
+NO_TENSOR_PARALLELISM = "PyTorch has no tensor parallelism; use MLX or SGLang, or leave out --tp"
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -39,7 +35,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     config = read_config(path, model_files.yarn, tied=model_files.tied)
     quantization_of(config)  # refuses what could not be loaded
     skeleton = make_skeleton(config)
-    plan = whole = plan_stages(skeleton, model_files)
+    plan = plan_stages(skeleton, model_files)
     dtype, layers = getattr(torch, model_files.dtype), range(model_files.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
@@ -58,42 +54,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         ),
         splits=splits_with_images(plan.splits, None if why_no_images else vision),
     )
-    try:
-        sharding = _sharding(skeleton, model_files, whole)
-    except ModelRefused as error:
-        sharding = Sharding(refusal=str(error)[:MAX_REFUSAL])
-    except Exception:
-        # The model's own code may raise anything with narrow layers, and it still runs whole.
-        log.exception("the dry run of a shard failed")
-        refusal = f"transformers' plan to shard {model_files.architecture} is incomplete"
-        sharding = Sharding(refusal=refusal)
+    sharding = Sharding(refusal=NO_TENSOR_PARALLELISM)
     return msgspec.structs.replace(
         description, why_no_images=why_no_images[:MAX_REASON], sharding=sharding
-    )
-
-
-def _sharding(skeleton: Any, model_files: ModelFiles, whole: TorchSplitPlan) -> Sharding:
-    """Narrows the skeleton. A dry run of that finds what the plan has left out, such as a norm over
-    all heads. Raises `ModelRefused`, and whatever the model does."""
-    plan = ShardingPlan(skeleton, model_files.layers)
-    layout = plan.layout(Shard(0, (plan.units - 1, 1)))
-    replicated = []
-    for number, nbytes in enumerate(model_files.layer_bytes):
-        name = f"{plan.prefix}.{number}"
-        sizes = {key: w.numel() for key, w in skeleton.get_submodule(name).named_parameters(name)}
-        kept = sum(size for key, size in sizes.items() if key not in layout.cuts)
-        replicated.append(nbytes * kept // sum(sizes.values()))
-    layout.narrow(skeleton)
-    narrow = dry_run_each_kind(skeleton, model_files.layers)
-    # If some layers divide theirs and others do not, plans count on more memory than is needed.
-    return Sharding(
-        units=plan.units,
-        replicated_bytes=tuple(replicated),
-        divides_lm_head=True,
-        replicated_kv=any(whole.shapes[key] == shape for key, shape in narrow.shapes.items()),
-        replicated_state=any(
-            whole.states[key][name].shape == tensor.shape
-            for key, tensors in narrow.states.items()
-            for name, tensor in tensors.items()
-        ),
     )

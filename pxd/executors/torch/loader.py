@@ -28,6 +28,7 @@ from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.cpu.linear import use_dense_kernel, use_linear
+from pxd.executors.torch.describe import NO_TENSOR_PARALLELISM
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.kv_cache import (
     KVShapes,
@@ -39,9 +40,7 @@ from pxd.executors.torch.mlx_layout import from_mlx
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
 from pxd.executors.torch.repack import quantization_of
-from pxd.executors.torch.runner import TorchRunner, TorchShardedRunner
-from pxd.executors.torch.shard_tensors import cut_tensors
-from pxd.executors.torch.sharding import ShardingPlan
+from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import remembered_plan
 from pxd.executors.torch.stage import TorchStage, stage_class
@@ -50,7 +49,6 @@ from pxd.executors.torch.validation import validate
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
-from pxd.wire import Shard
 
 log = logging.getLogger("pxd.executors.torch")
 
@@ -59,13 +57,15 @@ def load_runner(
     spec: LoadSpec, progress: Progress, device: torch.device | None = None
 ) -> TorchRunner:
     """Load a stage, and allocate its KV cache. Raises `ExecutorError`."""
+    if spec.shard is not None:
+        raise ModelRefused(NO_TENSOR_PARALLELISM)
     model_files = read_files(spec)
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
     with explained():
         directory, encoder = Path(spec.path), None
         vision = vision_to_run(directory, spec.variant)
-        if vision is not None and spec.start == 0 and not (spec.shard and spec.shard.rank):
+        if vision is not None and spec.start == 0:
             try:
                 encoder = TorchVisionEncoder(directory, model_files, device)
             except ModelRefused as refusal:
@@ -73,12 +73,9 @@ def load_runner(
                 vision = None
         elif vision is not None and 0 < spec.start < vision.deepstack_layers:
             vision = None  # Only a plan without images cuts there.
-        stage = load_stage(
-            directory, model_files, spec.start, spec.end, device, progress, vision, spec.shard
-        )
+        stage = load_stage(directory, model_files, spec.start, spec.end, device, progress, vision)
         kv_cache = _allocate_cache(stage, spec, model_files.context)
-        runner = TorchRunner if spec.shard is None else TorchShardedRunner
-        return runner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
+        return TorchRunner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
 
 
 def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> TorchKVCache:
@@ -117,7 +114,6 @@ def load_stage(
     device: torch.device,
     progress: Progress,
     vision: Vision | None = None,
-    shard: Shard | None = None,
 ) -> TorchStage:
     """Load layers [start, end), and dequantise what is quantised. Raises `ExecutorError`, also for
     a range that is not allowed."""
@@ -128,27 +124,16 @@ def load_stage(
     tensors = StageTensors(directory, model_files, start, end, quantization, progress)
     tensors.named = language_model_names(tensors.named, known)
     tensors.named = from_mlx(tensors.named, skeleton, model_files.shards)
-    layout = None
-    if shard is not None:
-        # A rank needs the whole embedding, but only its own rows of `lm_head`.
-        tied = skeleton.get_expanded_tied_weights_keys(all_submodels=True)
-        named = {f"model.{name}": one for name, one in tensors.named.items()} | {**tensors.named}
-        untied = {name: named[source] for name, source in tied.items() if source in named}
-        tensors.named = untied | tensors.named
-        layout = ShardingPlan(skeleton, model_files.layers).layout(shard)
-        tensors.named = cut_tensors(tensors.named, layout, skeleton)
-        layout.narrow(skeleton)
     plan = remembered_plan(skeleton, model_files)
     check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
-    if layout or end < plan.layers:
+    if end < plan.layers:
         # Without the last layer, there is no `lm_head` to share the embedding with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    made: Any = stage_class(model_class(config), plan, start, end, layout)
+    made: Any = stage_class(model_class(config), plan, start, end)
     needed = stage_bytes(model_files, start, end)
     if quantization is not None:
         log.info("quantized weights are dequantized to %s", tensors.dtype)
-    if quantization is not None or layout:
         with torch.device("meta"):
             model = made._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)
         needed = sum(weight.nbytes for weight in model.parameters())
@@ -172,7 +157,7 @@ def load_stage(
         unused=[name for name in found["unexpected_keys"] if not _is_elsewhere(name, known)],
     )
     use_linear(model)
-    stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end, layout)
+    stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
     if device.type == "cpu":
         use_dense_kernel(model)
         for layer in stage.own_layers.values():

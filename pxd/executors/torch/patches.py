@@ -9,8 +9,6 @@ from pxd.patches import TRANSFORMERS, Patch, postpone
 CHECKED_ON = {"torch": ("2.13.0", "2.14.1"), "transformers": TRANSFORMERS}
 PRIVATE_NAMES = (
     "torch:ops.aten._scaled_dot_product_flash_attention_for_cpu",
-    "torch.distributed:ProcessGroupGloo._Options._devices",
-    "torch.distributed:ProcessGroupGloo._Options._timeout",
     "torch.fx.experimental._config:meta_nonzero_assume_all_nonzero",
     "transformers:AutoModelForCausalLM._model_mapping",
     "transformers:PreTrainedModel._from_config",

@@ -1,20 +1,16 @@
 """Runs batches on PyTorch, with transformers' model code and pxd's paged attention."""
 
 from contextlib import AbstractContextManager
-from typing import Any
 
-from pxd.executors.group.collective import Collective, Messenger
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.executors.torch.all_reduce import AllReduce
 from pxd.executors.torch.kv_cache import TorchKVCache
-from pxd.executors.torch.nccl import NcclCollective
 from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire, to_wire
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import Vision
-from pxd.wire import CollectiveKind, DType, LinkSpec
+from pxd.wire import DType
 
 
 class TorchRunner:
@@ -68,18 +64,3 @@ class TorchRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return self.stage.threads.fixed()
-
-
-class TorchShardedRunner(TorchRunner):
-    """Implements `pxd.executors.group.collective.NativeCollectiveRunner`. On the other ranks of a
-    last stage, `config.last` is false, and `forward` returns hidden states."""
-
-    def __init__(self, stage: TorchStage, *args: Any) -> None:
-        super().__init__(stage, *args)
-        self.all_reduce = AllReduce(stage)
-
-    def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
-        return NcclCollective(kind, spec, link, self.stage.device)
-
-    def set_collective(self, collective: Collective | None) -> None:
-        self.all_reduce.collective = collective

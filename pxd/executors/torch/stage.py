@@ -18,7 +18,6 @@ from pxd.executors.model_files import check_skip
 from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.recurrent import mixers_of
-from pxd.executors.torch.sharding import ShardLayout
 from pxd.executors.torch.split import TorchSplitPlan, find_layers, route
 from pxd.executors.torch.stage_images import images_applied
 from pxd.models.vision import is_vision_tensor
@@ -67,14 +66,12 @@ class _RemovedModule(nn.Module):
 
 
 def stage_class(
-    base: type[nn.Module], plan: TorchSplitPlan, start: int, end: int, layout: ShardLayout | None
+    base: type[nn.Module], plan: TorchSplitPlan, start: int, end: int
 ) -> type[nn.Module]:
     """Make a model class like `base` that loads only what the stage needs."""
 
     def make(self: Any, config: Any) -> None:
         base.__init__(self, config)
-        if layout is not None:
-            layout.narrow(self)
         self.stage_boundary = _cut(self, plan, start, end)
 
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
@@ -137,18 +134,10 @@ class TorchStage:
     """Layers [start, end) with their weights; the first stage has the embedding, the last
     `lm_head`."""
 
-    def __init__(
-        self,
-        model: Any,
-        plan: TorchSplitPlan,
-        start: int,
-        end: int,
-        layout: ShardLayout | None = None,
-    ) -> None:
-        self.model, self.layout = model, layout
-        self.first, self.has_lm_head = start == 0, end == plan.layers
-        self.last = self.has_lm_head and not (layout and layout.rank)
-        """Whether it returns logits. In a group, only rank 0 has all of them."""
+    def __init__(self, model: Any, plan: TorchSplitPlan, start: int, end: int) -> None:
+        self.model = model
+        self.first = start == 0
+        self.last = end == plan.layers
         self.hidden_size, self.vocab_size = plan.hidden_size, plan.vocab_size
         self.input_width, self.output_width = plan.width(start), plan.width(end)
         self.per_layer_size = plan.per_layer_size
@@ -201,7 +190,7 @@ class TorchStage:
                 kwargs["per_layer_inputs"] = every.unflatten(2, (-1, size))
             self._boundary.incoming = hidden.unflatten(2, self._plan.hidden_shape)
             kwargs["inputs_embeds"] = hidden[..., : self._stream_size]
-        if not self.has_lm_head:
+        if not self.last:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None
         applied = (

@@ -279,7 +279,7 @@ class Problem:
             width = kind.bandwidth * 1e9
             sums[row] = self._upto(np.maximum(flops / rate, moved / width))
             first = self.offers.get(kind.group)  # rank 0
-            if first and not self.model.sharding_on(first.executor).divides_lm_head:
+            if first:
                 tflops, bandwidth = self._speeds[first.id]
                 rate, width = tflops * 1e12 * self.model.compute_scale, bandwidth * 1e9
             sums[row, -1] += max(lm_head_flops / rate, lm_head_moved / width)
