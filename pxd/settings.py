@@ -43,10 +43,8 @@ ExecutorChoice = Literal["auto", "mlx", "torch", "sglang", "llama.cpp"]
 FastPathName = Literal[
     "async-decode",
     "batched-decode",
-    "cpu-kernels",
     "cuda-graphs",
     "flash-attention",
-    "fused-layers",
     "mlx-speculation",
     "mtp",
     "op-offload",

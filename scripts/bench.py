@@ -17,7 +17,6 @@ from platformdirs import user_cache_path
 
 import pxd
 from scripts.benchmarks import (
-    active_weights,
     card,
     groups,
     head,
@@ -75,8 +74,6 @@ Examples
   scripts/bench card               the same on a simulated card: what the host adds to a token
 
   scripts/bench load FILE          how long a request waits for its model, beside llama.cpp
-
-  scripts/bench weights DIR DIR    time per active weight, against the first model
 """
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
@@ -86,7 +83,6 @@ app.command()(groups.groups)
 app.command()(llama.llama)
 app.command()(card.card)
 app.command()(load.load)
-app.command()(active_weights.weights)
 
 
 def _letters(only: str) -> list[str]:

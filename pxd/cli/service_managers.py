@@ -58,7 +58,6 @@ RuntimeDirectory={SERVICE_ADDRESS.parent.name}
 Environment=HF_HOME={SERVICE_DATA_DIR}/huggingface
 # For the GPU kernels that CUDA, Triton and SGLang compile.
 Environment=HOME={SERVICE_DATA_DIR}/home
-Environment=NUMBA_CACHE_DIR={SERVICE_DATA_DIR}/kernels
 
 ProtectSystem=strict
 ProtectHome=read-only

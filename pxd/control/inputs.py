@@ -17,8 +17,6 @@ from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer, Placement, o
 from pxd.planning.replan import disjoint
 from pxd.planning.result import PlanInputs, Spare
 from pxd.planning.working_memory import (
-    CPU_KERNEL_BYTES,
-    MIN_KERNEL_HIDDEN_SIZE,
     helper_bytes,
     working_bytes,
     working_bytes_on,
@@ -222,9 +220,7 @@ def stage_overhead(device: Device, cost: ModelCost) -> int:
         return 0
     working = working_bytes_on(cost, device.kind) - working_bytes(cost)
     helpers = 0 if device.has_own_memory else helper_bytes(cost)
-    has_kernels = device.kind == "cpu" and "torch" in executors_for(device, cost)
-    compiles = has_kernels and cost.hidden_size >= MIN_KERNEL_HIDDEN_SIZE
-    return overhead + working + helpers + compiles * CPU_KERNEL_BYTES
+    return overhead + working + helpers
 
 
 def _measured(report: StageReport, slow: float) -> MeasuredSpeed:

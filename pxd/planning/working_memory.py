@@ -16,10 +16,6 @@ GPU_FACTOR, MIN_GPU_BYTES = 4, 512 * _MIB
 
 HELPER_BYTES, HELPER_BYTES_PER_TOKEN = 64 * _MIB, 1200
 """The processes of the tokenizer and of grammars, and their tables for each token."""
-CPU_KERNEL_BYTES = 56 * _MIB
-"""Numba and LLVM, which PyTorch's executor loads for its kernels on a CPU."""
-MIN_KERNEL_HIDDEN_SIZE = 512
-"""For smaller models, Numba's start is not worth it."""
 
 
 def working_bytes(model: ModelCost) -> int:

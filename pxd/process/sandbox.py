@@ -35,7 +35,7 @@ _GPU_CACHES = (
     "comgr", "deep_gemm", "flashinfer", "miopen", "sglang", "torch", "torch_extensions", "tvm-ffi",
 )  # fmt: skip
 _CACHE_VARIABLES = (
-    "NUMBA_CACHE_DIR", "CUDA_CACHE_PATH", "SGLANG_CACHE_DIR",
+    "CUDA_CACHE_PATH", "SGLANG_CACHE_DIR",
     "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
 )  # fmt: skip
 
@@ -116,8 +116,6 @@ def _compute_paths() -> Iterator[Path]:
     caches = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
     yield Path("/dev/shm")
     yield from (Path(os.environ[name]) for name in _CACHE_VARIABLES if os.environ.get(name))
-    kernels = _PACKAGE / "executors/torch/cpu/kernels"
-    yield kernels / "__pycache__" if os.access(kernels, os.W_OK) else caches / "numba"
     if any(map(os.path.exists, _GPU_DEVICES)):
         # Drivers create devices on demand, and name their threads through /proc.
         yield from (Path("/dev"), Path("/proc"))

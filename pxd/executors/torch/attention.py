@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-from pxd.executors.torch.cpu.linear import is_slow
+from pxd.executors.torch.linear import is_slow
 from pxd.executors.torch.recurrent import LayerState, Mixer, MixerCache
 from pxd.executors.torch.sparse import Indexer, extra_key
 

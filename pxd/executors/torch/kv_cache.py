@@ -4,10 +4,8 @@ import math
 import mmap
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
 from typing import cast
 
-import numpy as np
 import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -80,7 +78,6 @@ class TorchKVCache(PagedKVCache):
 
     def _reallocate(self, num_blocks: int) -> None:
         """Move to tensors of another size. One at a time, so that only one is there twice."""
-        vars(self).pop("as_int16", None)
         used = self._num_used * BLOCK_TOKENS
         for tensors in (self.keys, self.values):
             for layer in tensors:
@@ -97,16 +94,6 @@ class TorchKVCache(PagedKVCache):
         taken = self._num_used if self.device.type == "cpu" else self.num_allocated
         idle = max(0, taken - sum(self.usage()))
         return free_memory(self.device) + idle * self.block_format().nbytes
-
-    @cached_property
-    def as_int16(self) -> dict[int, tuple[np.ndarray, ...]]:
-        """Each layer's keys and values as int16 ``(slots, kv_heads, head_dim)``, for CPU kernels.
-        The memory is shared."""
-        parts = self.keys, self.values
-        return {
-            layer: tuple(part[layer].view(torch.int16).numpy() for part in parts)
-            for layer in self.keys
-        }
 
     def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
         sources, targets = torch.tensor(pairs, device=self.device).unbind(1)

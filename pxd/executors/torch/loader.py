@@ -27,7 +27,6 @@ from pxd.executors.model_files import (
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
-from pxd.executors.torch.cpu.linear import use_dense_kernel, use_linear
 from pxd.executors.torch.describe import NO_TENSOR_PARALLELISM
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.kv_cache import (
@@ -36,6 +35,7 @@ from pxd.executors.torch.kv_cache import (
     TorchKVCache,
     elements_per_token,
 )
+from pxd.executors.torch.linear import use_linear
 from pxd.executors.torch.mlx_layout import from_mlx
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
@@ -159,7 +159,6 @@ def load_stage(
     use_linear(model)
     stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
     if device.type == "cpu":
-        use_dense_kernel(model)
         for layer in stage.own_layers.values():
             widen_convolutions(layer)
     else:

@@ -109,7 +109,6 @@ class PagedAttention(TransformersCacheShim):
             self._ahead = ends - batch.positions
         self._scratch_bytes = scratch_bytes
         query_lens, seq_lens = np.diff(batch.query_start_loc), batch.seq_lens
-        self.max_query_len, self.max_seq_len = int(query_lens.max()), int(seq_lens.max())
         self._key_dim = 0  # of the latest window
         self._prefills = np.flatnonzero(query_lens > 1).tolist()
         self._decodes = np.flatnonzero(query_lens == 1)

@@ -1,4 +1,4 @@
-"""Compares pxd's paged attention, recurrent state and fused layers with the model's own code.
+"""Compares pxd's paged attention and recurrent state with the model's own code.
 
 Some models change attention outside the function that they call, and some mixers read their state
 only for a single token. Either would silently give wrong values here.
@@ -17,7 +17,6 @@ from pxd.executors.findings import check_once, has_passed
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.torch.attention import NAME
-from pxd.executors.torch.cpu.fused import fuse
 from pxd.executors.torch.kv_cache import StatefulTorchKVCache
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.stage import TorchStage
@@ -43,12 +42,11 @@ LayerOutputs = dict[int, torch.Tensor]
 
 
 def validate(stage: TorchStage) -> None:
-    """Fuse the stage's layers on a CPU, and compare a prompt in chunks with the model's own code.
-    Raises `Mismatch`."""
-    reference = None if has_passed(OWN_CODE) else _Reference(stage)
-    if stage.device.type == "cpu":
-        fuse(stage.model)
-    if reference is not None and reference.is_finite:  # Else steps will report the error.
+    """Compare a chunked prefill with the model's own code. Raises `Mismatch`."""
+    if has_passed(OWN_CODE):
+        return
+    reference = _Reference(stage)
+    if reference.is_finite:  # Else steps will report the error.
         check_once(OWN_CODE, reference.compare)
 
 

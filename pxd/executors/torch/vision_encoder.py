@@ -25,8 +25,8 @@ from pxd.executors.model_files import check_tensors, listed
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.threads import ThreadCount, adapted
-from pxd.executors.torch.cpu.linear import is_slow, linear
 from pxd.executors.torch.device import free_memory
+from pxd.executors.torch.linear import is_slow, linear
 from pxd.executors.torch.mlx_layout import Derived
 from pxd.executors.torch.repack import LazyTensor, quantization_of
 from pxd.executors.torch.skeleton import read_whole_config
