@@ -19,16 +19,11 @@ import pxd
 from scripts.benchmarks import (
     card,
     groups,
-    head,
-    hop,
-    links,
     llama,
     load,
-    long_prompts,
     memory,
     one_node,
     planning,
-    prefix_cache,
     report,
     speculation,
     split,
@@ -36,28 +31,22 @@ from scripts.benchmarks import (
 from scripts.benchmarks.bench import DTYPE, Bench, say
 from scripts.benchmarks.errors import BenchError
 
-SECTIONS: dict[str, tuple[str, str, Callable[[Bench], None]]] = {
-    "a": ("one", "one node and mlx_lm.server", one_node.run),
-    "b": ("split", "two and three nodes, and mlx.launch", split.run),
-    "c": ("hop", "one hop and a bare TLS socket", hop.run),
-    "d": ("prefix", "prefix cache: a hit and a miss", prefix_cache.run),
-    "e": ("links", "slow links", links.run),
-    "f": ("head", "the head with an executor that does nothing", head.run),
-    "g": ("memory", "memory: proportional set size, and RSS", memory.run),
-    "j": ("long", "long prompts, on several nodes and of coding agents", long_prompts.run),
+SECTIONS: dict[str, tuple[str, Callable[[Bench], None]]] = {
+    "one": ("one node and mlx_lm.server", one_node.run),
+    "split": ("two and three nodes, and mlx.launch", split.run),
+    "memory": ("memory: proportional set size, and RSS", memory.run),
 }
-FOR_REAL_MODELS = "a,b,d,e,g,j"
 MODELS = user_cache_path("pxd") / "bench"
 FAILURES = (BenchError, httpx.HTTPError, subprocess.SubprocessError, OSError, ExceptionGroup)
 PACKAGES = ("mlx", "mlx-lm")
 EXAMPLES = """
 Examples
 
-  scripts/bench                    everything, in about an hour on 2 cores
+  scripts/bench                    all comparisons with mlx-lm
 
   scripts/bench --quick            fewer and smaller measurements, in a few minutes
 
-  scripts/bench --only a,d         one node against mlx_lm.server; the prefix cache
+  scripts/bench --only one         one node against mlx_lm.server
 
   scripts/bench --model DIR        the comparisons for users, with a real model
 
@@ -85,19 +74,19 @@ app.command()(card.card)
 app.command()(load.load)
 
 
-def _letters(only: str) -> list[str]:
-    letters = [letter.strip() for letter in only.split(",")] if only else list(SECTIONS)
-    unknown = [letter for letter in letters if letter not in SECTIONS]
+def _parse_sections(only: str) -> list[str]:
+    sections = [section.strip() for section in only.split(",")] if only else list(SECTIONS)
+    unknown = [section for section in sections if section not in SECTIONS]
     if unknown:
-        known = ", ".join(f"{letter} ({what})" for letter, (_, what, _) in SECTIONS.items())
+        known = ", ".join(f"{section} ({what})" for section, (what, _) in SECTIONS.items())
         raise typer.BadParameter(f"no measurement {', '.join(unknown)}; there are {known}")
-    return letters
+    return sections
 
 
 @app.callback(invoke_without_command=True, epilog=EXAMPLES)
 def main(
     context: typer.Context,
-    only: Annotated[str, typer.Option(metavar="a,b,…", help="Run only these of a to j.")] = "",
+    only: Annotated[str, typer.Option(metavar="NAMES", help="Any of: one,split,memory.")] = "",
     quick: Annotated[bool, typer.Option("--quick", help="Fewer and smaller measurements.")] = False,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write all samples.")] = None,
     model: Annotated[
@@ -116,22 +105,22 @@ def main(
 ) -> None:
     """Benchmark pxd against its baselines, in turns, with the same models and prompts.
 
-    (a) one node and mlx_lm.server; (b) two and three nodes, and mlx.launch; (c) a hop; (d) the
-    prefix cache; (e) slow links; (f) the head; (g) memory; (j) long prompts.
+    one: one node and mlx_lm.server. split: two and three nodes, and mlx.launch. memory: the
+    memory of one node and of mlx_lm.server.
     """
     # Unwind on SIGTERM, so that child processes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if context.invoked_subcommand is None:
-        letters = _letters(only or (FOR_REAL_MODELS if model else ""))
+        sections = _parse_sections(only)
         bench = Bench(root=Path(), models=cache, quick=quick, real=model)
-        raise typer.Exit(_bench(letters, bench, json))
+        raise typer.Exit(_bench(sections, bench, json))
 
 
-def _bench(letters: list[str], bench: Bench, json: Path | None) -> int:
+def _bench(sections: list[str], bench: Bench, json: Path | None) -> int:
     with tempfile.TemporaryDirectory(prefix="pxd-bench-") as root:
         bench.root = Path(root)
-        seconds = {letter: _section(bench, letter) for letter in letters}
-    _print(bench, letters)
+        seconds = {section: _run_section(bench, section) for section in sections}
+    _print(bench, sections)
     if json:
         found = report.Report(
             machine=report.machine(),
@@ -144,9 +133,9 @@ def _bench(letters: list[str], bench: Bench, json: Path | None) -> int:
     return 1 if bench.failed else 0
 
 
-def _section(bench: Bench, letter: str) -> float:
-    section, what, run = SECTIONS[letter]
-    say(f"==> ({letter}) {what}")
+def _run_section(bench: Bench, section: str) -> float:
+    what, run = SECTIONS[section]
+    say(f"==> {section}: {what}")
     began = time.monotonic()
     try:
         run(bench)
@@ -162,14 +151,14 @@ def _versions() -> dict[str, str]:
     return {"pxd": pxd.__version__} | {name: version(name) for name in PACKAGES}
 
 
-def _print(bench: Bench, letters: list[str]) -> None:
+def _print(bench: Bench, sections: list[str]) -> None:
     versions = ", ".join(f"{name} {number}" for name, number in _versions().items())
     weights = bench.real.name if bench.real else f"toy models and random weights in {DTYPE}"
     print(f"\n{versions}; {report.machine()}; {weights}")
     print("medians; ratios are how many times better, taken in turns, with their extremes")
-    for letter in letters:
-        section, what, _ = SECTIONS[letter]
-        print(f"\n({letter}) {what}")
+    for section in sections:
+        what, _ = SECTIONS[section]
+        print(f"\n{section}: {what}")
         for line in report.lines([row for row in bench.rows if row.section == section]):
             print(line)
         for left_out in bench.skipped:

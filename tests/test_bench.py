@@ -42,10 +42,10 @@ def test_a_target_judges_the_median(target: Target, found: Row, verdict: str) ->
 
 
 def test_each_target_has_a_line_with_what_was_measured() -> None:
-    shown = target_lines([row("head.64", 0.4, 0.5, 0.6)])
+    shown = target_lines([row("split.tiny.overhead", 0.4, 0.5, 0.6)])
     assert len(shown) == len(TARGETS)
-    (head,) = [line for line in shown if line.lstrip().startswith("head")]
-    assert head.split()[-6:] == ["≤", "1", "ms", "0.50", "ms", "ok"]
+    (overhead,) = [line for line in shown if line.lstrip().startswith("overhead")]
+    assert overhead.split()[-6:] == ["≤", "2", "ms", "0.50", "ms", "ok"]
     assert sum("not measured" in line for line in shown) == len(TARGETS) - 1
 
 

@@ -118,22 +118,6 @@ TARGETS = (
         max_value=2.0,
         unit=" ms",
     ),
-    Target(what="head overhead per step, 64 requests", key="head.64", max_value=1.0, unit=" ms"),
-    Target(what="prefix hit of 2,000 tokens vs miss, TTFT (tiny)", key="prefix.pxd", min_ratio=8.0),
-    Target(
-        what="20 ms links, 3 stages, 8 streams, tokens/s vs 0 ms (100m)",
-        key="links.100m.20",
-        min_ratio=0.7,
-    ),
-    Target(
-        what="2 nodes vs 1, a core each, 8,000 tokens, TTFT (100m)",
-        key="long.8000.2",
-        min_ratio=1.67,
-    ),
-    Target(
-        what="an agent's next turn vs its first, TTFT (100m)", key="long.agent.turn", min_ratio=16
-    ),
-    Target(what="the same after a restart", key="long.agent.restart", min_ratio=4.0),
 )
 
 
