@@ -41,6 +41,7 @@ GOSSIP: Method[GossipMessage, None] = Method(
 HAND_OVER_S = 1.0
 """How long a leaving leader waits for its successor."""
 PERSIST_AGAIN_S = (1.0, 2.0, 5.0, 15.0, 60.0)
+"""The delays before retrying to store the counters. The last one repeats."""
 
 
 class Gossip:
@@ -61,10 +62,13 @@ class Gossip:
         expects_peers: bool,
         persist: Persist,
     ) -> None:
-        """`record` has this run's incarnation, which must already be persisted and exceed all
-        earlier ones. `signer` holds the key of `record.id`. `term` is the greatest persisted term.
+        """Create the state machines; `run` starts them.
+
+        `record` has this run's incarnation, which must already be persisted and exceed all earlier
+        ones. `signer` holds the key of `record.id`. `term` is the greatest persisted term.
         `expects_peers` means that there is a ticket or that peers are remembered, so that a cluster
-        with a leader may exist."""
+        with a leader may exist.
+        """
         self._network = network
         self._membership = Membership(record, seed, signer)
         self._leadership = Leadership(record.id, term=term, expects_peers=expects_peers)
@@ -74,6 +78,7 @@ class Gossip:
         self._dispatching = False
         self._synced = False
         self._usable_term = term
+        """The greatest term that this node has stored, or has tried to store."""
         self._changed = trio.Event()
         self._wake = trio.Event()
         self._to_persist = trio.Event()
@@ -125,7 +130,7 @@ class Gossip:
         self._dispatch()
 
     def begin_anew(self) -> None:
-        """Lead no longer, because this node moves to a cluster that has a leader."""
+        """Give up leadership and seniority, because this node moves to a cluster with a leader."""
         self._leadership.begin_anew(trio.current_time())
         self._dispatch()
 
@@ -150,7 +155,7 @@ class Gossip:
                 nursery.start_soon(self._keep_persisted)
                 self._dispatch()
                 task_status.started()
-                await self._keep_time()
+                await self._run_timers()
         finally:
             self._running = False
 
@@ -173,14 +178,15 @@ class Gossip:
 
     async def _hand_over(self) -> None:
         """Return when another member is known to lead instead of this one, or none ever will."""
-        led = self._leadership.leads
-        if not led:
+        own_term = self._leadership.leads
+        if not own_term:
             return
         self.update(leaving=True)
-        while self._leadership.leader is not None and not any(
-            member.live and member.record.leads > led for member in self.members.values()
-        ):
+        while self._leadership.leader is not None and not self._has_leader_after(own_term):
             await self.wait_changed()
+
+    def _has_leader_after(self, term: int) -> bool:
+        return any(member.live and member.record.leads > term for member in self.members.values())
 
     async def _say_goodbye(self, peer: str, message: GossipMessage, timeout: float) -> None:
         try:
@@ -209,7 +215,7 @@ class Gossip:
             self._membership.vanished(trio.current_time(), peer)
             self._dispatch()
 
-    async def _keep_time(self) -> None:
+    async def _run_timers(self) -> None:
         while True:
             self._wake = trio.Event()
             with trio.move_on_at(self._next_wakeup):
@@ -220,27 +226,32 @@ class Gossip:
             self._dispatch()
 
     async def _keep_persisted(self) -> None:
-        failures = 0
+        num_failures = 0
+        retry_after_s = math.inf
         while True:
-            again = (
-                PERSIST_AGAIN_S[min(failures, len(PERSIST_AGAIN_S)) - 1] if failures else math.inf
-            )
-            with trio.move_on_after(again):
+            with trio.move_on_after(retry_after_s):
                 await self._to_persist.wait()
             self._to_persist = trio.Event()
-            failures = 0 if await self._store() else failures + 1
+            if await self._store():
+                num_failures = 0
+                retry_after_s = math.inf
+            else:
+                retry_after_s = PERSIST_AGAIN_S[min(num_failures, len(PERSIST_AGAIN_S) - 1)]
+                num_failures += 1
 
     async def _store(self) -> bool:
         """Store the counters; return whether that worked."""
-        term, stored = self._leadership.term, True
+        term = self._leadership.term
+        stored = True
         try:
             await self._persist(self._membership.record.incarnation, term)
         except OSError as error:
             # Better to keep serving, and let a restart catch up with the counters.
             log.error("cannot store incarnation and term: %s; check the data directory", error)
             stored = False
-        before, self._usable_term = self._usable_term, term
-        if before < self._leadership.leads <= term:
+        previous_term = self._usable_term
+        self._usable_term = term
+        if previous_term < self._leadership.leads <= term:
             self._emit(TookOffice(self._leadership.leader, self._leadership.leads))
         self._dispatch()
         return stored
@@ -265,7 +276,10 @@ class Gossip:
         return min(self._membership.next_wakeup, self._leadership.next_wakeup)
 
     def _step(self) -> bool:
-        membership, leadership = self._membership, self._leadership
+        """Handle the pending events and send the pending messages; return whether there were
+        any."""
+        membership = self._membership
+        leadership = self._leadership
         events: list[GossipEvent] = [*membership.take_events()]
         now = trio.current_time()
         if events or now >= leadership.next_wakeup or self._synced != membership.synced:
@@ -279,7 +293,7 @@ class Gossip:
         membership.update(seniority=leadership.seniority, term=leadership.term, leads=self.leads)
         for ignored in membership.take_ignored():
             level = logging.DEBUG if ignored.reason == "flood" else logging.WARNING
-            log.log(level, _IGNORED[ignored.reason], ignored.peer, ignored.node)
+            log.log(level, _IGNORED_TEXTS[ignored.reason], ignored.peer, ignored.node)
         outbox = membership.take_outbox()
         for peer, message in outbox:
             self._network.cast(peer, GOSSIP, message)
@@ -288,14 +302,13 @@ class Gossip:
     def _handle(self, event: GossipEvent) -> None:
         if isinstance(event, MemberEvent):
             record = event.record
-            if (
-                event.kind in ("joined", "updated", "recovered")
-                and record.id != self._membership.id
-            ):
+            is_peer = record.id != self._membership.id
+            if is_peer and event.kind in ("joined", "updated", "recovered"):
                 self._network.learn(record.id, record.addresses)
             if event.kind == "refuted":
                 self._to_persist.set()
         if isinstance(event, TookOffice):
+            # `_store` emits the event once the term is stored.
             self._to_persist.set()
         else:
             self._emit(event)
@@ -323,7 +336,7 @@ def _log_event(event: GossipEvent) -> None:
             log.debug("no longer leading the cluster")
 
 
-_IGNORED = {
+_IGNORED_TEXTS = {
     "forged": "ignored an update from %s about %s with a bad signature; later ones are not logged",
     "full": "the cluster is at its size limit; ignored an update from %s about %s",
     "flood": "%s sends too many updates; ignored some about %s",

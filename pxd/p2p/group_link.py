@@ -1,4 +1,4 @@
-"""Connects the ranks of a group with each other, for their executors.
+"""Connects the ranks of a tensor-parallel group with each other, for their executors.
 
 The daemons of all ranks call `open_link` at about the same time. Each gets bare sockets and the
 certificates to expect on them, and passes both to its executor, where TLS begins.
@@ -32,15 +32,15 @@ class OpenLink(NamedTuple):
     sockets: tuple[socket.socket, ...]
 
     def close(self) -> None:
-        """End the link, also in an executor that has got the sockets: its calls fail at once."""
-        for each in self.sockets:
+        """Shut the sockets down, so that an executor that holds copies of them fails at once."""
+        for sock in self.sockets:
             with suppress(OSError):  # It has ended already.
-                each.shutdown(socket.SHUT_RDWR)
-            each.close()
+                sock.shutdown(socket.SHUT_RDWR)
+            sock.close()
 
 
 def new_link_id() -> bytes:
-    """One rank draws this and tells the others. Each attempt to link needs a new one."""
+    """Return a random id for one attempt to link. One rank creates it and sends it to the rest."""
     return os.urandom(LINK_ID_BYTES)
 
 
@@ -53,23 +53,30 @@ async def open_link(
     ring: bool = False,
     names: Sequence[str] = (),
 ) -> OpenLink:
-    """Connect `rank` with all other ranks, and for a `ring` once more with its two neighbours.
-    `nodes` has the node of each rank, and `names` what errors call it. Raises `NetworkError`."""
+    """Connect `rank` with all other ranks, and for a `ring` once more with its two neighbors.
+
+    `nodes` has the peer id of each rank, and `names` its name in errors. Raises `NetworkError`.
+    """
     key, certificate = _new_certificate()
-    size = len(nodes)
-    names = names or [f"rank {number}" for number in range(size)]
-    # The rank at the other end of each socket, and what both ends call it.
-    wanted: list[tuple[int, object]] = [(n, sorted((rank, n))) for n in range(size) if n != rank]
+    num_ranks = len(nodes)
+    names = names or [f"rank {number}" for number in range(num_ranks)]
+    # The rank at the other end of each socket, and a label that both ends derive for the socket.
+    wanted: list[tuple[int, object]] = [
+        (other_rank, sorted((rank, other_rank)))
+        for other_rank in range(num_ranks)
+        if other_rank != rank
+    ]
     if ring:
-        previous = (rank - 1) % size
-        wanted += [(previous, previous), ((rank + 1) % size, rank)]
-    found: dict[int, BareSocket] = {}
+        previous_rank = (rank - 1) % num_ranks
+        next_rank = (rank + 1) % num_ranks
+        wanted += [(previous_rank, previous_rank), (next_rank, rank)]
+    opened: dict[int, BareSocket] = {}
     errors: list[NetworkError] = []
 
-    async def connect(index: int, other: int, name: object) -> None:
-        digest = hashlib.sha256(msgspec.msgpack.encode((link_id, nodes, name))).digest()
+    async def connect(index: int, other_rank: int, label: object) -> None:
+        digest = hashlib.sha256(msgspec.msgpack.encode((link_id, nodes, label))).digest()
         try:
-            found[index] = await network.open_socket(nodes[other], digest, certificate)
+            opened[index] = await network.open_socket(nodes[other_rank], digest, certificate)
         except NetworkError as error:
             errors.append(error)
             nursery.cancel_scope.cancel()
@@ -77,33 +84,37 @@ async def open_link(
     try:
         with trio.move_on_after(LINK_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for index, (other, name) in enumerate(wanted):
-                    nursery.start_soon(connect, index, other, name)
-        if missing := [other for index, (other, _) in enumerate(wanted) if index not in found]:
-            late = CallTimeout(f"no link to {names[missing[0]]} within {LINK_TIMEOUT_S:g} s")
-            raise errors[0] if errors else late
+                for index, (other_rank, label) in enumerate(wanted):
+                    nursery.start_soon(connect, index, other_rank, label)
+        missing = [
+            other_rank for index, (other_rank, _) in enumerate(wanted) if index not in opened
+        ]
+        if missing:
+            if errors:
+                raise errors[0]
+            raise CallTimeout(f"no link to {names[missing[0]]} within {LINK_TIMEOUT_S:g} s")
     except BaseException:
-        for each in found.values():
-            each.socket.close()
+        for bare_socket in opened.values():
+            bare_socket.socket.close()
         raise
-    ends = [found[index] for index in range(len(wanted))]
+    ends = [opened[index] for index in range(len(wanted))]
     peers = tuple(
         LinkPeer(
-            other,
-            b"" if nodes[other] == nodes[rank] else end.certificate,
+            other_rank,
+            b"" if nodes[other_rank] == nodes[rank] else end.certificate,
             end.dialled,
             end.here,
             end.there,
-            names[other],
+            names[other_rank],
         )
-        for (other, _), end in zip(wanted, ends, strict=True)
+        for (other_rank, _), end in zip(wanted, ends, strict=True)
     )
-    spec = LinkSpec(rank, key, certificate, peers[: size - 1], peers[size - 1 :])
+    spec = LinkSpec(rank, key, certificate, peers[: num_ranks - 1], peers[num_ranks - 1 :])
     return OpenLink(spec, tuple(end.socket for end in ends))
 
 
 def _new_certificate() -> tuple[bytes, bytes]:
-    """A key (PEM) and its certificate (DER), which is valid whatever a node's clock says."""
+    """Return a key (PEM) and its certificate (DER), which is valid whatever a node's clock says."""
     key = Ed25519PrivateKey.generate()
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, os.urandom(16).hex())])
     certificate = (

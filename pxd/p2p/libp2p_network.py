@@ -60,11 +60,9 @@ CIRCUIT_ADDRESSES = 4
 
 
 class Libp2pNetwork:
-    """Works while `run` runs. `join` holds multiaddrs of members. `listen` port 0 takes a free one.
+    """The `Network` of a real node, which wires up the parts of `pxd.p2p`.
 
-    A `body` given to `send` must not be changed afterwards. `direct_channels=False` sends frames
-    over libp2p only. `relay` passes on traffic of members that cannot reach each other. A
-    `new_seed` cannot have been copied yet, so peers that claim so are not believed.
+    It works only while `run` is running. A `body` given to `send` must not be changed afterwards.
     """
 
     def __init__(
@@ -82,23 +80,36 @@ class Libp2pNetwork:
         announced: tuple[AnnouncedAddress, ...] = (),
         trusted_links: tuple[TrustedLink, ...] = (),
     ) -> None:
+        """Create the network without opening any socket.
+
+        Args:
+            listen: The host and port. Port 0 takes a free one.
+            join: Multiaddrs of members to connect with.
+            direct_channels: If false, frames travel over libp2p only.
+            relay: Whether to forward traffic between members that cannot reach each other.
+            new_seed: Whether `node_seed` was just generated. It cannot have been copied then, so
+                peers that report a copy are ignored.
+        """
         self.identity = Libp2pIdentity(node_seed)
         self.peer_id = self.identity.peer_id
         self._listen = listen
         self._mdns = mdns
-        self._join, relays = _read(join)
+        self._join, relays = _parse_join_addresses(join)
         self._nursery: trio.Nursery | None = None
-        self._own = own = OwnAddresses(announced)
-        self._book = book = AddressBook(peers_file, pinned=self._join)
+        own_addresses = OwnAddresses(announced)
+        self._own = own_addresses
+        book = AddressBook(peers_file, pinned=self._join)
+        self._book = book
         self._admission = Admission(Keyring.first(cluster_key))
         proof = KeyProof(self._admission, self.peer_id)
         self._refusals = Refusals()
-        self._sessions = sessions = Sessions(self.peer_id)
+        sessions = Sessions(self.peer_id)
+        self._sessions = sessions
         self._clones = CloneDetector(sessions)
-        self._lan = LanDiscovery(self.peer_id, proof.instance, self._admission, own)
+        self._lan = LanDiscovery(self.peer_id, proof.instance, self._admission, own_addresses)
         self._rpc_server = RpcServer()
         self._inbox = FrameInbox(self.peer_id)
-        self._casts: Counter[str] = Counter()
+        self._casts_in_flight: Counter[str] = Counter()
 
         self.peers = sessions.peers
         self.on_peer = sessions.on_peer
@@ -113,19 +124,24 @@ class Libp2pNetwork:
 
         start_soon = self._start_soon
         self._host = Host(
-            start_soon, self.identity, proof, self._refusals, self._attend, self._clones.found
+            start_soon, self.identity, proof, self._refusals, self._serve_peer, self._clones.found
         )
         self._channels = DataChannels(
-            start_soon, sessions, self._inbox, book, own, direct=direct_channels
+            start_soon, sessions, self._inbox, book, own_addresses, direct=direct_channels
         )
-        self._link_ends = LinkEnds(own, trusted_links)
+        self._link_ends = LinkEnds(own_addresses, trusted_links)
         self._bare_sockets = BareSockets(self.peer_id, self._channels, self._link_ends)
         self._socket_pairs = SocketPairs()
         self._relay_client = RelayClient(self._host, sessions, relays)
-        self._dialer = Dialer(start_soon, self._host, sessions, book, own, self._relay_client)
+        self._dialer = Dialer(
+            start_soon, self._host, sessions, book, own_addresses, self._relay_client
+        )
         self._hole_puncher = HolePuncher(start_soon, self._host, sessions, self._dialer)
-        self._rerouting = Rerouting(self._host, sessions, book, own)
+        self._rerouting = Rerouting(self._host, sessions, book, own_addresses)
         self._members = KeepConnected(start_soon, self._dialer, sessions)
+        self._register_handlers(relay=relay, new_seed=new_seed)
+
+    def _register_handlers(self, *, relay: bool, new_seed: bool) -> None:
         self.serve(channels.OPEN, self._channels.on_open)
         self.serve(bare_sockets.OPEN, self._bare_sockets.on_open)
         self.serve(hole_punching.PUNCH, self._hole_puncher.serve)
@@ -136,7 +152,7 @@ class Libp2pNetwork:
             STOP: self._relay_client.serve,
         }
         if relay:
-            self._host.handlers[HOP] = RelayServer(sessions, self._admission).serve
+            self._host.handlers[HOP] = RelayServer(self._sessions, self._admission).serve
         if not new_seed:
             self._host.handlers[cloned_identity.PROTOCOL] = self._clones.serve
 
@@ -149,8 +165,8 @@ class Libp2pNetwork:
             self._own.port = listeners[0].socket.getsockname()[1]
             data_listeners = await listen_beside(self._listen[0], self._own.port)
             self._own.data_port = data_listeners[0].socket.getsockname()[1]
-            limit_segments((each.socket for each in listeners), SMALLEST)
-            limit_segments((each.socket for each in data_listeners), COMMON)
+            limit_segments((listener.socket for listener in listeners), SMALLEST)
+            limit_segments((listener.socket for listener in data_listeners), COMMON)
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._host.listen, listeners, nursery)
@@ -168,53 +184,60 @@ class Libp2pNetwork:
                 await self._save()
 
     def _start_soon(self, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        """Raises `PeerUnreachable` unless `run` is running."""
+        """Start a background task. Raises `PeerUnreachable` unless `run` is running."""
         if self._nursery is None:
             raise PeerUnreachable("this node's network is not running")
         self._nursery.start_soon(function, *arguments)
 
     def addresses(self) -> tuple[str, ...]:
-        """This node's multiaddrs to announce, then those of the interfaces that are up now. Empty
-        until `run` listens."""
-        own = [*self._own.announced(), *((host, self._own.port) for host in self._own.hosts())]
-        return tuple(str(Address(host, port, self.peer_id)) for host, port in dict.fromkeys(own))
+        """Return this node's multiaddrs: those of `--announce`, then those of its interfaces.
+
+        There are none until `run` listens.
+        """
+        endpoints: list[tuple[str, int]] = [*self._own.announced()]
+        endpoints += [(host, self._own.port) for host in self._own.hosts()]
+        return tuple(
+            str(Address(host, port, self.peer_id)) for host, port in dict.fromkeys(endpoints)
+        )
 
     async def wait_moved(self) -> None:
         """Return when this machine has moved, so that `addresses` may have changed."""
         await self._own.moved.wait()
 
     def ports(self) -> tuple[int, int]:
-        """The listen port and the data port; 0 before `run` listens."""
+        """Return the listen port and the data port; 0 before `run` listens."""
         return self._own.port, self._own.data_port
 
     def host_of(self, peer: str) -> str | None:
-        """The IP address at the other end of the connection with `peer`; empty if a relay is in
-        between, None without a connection."""
+        """Return the IP address at the other end of the connection with `peer`.
+
+        The result is empty if a relay is in between, None without a connection.
+        """
         route = self.route_of(peer)
         return None if route is None else route.host
 
     def route_of(self, peer: str) -> Route | None:
-        """How this node is connected with `peer` now; None if it is not."""
+        """Return how this node is connected with `peer` now; None if it is not."""
         session = self._sessions.get(peer)
         return session.connection.route if session and session.alive else None
 
     def hosts_of(self, peer: str) -> tuple[str, str] | None:
-        """The IP addresses at this end of the connection with `peer` and at the other, as in
-        `host_of`."""
+        """Return the local and remote IP address of the connection with `peer`; see `host_of`."""
         session = self._sessions.get(peer)
         if session is None or not session.alive:
             return None
         return session.connection.local_host, session.connection.host
 
     def group_path(self, peer: str) -> GroupPath:
-        """What the connection with `peer` says about a link to it, without timing one."""
-        route, hosts = self.route_of(peer), self.hosts_of(peer)
+        """Return whether the path to `peer` is direct and wireless, without measuring it."""
+        route = self.route_of(peer)
+        hosts = self.hosts_of(peer)
         if route is None or hosts is None:
             return GroupPath()
         return GroupPath(route.path == "direct", self._link_ends.is_wireless(*hosts))
 
     def relayed(self) -> frozenset[str]:
-        """Peers that are connected only through a relay."""
+        """Return the peers that are connected only through a relay."""
         routes = {peer: self.route_of(peer) for peer in self._sessions.peers()}
         return frozenset(peer for peer, route in routes.items() if route and route.relay)
 
@@ -223,7 +246,7 @@ class Libp2pNetwork:
         self._relay_client.chosen = peers
 
     def circuit_addresses(self) -> tuple[str, ...]:
-        """Multiaddrs through this node's relays, with which others can join."""
+        """Return the multiaddrs through this node's relays, with which others can join."""
         return tuple(
             f"{address}{SEPARATOR}{self.peer_id}"
             for relay in self._relay_client.towards(self.peer_id)
@@ -231,23 +254,23 @@ class Libp2pNetwork:
         )[:CIRCUIT_ADDRESSES]
 
     def invite(self, ticket: Callable[[], str]) -> InvitationStatus:
-        """Let one machine in that shows a new code. The code before it ends."""
+        """Create an invitation code that lets one machine join. It replaces any earlier code."""
         self._host.invitation = Invitation(ticket)
         at = tuple(map(str, self._own.announced()))
         return msgspec.structs.replace(self._host.invitation.view(), at=at)
 
     def invited(self) -> InvitationStatus | None:
-        """The status of the latest invitation."""
+        """Return the status of the latest invitation."""
         return self._host.invitation.view() if self._host.invitation else None
 
     def join(self, addresses: tuple[str, ...]) -> None:
         """Connect with the members at these multiaddrs, as if they had been given at the start."""
-        members, relays = _read(addresses)
+        members, relays = _parse_join_addresses(addresses)
         self._relay_client.named |= relays
         # Somebody may type the code on the machine that made it.
         members.pop(self.peer_id, None)
-        for peer, known in members.items():
-            self._learn(peer, known)
+        for peer, peer_addresses in members.items():
+            self._learn(peer, peer_addresses)
             self._members.seek(peer, wanted=True)
         # They may have refused this node before it had their key.
         self._members.try_again()
@@ -265,20 +288,22 @@ class Libp2pNetwork:
 
     async def _hang_up(self, peer: str) -> None:
         session = self._sessions.get(peer)
+        if session is None:
+            return
         with trio.move_on_after(HANG_UP_TIMEOUT):
-            for connection in tuple(session.connections) if session else ():
+            for connection in tuple(session.connections):
                 await connection.muxer.close("it was kicked out of the cluster")
-            if session:
-                await session.ended.wait()
+            await session.ended.wait()
 
     def learn(self, peer: str, addresses: tuple[str, ...]) -> None:
         if peer != self.peer_id:
-            known = tuple(parse_peer_addresses(peer, addresses, names=MAX_ANNOUNCED))
-            reordered = self._rerouting.prefers(peer, tuple(each.host for each in known))
-            self._learn(peer, known, reordered=reordered)
+            parsed = tuple(parse_peer_addresses(peer, addresses, names=MAX_ANNOUNCED))
+            reordered = self._rerouting.prefers(peer, tuple(address.host for address in parsed))
+            self._learn(peer, parsed, reordered=reordered)
 
     def _learn(self, peer: str, addresses: tuple[Address, ...], *, reordered: bool = False) -> None:
-        if (self._book.learn(peer, addresses) or reordered) and self._nursery:
+        changed = self._book.learn(peer, addresses)
+        if (changed or reordered) and self._nursery:
             self._nursery.start_soon(self._rerouting.check, peer)
 
     async def call(
@@ -298,13 +323,13 @@ class Libp2pNetwork:
                 return decode_response(method, response)
             connection = (await self._dialer.reach(peer)).connection
             async with connection.calls:
-                left = deadline - trio.current_time()
-                return await rpc_calls.call(connection, method, request, left)
+                remaining_s = deadline - trio.current_time()
+                return await rpc_calls.call(connection, method, request, remaining_s)
         raise CallTimeout(f"{method.name}: no answer from {peer} within {timeout:g} s")
 
     def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
-        if self._nursery and self._casts[peer] < CALLS_IN_FLIGHT:
-            self._casts[peer] += 1
+        if self._nursery and self._casts_in_flight[peer] < CALLS_IN_FLIGHT:
+            self._casts_in_flight[peer] += 1
             self._nursery.start_soon(self._cast, peer, method, message)
 
     async def _cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
@@ -318,8 +343,8 @@ class Libp2pNetwork:
         except NetworkError as error:
             log.debug("a %s to %s failed: %s", method.name, peer, error)
         finally:
-            self._casts[peer] -= 1
-            self._casts += Counter()
+            self._casts_in_flight[peer] -= 1
+            self._casts_in_flight += Counter()  # Drops the zero counts.
 
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
         if isinstance(body, memoryview):
@@ -336,7 +361,7 @@ class Libp2pNetwork:
             return await self._socket_pairs.open(key, certificate, end)
         return await self._bare_sockets.open(await self._dialer.reach(peer), key, certificate)
 
-    async def _attend(self, connection: Connection) -> None:
+    async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""
         if connection.peer in self._admission.banned:
             # It was banned after it proved the key, a moment ago.
@@ -374,20 +399,21 @@ class Libp2pNetwork:
         if self._mdns:
             self._start_soon(self._lan.run, self._on_found)
 
-    def _on_found(self, heard: Announcement) -> None:
-        if heard.peer == self.peer_id:
-            self._start_soon(self._clones.check, self._host, heard.addresses)
+    def _on_found(self, announcement: Announcement) -> None:
+        if announcement.peer == self.peer_id:
+            self._start_soon(self._clones.check, self._host, announcement.addresses)
         else:
-            self._learn(heard.peer, heard.addresses)
-            self._members.seek(heard.peer)
+            self._learn(announcement.peer, announcement.addresses)
+            self._members.seek(announcement.peer)
 
-    def _on_moved(self, moved: NetworkChange) -> None:
-        log.info("this machine %s; connecting with all members again", moved)
-        if moved.slept or moved.lost:
-            self._start_soon(self._sessions.check_all, moved.lost)
+    def _on_moved(self, change: NetworkChange) -> None:
+        log.info("this machine %s; connecting with all members again", change)
+        if change.slept or change.lost:
+            self._start_soon(self._sessions.check_all, change.lost)
         self._members.try_again()
-        for peer in self._sessions.peers() if moved.gained else ():
-            self._start_soon(self._rerouting.check, peer)
+        if change.gained:
+            for peer in self._sessions.peers():
+                self._start_soon(self._rerouting.check, peer)
 
     async def _save_regularly(self) -> None:
         while True:
@@ -403,24 +429,26 @@ class Libp2pNetwork:
             log.warning("cannot remember the peers for the next start: %s", error)
 
 
-def _read(join: tuple[str, ...]) -> tuple[dict[str, tuple[Address, ...]], frozenset[str]]:
+def _parse_join_addresses(
+    join: tuple[str, ...],
+) -> tuple[dict[str, tuple[Address, ...]], frozenset[str]]:
     """Return the addresses in a ticket by peer, and the peers named as relays.
 
     An address through a relay counts as the relay's own. The peer behind it has no known address.
     """
-    found: dict[str, tuple[Address, ...]] = {}
+    by_peer: dict[str, tuple[Address, ...]] = {}
     relays = set()
     for text in join:
         try:
             if SEPARATOR in text:
-                address, behind = split_circuit(text)
+                address, relayed_peer = split_circuit(text)
                 relays.add(address.peer)
-                found.setdefault(behind, ())
+                by_peer.setdefault(relayed_peer, ())
             else:
                 address = parse_address(text)
         except ValueError as error:
             log.warning("ignoring an address to join: %s", error)
             continue
-        if address not in found.get(address.peer, ()):
-            found[address.peer] = (*found.get(address.peer, ()), address)
-    return found, frozenset(relays)
+        if address not in by_peer.get(address.peer, ()):
+            by_peer[address.peer] = (*by_peer.get(address.peer, ()), address)
+    return by_peer, frozenset(relays)

@@ -33,7 +33,8 @@ class CallFailed(NetworkError):
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message or code)
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 class Method(Generic[RequestT, ResponseT]):
@@ -62,7 +63,7 @@ class BareSocket(NamedTuple):
     socket: socket.socket
     dialled: bool
     certificate: bytes
-    """The one that the other end has announced."""
+    """The certificate that the other end has announced."""
     here: LinkEnd
     there: LinkEnd
 
@@ -75,13 +76,15 @@ StartSoon = Callable[..., None]
 
 
 class Network(Protocol):
+    """Calls and frames between the admitted members of a cluster."""
+
     peer_id: str
 
     def addresses(self) -> tuple[str, ...]:
-        """This node's multiaddrs for others, including its peer id."""
+        """Return this node's multiaddrs for others, including its peer id."""
 
     def peers(self) -> frozenset[str]:
-        """Peers with an admitted connection (they have proved the cluster key)."""
+        """Return the peers with an admitted connection (they have proved the cluster key)."""
 
     def learn(self, peer: str, addresses: tuple[str, ...]) -> None:
         """Remember where a peer can be found, for when a call needs a connection."""
@@ -90,8 +93,7 @@ class Network(Protocol):
         """Call `handler(peer, up)` when a peer becomes connected (admitted) or is gone."""
 
     def on_vanished(self, handler: Callable[[str], None]) -> None:
-        """Call `handler(peer)` if this node dials where a peer's lost connection led, and nobody
-        listens there."""
+        """Call `handler(peer)` when a disconnected peer's last address refuses connections."""
 
     async def call(
         self,
@@ -101,12 +103,15 @@ class Network(Protocol):
         *,
         timeout: float,
     ) -> ResponseT:
-        """Raises `PeerUnreachable`, `CallTimeout` or `CallFailed`. A node may also call itself."""
+        """Call `method` on `peer`, which may be this node, and return the response.
+
+        `timeout` is in seconds. Raises `PeerUnreachable`, `CallTimeout` or `CallFailed`.
+        """
 
     def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
         """Send a message without waiting. It is dropped if it cannot be delivered soon.
 
-        An unconnected peer is dialled in the background and gets the message if that succeeds
+        An unconnected peer is dialed in the background and gets the message if that succeeds
         quickly. Never blocks, and never raises on network trouble.
         """
 
@@ -127,7 +132,7 @@ class Network(Protocol):
 
     async def open_socket(self, peer: str, key: bytes, certificate: bytes) -> BareSocket:
         """Connect directly with a peer, or another task of this node, that calls this with the same
-        `key`. It learns `certificate`.
+        `key`. The other end receives `certificate`.
 
         Waits for the other call, so set a deadline. Raises `NetworkError`.
         """

@@ -55,13 +55,14 @@ class RpcFailure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     message: Reason
 
 
-_requests = msgspec.msgpack.Decoder(RpcRequest)
-_responses: msgspec.msgpack.Decoder[RpcResponse | RpcFailure] = msgspec.msgpack.Decoder(
+_request_decoder = msgspec.msgpack.Decoder(RpcRequest)
+_response_decoder: msgspec.msgpack.Decoder[RpcResponse | RpcFailure] = msgspec.msgpack.Decoder(
     RpcResponse | RpcFailure
 )
 
 
 def pack(message: object) -> bytes:
+    """Encode a message with its length prefix."""
     data = msgspec.msgpack.encode(message)
     return _LENGTH.pack(len(data)) + data
 
@@ -69,7 +70,10 @@ def pack(message: object) -> bytes:
 async def read_message(
     stream: YamuxStream, decoder: "msgspec.msgpack.Decoder[MessageT]", limit: int = ENVELOPE_LIMIT
 ) -> MessageT:
-    """Raises `StreamClosed` at the end of the stream and for anything that is not a message."""
+    """Read one message of at most `limit` bytes.
+
+    Raises `StreamClosed` at the end of the stream and for anything that is not a message.
+    """
     return await _read_body(stream, await _read_size(stream, limit), decoder)
 
 
@@ -90,7 +94,7 @@ async def _read_body(
 
 
 def encode_message(value: object) -> bytes:
-    """Raises `CallFailed` ("too-large") beyond `MESSAGE_LIMIT`, so that the sender learns of it."""
+    """Encode a request or response. Raises `CallFailed` ("too-large") beyond `MESSAGE_LIMIT`."""
     data = msgspec.msgpack.encode(value)
     if len(data) > MESSAGE_LIMIT:
         raise CallFailed("too-large", f"a message of {len(data)} bytes, {MESSAGE_LIMIT} allowed")
@@ -98,7 +102,7 @@ def encode_message(value: object) -> bytes:
 
 
 def decode_response(method: Method[Any, ResponseT], data: bytes) -> ResponseT:
-    """Raises `CallFailed` ("bad-response") for bytes that are not of the method's type."""
+    """Decode a response to `method`. Raises `CallFailed` ("bad-response") if it is invalid."""
     try:
         return method.response.decode(data)
     except DECODE_ERRORS as error:
@@ -111,7 +115,10 @@ async def call(
     request: RequestT,
     timeout: float,
 ) -> ResponseT:
-    """Raises `PeerUnreachable`, `CallTimeout` or `CallFailed`. May be cancelled at any time."""
+    """Call `method` on a new stream, and wait up to `timeout` seconds for the response.
+
+    Raises `PeerUnreachable`, `CallTimeout` or `CallFailed`. May be cancelled at any time.
+    """
     payload = encode_message(request)
     message = pack(RpcRequest(method.name, min(max(timeout, 0.0), MAX_TIMEOUT), payload))
     with trio.move_on_after(timeout):
@@ -131,7 +138,7 @@ async def _exchange(stream: YamuxStream, message: bytes) -> RpcResponse | RpcFai
         with contextlib.suppress(StreamClosed):
             await stream.write(protocol_request(PROTOCOL) + message)
         await expect(PROTOCOL, stream)
-        return await read_message(stream, _responses)
+        return await read_message(stream, _response_decoder)
     finally:
         stream.reset()
 
@@ -144,13 +151,14 @@ class RpcServer:
             str, tuple[Method[Any, Any], Callable[[str, Any], Awaitable[Any]]]
         ] = {}
         self._held: Counter[str] = Counter()
+        """The bytes that running requests hold, by peer."""
 
     def add(
         self,
         method: Method[RequestT, ResponseT],
         handler: Callable[[str, RequestT], Awaitable[ResponseT]],
     ) -> None:
-        """Raises ValueError when the name is taken."""
+        """Register the handler of `method`. Raises ValueError if it already has one."""
         if method.name in self._handlers:
             raise ValueError(f"{method.name} is served already")
         self._handlers[method.name] = (method, handler)
@@ -176,24 +184,25 @@ class RpcServer:
             raise CallFailed("internal", f"an internal {type(error).__name__} in {name}") from error
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:
-        """Serve `PROTOCOL`."""
+        """Answer the one call on a stream of `PROTOCOL`."""
         stream.window = INITIAL_WINDOW
-        peer, size = connection.peer, await _read_size(stream)
+        peer = connection.peer
+        size = await _read_size(stream)
         if self._held[peer] + size > BYTES_SERVED:
             message = f"running calls of this peer hold {self._held[peer]} bytes"
             await stream.write(pack(RpcFailure("busy", message)))
             return
         self._held[peer] += size
         try:
-            request = await _read_body(stream, size, _requests)
+            request = await _read_body(stream, size, _request_decoder)
             with trio.move_on_after(request.timeout):
-                await stream.write(pack(await self._outcome(peer, request)))
+                await stream.write(pack(await self._run_request(peer, request)))
         finally:
             self._held[peer] -= size
             if not self._held[peer]:
                 del self._held[peer]
 
-    async def _outcome(self, peer: str, request: RpcRequest) -> RpcResponse | RpcFailure:
+    async def _run_request(self, peer: str, request: RpcRequest) -> RpcResponse | RpcFailure:
         try:
             return RpcResponse(await self.dispatch(peer, request.method, request.payload))
         except CallFailed as error:

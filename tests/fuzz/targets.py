@@ -105,8 +105,8 @@ def _headers() -> Iterator[Target]:
             encoded(kind),
         )
     for name, kind, decoder in (
-        ("rpc request bodies", rpc_calls.RpcRequest, rpc_calls._requests),
-        ("rpc response bodies", _RESPONSES, rpc_calls._responses),
+        ("rpc request bodies", rpc_calls.RpcRequest, rpc_calls._request_decoder),
+        ("rpc response bodies", _RESPONSES, rpc_calls._response_decoder),
     ):
         yield Target(
             name,
@@ -280,8 +280,8 @@ def all_targets() -> list[Target]:
         *_calls(),
         *_headers(),
         *deeper.targets(),
-        Target("rpc requests", _rpc(rpc_calls._requests), (StreamClosed,), packed),
-        Target("rpc responses", _rpc(rpc_calls._responses), (StreamClosed,), bodies),
+        Target("rpc requests", _rpc(rpc_calls._request_decoder), (StreamClosed,), packed),
+        Target("rpc responses", _rpc(rpc_calls._response_decoder), (StreamClosed,), bodies),
         Target(
             "frames",
             _frames(wire.frame_decoder),
@@ -307,8 +307,15 @@ def all_targets() -> list[Target]:
                 for id_ in (PEER.encode(), b"+" + PEER.encode())
             ],
         ),
-        Target("relay requests", _rpc(relay._peers), (StreamClosed,), [rpc_calls.pack(PEER)]),
-        Target("relay responses", _rpc(relay._outcomes), (StreamClosed,), [rpc_calls.pack("full")]),
+        Target(
+            "relay requests", _rpc(relay._peer_decoder), (StreamClosed,), [rpc_calls.pack(PEER)]
+        ),
+        Target(
+            "relay responses",
+            _rpc(relay._outcome_decoder),
+            (StreamClosed,),
+            [rpc_calls.pack("full")],
+        ),
         Target("addresses", _text(_address), (ValueError,), _ADDRESSES),
         Target(
             "addresses through a relay",

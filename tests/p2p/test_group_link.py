@@ -66,8 +66,8 @@ async def test_strangers_and_other_members_take_no_place_in_a_link(
     member, link_id, specs = await nodes.start(*pair), new_link_id(), dict[int, LinkSpec]()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run_rank, pair, link_id, 1, specs)
-        await eventually(lambda: bool(pair[1]._bare_sockets._wishes))
-        ((_, key),) = pair[1]._bare_sockets._wishes
+        await eventually(lambda: bool(pair[1]._bare_sockets._pending_opens))
+        ((_, key),) = pair[1]._bare_sockets._pending_opens
         monkeypatch.setattr(bare_sockets, "WAIT_S", 0.01)
         request = bare_sockets.SocketRequest(key)
         with pytest.raises(NetworkError, match="not expect"):

@@ -37,7 +37,7 @@ _File = Annotated[tuple[RememberedPeer, ...], msgspec.Meta(max_length=PEERS)]
 
 
 def has_met_others(path: Path) -> bool:
-    """Whether any peer was ever admitted, as far as the address book's file shows."""
+    """Return whether any peer was ever admitted, as far as the address book's file shows."""
     try:
         return bool(msgspec.json.decode(path.read_bytes()))
     except FileNotFoundError:
@@ -93,15 +93,17 @@ class AddressBook:
         return msgspec.json.format(msgspec.json.encode(entries))
 
     def save(self, data: bytes) -> None:
-        """Blocks; run it in a worker thread."""
+        """Write a `snapshot` to disk. This blocks, so run it in a worker thread."""
         write_private(self._path, data)
 
     def remembered(self) -> tuple[str, ...]:
-        """Peers that were admitted in this run or an earlier one."""
+        """Return the peers that were admitted in this run or an earlier one."""
         return tuple(self._seen)
 
     def addresses(self, peer: str) -> tuple[Address, ...]:
-        return tuple(dict.fromkeys((*self._addresses.get(peer, ()), *self._pinned.get(peer, ()))))
+        learned = self._addresses.get(peer, ())
+        pinned = self._pinned.get(peer, ())
+        return tuple(dict.fromkeys(learned + pinned))
 
     def learn(self, peer: str, addresses: tuple[Address, ...]) -> bool:
         """Replace the addresses that a peer announced before, but keep one that works first.
@@ -109,7 +111,9 @@ class AddressBook:
         Returns whether they differ from the last announcement.
         """
         known = self._addresses.get(peer, ())
-        kept = tuple(a for a in known[:1] if a in addresses or peer in self._seen)
+        kept: tuple[Address, ...] = ()
+        if known and (known[0] in addresses or peer in self._seen):
+            kept = known[:1]
         merged = tuple(dict.fromkeys((*kept, *addresses)))[:ADDRESSES_PER_PEER]
         if merged and merged != known:
             self._put(peer, merged)
@@ -121,7 +125,7 @@ class AddressBook:
     def worked(self, address: Address) -> None:
         """Note that the peer was admitted on a connection to this address."""
         address = address.without_zone()
-        others = (a for a in self._addresses.get(address.peer, ()) if a != address)
+        others = (other for other in self._addresses.get(address.peer, ()) if other != address)
         self._put(address.peer, (address, *others)[:ADDRESSES_PER_PEER])
         self.seen(address.peer)
 
@@ -143,12 +147,12 @@ ROUTES = 24
 Nearness = tuple[int, int]
 """Ranks the path to an address by medium and speed; less is better."""
 
-_ELSEWHERE: Nearness = (Medium.WIRELESS + 1, 0)
-_ASTRAY: Nearness = (Medium.TUNNEL + 1, 0)
+_BEYOND_ROUTER: Nearness = (Medium.WIRELESS + 1, 0)
+_FOREIGN_LINK_LOCAL: Nearness = (Medium.TUNNEL + 1, 0)
 
 
 def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple[Address, ...]:
-    """`addresses` in a form that a machine with the addresses `among` can dial; pure.
+    """Return `addresses` in the order to dial them. `among` are this machine's addresses.
 
     Addresses in a subnet of this machine come first, by the fastest interface, then those beyond a
     router. A link-local IPv6 address needs a zone, and another machine's zone means nothing here,
@@ -157,11 +161,12 @@ def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple
     """
     zones = sorted(
         {
-            (_near(local), local.interface)
+            (_interface_nearness(local), local.interface)
             for local in among
             if local.needs_zone and local.medium is not Medium.TUNNEL and not local.inside
         }
     )
+    # Entries are (nearness, has a zone, address).
     ranked: list[tuple[Nearness, bool, Address]] = []
     for address in addresses:
         ip = None if address.is_name else ipaddress.ip_address(address.host)
@@ -172,20 +177,24 @@ def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple
             ]
         else:
             # A name may lead anywhere.
-            ranked.append((nearness(address.host, among) or _ELSEWHERE, False, address))
+            ranked.append((nearness(address.host, among) or _BEYOND_ROUTER, False, address))
     ranked.sort(key=lambda item: item[:2])
     return tuple(address for *_, address in ranked[:ROUTES])
 
 
 def nearness(host: str, among: Sequence[LocalAddress]) -> Nearness | None:
     """Rank the path to the IP address `host`, with its zone. None if it is not an IP address."""
-    plain, _, zone = host.partition("%")
+    bare_host, _, zone = host.partition("%")
     try:
-        ip = ipaddress.ip_address(plain)
+        ip = ipaddress.ip_address(bare_host)
     except ValueError:
         return None
-    ways = [local for local in among if (local.interface == zone if zone else local.reaches(plain))]
-    return min(map(_near, ways), default=_ASTRAY if ip.is_link_local else _ELSEWHERE)
+    if zone:
+        interfaces = [local for local in among if local.interface == zone]
+    else:
+        interfaces = [local for local in among if local.reaches(bare_host)]
+    default = _FOREIGN_LINK_LOCAL if ip.is_link_local else _BEYOND_ROUTER
+    return min(map(_interface_nearness, interfaces), default=default)
 
 
 def faster_routes(
@@ -195,28 +204,35 @@ def faster_routes(
     preferred: Sequence[str],
     among: Sequence[LocalAddress],
 ) -> list[Address]:
-    """Those of a peer's `addresses` that promise more than the connection from the IP address
-    `local` to `remote`, the best first; pure.
+    """Return the peer's `addresses` that should be faster than the current path, the best first.
+
+    The current path leads from the IP address `local` to `remote`. `among` are this machine's
+    addresses.
 
     A machine often has a cable and Wi-Fi in one subnet. Only the peer knows which of its addresses
     is which, and lists the cable first in `preferred`. On this side, the system chooses.
     """
-    now = nearness(remote, among)
-    if now is None:
+    remote_nearness = nearness(remote, among)
+    if remote_nearness is None:
         return []
-    subnets = [each for each in among if not each.needs_zone and each.reaches(remote.split("%")[0])]
-    used = next((_near(each) for each in subnets if each.host == local), now)
+    remote_ip = remote.partition("%")[0]
+    subnets = [subnet for subnet in among if not subnet.needs_zone and subnet.reaches(remote_ip)]
+    current = next(
+        (_interface_nearness(subnet) for subnet in subnets if subnet.host == local), remote_nearness
+    )
     ranks = {host: rank for rank, host in enumerate(preferred)}
-    before = preferred[: ranks.get(remote, 0)]
+    preferred_to_remote = preferred[: ranks.get(remote, 0)]
 
     def is_faster(host: str) -> bool:
-        there = nearness(host, among)
-        is_preferred = host in before and any(each.reaches(host) for each in subnets)
-        return there is not None and (there < used or is_preferred)
+        candidate = nearness(host, among)
+        is_preferred = host in preferred_to_remote and any(
+            subnet.reaches(host) for subnet in subnets
+        )
+        return candidate is not None and (candidate < current or is_preferred)
 
     ordered = sorted(addresses, key=lambda address: ranks.get(address.host, len(ranks)))
     return [address for address in routes(ordered, among) if is_faster(address.host)]
 
 
-def _near(local: LocalAddress) -> Nearness:
+def _interface_nearness(local: LocalAddress) -> Nearness:
     return local.medium, -local.speed

@@ -25,26 +25,32 @@ class AnnouncedAddress(NamedTuple):
 
 def parse_announced(text: str) -> tuple[AnnouncedAddress, ...]:
     """Parse a list of HOST, HOST:PORT and multiaddrs. Raises ValueError with a helpful message."""
-    found = tuple(dict.fromkeys(map(_parse, text.replace(",", " ").split())))
-    if len(found) > MAX_ANNOUNCED:
+    addresses = tuple(dict.fromkeys(map(_parse, text.replace(",", " ").split())))
+    if len(addresses) > MAX_ANNOUNCED:
         raise ValueError(f"a node announces at most {MAX_ANNOUNCED} addresses")
-    return found
+    return addresses
 
 
 def data_port_at(port: int, listen_port: int, data_port: int) -> int:
-    """The data port that belongs to an address with `port`, of a node with these two ports of its
-    own. If a router forwards another port to the listen port, it is the one after that."""
+    """Return the data port that goes with an address whose port is `port`.
+
+    `listen_port` and `data_port` are the ports that the node has bound. Any other `port` is
+    forwarded by a router, which is expected to forward the next port to the data port.
+    """
     return data_port if port == listen_port or not listen_port else min(port + 1, 65535)
 
 
 def _parse(text: str) -> AnnouncedAddress:
-    written = text
+    endpoint = text
     if text.startswith("/"):
-        if not (found := _MULTIADDR.fullmatch(text)):
+        match = _MULTIADDR.fullmatch(text)
+        if not match:
             raise ValueError(f"{text!r} is not like /ip4/192.0.2.7/tcp/8471; pxd uses only TCP")
-        host = f"[{found[2]}]" if ":" in found[2] else found[2]
-        written = f"{host}:{found[3]}" if found[3] else host
-    host, port = parse_endpoint(complete_endpoint(written, "*:0"))
+        _, host, port_text = match.groups()
+        if ":" in host:
+            host = f"[{host}]"
+        endpoint = f"{host}:{port_text}" if port_text else host
+    host, port = parse_endpoint(complete_endpoint(endpoint, "*:0"))
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
@@ -52,7 +58,8 @@ def _parse(text: str) -> AnnouncedAddress:
         # A mistyped IP address is no name.
         is_usable = is_host_name(host) and not host.rpartition(".")[2].isdecimal()
     else:
-        host, is_usable = str(ip), not (ip.is_unspecified or ip.is_multicast or "%" in host)
+        is_usable = not (ip.is_unspecified or ip.is_multicast or "%" in host)
+        host = str(ip)
     if not is_usable:
         raise ValueError(f"{text!r} names no host that others can dial, such as 203.0.113.7")
     return AnnouncedAddress(host, port)

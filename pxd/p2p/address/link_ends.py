@@ -23,8 +23,10 @@ def _parse(text: str) -> TrustedLink:
     if _INTERFACE.fullmatch(text):
         return text
     try:
-        if "/" in text and (subnet := ipaddress.ip_network(text, strict=False)).prefixlen:
-            return subnet
+        if "/" in text:
+            subnet = ipaddress.ip_network(text, strict=False)
+            if subnet.prefixlen > 0:
+                return subnet
     except ValueError:
         pass
     raise ValueError(
@@ -33,37 +35,44 @@ def _parse(text: str) -> TrustedLink:
 
 
 def is_declared(links: Sequence[TrustedLink], local: LocalAddress) -> bool:
-    """Whether an address of this machine is on one of `links`, and needs no zone: the engines
-    cannot use such addresses."""
+    """Return whether an address of this machine is on one of `links`, and needs no zone: the
+    engines cannot use such addresses."""
     return not local.needs_zone and any(
-        each == local.interface if isinstance(each, str) else local.ip in each for each in links
+        link == local.interface if isinstance(link, str) else local.ip in link for link in links
     )
 
 
 class LinkEnds:
-    def __init__(self, own: OwnAddresses, trusted: Sequence[TrustedLink] = ()) -> None:
-        self._own = own
+    """Describes this machine's end of connections, given the links that its owner trusts."""
+
+    def __init__(self, own_addresses: OwnAddresses, trusted: Sequence[TrustedLink] = ()) -> None:
+        self._own = own_addresses
         self._trusted = trusted
 
     def is_wireless(self, host: str, remote: str) -> bool:
-        """Whether traffic from this machine's address `host` to `remote` leaves it over Wi-Fi."""
-        if (local := self._find(host)) is None or self._find(remote):
+        """Return whether traffic from this machine's address `host` to `remote` leaves it over
+        Wi-Fi."""
+        local = self._find_local(host)
+        if local is None or self._find_local(remote):
             return False
         if local.medium is not Medium.TUNNEL:
             return local.medium is Medium.WIRELESS
         # A tunnel takes the best medium that leads anywhere.
         media = (
-            each.medium for each in self._own.locals if not (each.inside or each.ip.is_link_local)
+            address.medium
+            for address in self._own.locals
+            if not (address.inside or address.ip.is_link_local)
         )
         return min(media, default=None) is Medium.WIRELESS
 
     def is_trusted_peer(self, host: str) -> bool:
-        """Whether another machine's address is on a trusted link."""
+        """Return whether another machine's address is on a trusted link."""
         return any(self._trusts(local, host) for local in self._own.locals)
 
     async def describe(self, host: str, remote: str) -> LinkEnd:
-        """This end of a connection from the address `host` to `remote`."""
-        local, wireless = self._find(host), self.is_wireless(host, remote)
+        """Return this end of a connection from the address `host` to `remote`."""
+        local = self._find_local(host)
+        wireless = self.is_wireless(host, remote)
         if local is None or not self._trusts(local, remote):
             return LinkEnd(wireless)
         # JACCL finds a device's address only if its interface has one of IPv4.
@@ -79,10 +88,10 @@ class LinkEnds:
             return here, there
         return LinkEnd(here.wireless), LinkEnd(there.wireless)
 
-    def _find(self, host: str) -> LocalAddress | None:
-        plain, _, zone = host.partition("%")
-        found = (each for each in self._own.locals if each.host == plain)
-        return next((each for each in found if zone in ("", each.interface)), None)
+    def _find_local(self, host: str) -> LocalAddress | None:
+        bare_host, _, zone = host.partition("%")
+        matches = (local for local in self._own.locals if local.host == bare_host)
+        return next((local for local in matches if zone in ("", local.interface)), None)
 
     def _trusts(self, local: LocalAddress, remote: str) -> bool:
         try:
@@ -90,5 +99,5 @@ class LinkEnds:
         except ValueError:
             return False  # A name may lead anywhere.
         # Never beyond a router, nor beyond the declared subnet.
-        links = [each for each in self._trusted if isinstance(each, str) or ip in each]
+        links = [link for link in self._trusted if isinstance(link, str) or ip in link]
         return local.reaches(remote) and is_declared(links, local)

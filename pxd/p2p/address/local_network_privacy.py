@@ -22,11 +22,16 @@ _DISCARD = ("224.0.0.251", 9)
 
 
 def is_denied() -> bool:
-    """Whether every network that this Mac is in has "no route" for multicast, which needs none."""
+    """Return whether macOS denies this process access to the local network.
+
+    Multicast needs no route, so "no route" on every interface means a denial.
+    """
     on_mac = sys.platform == "darwin"
+    if not on_mac:
+        return False
     hosts = [
         local.host
-        for local in (local_addresses() if on_mac else ())
+        for local in local_addresses()
         if local.ip.version == 4 and not local.inside and local.medium is not Medium.TUNNEL
     ]
     return bool(hosts) and all(map(_has_no_route, hosts))

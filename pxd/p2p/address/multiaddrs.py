@@ -23,7 +23,7 @@ class Address(NamedTuple):
 
     @property
     def is_name(self) -> bool:
-        """Whether it must be looked up before it can be dialled."""
+        """Whether the host is a DNS name rather than an IP address."""
         try:
             ipaddress.ip_address(self.host)
         except ValueError:
@@ -31,7 +31,7 @@ class Address(NamedTuple):
         return False
 
     def without_zone(self) -> "Address":
-        """The form to store and advertise: a zone is valid only here and now."""
+        """Return the form to store and advertise: a zone is valid only here and now."""
         return self._replace(host=self.host.partition("%")[0])
 
     def __str__(self) -> str:
@@ -40,15 +40,19 @@ class Address(NamedTuple):
 
 
 def for_tickets(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    """The addresses worth typing. Link-local IPv6 ones, which multicast finds anyway, are included
-    only if there are no others."""
+    """Return the addresses worth typing.
+
+    Link-local IPv6 ones, which multicast finds anyway, are included only if there are no others.
+    """
     short = tuple(address for address in addresses if not address.startswith("/ip6/fe80:"))
     return short or addresses
 
 
 def host_in(name: tuple[Any, ...]) -> str:
-    """The IP address in a result of `getpeername` or `getsockname`, with its zone if it has one."""
-    host, scope = str(name[0]), name[3] if len(name) == 4 else 0
+    """Return the IP address in a result of `getpeername` or `getsockname`, with its zone if it has
+    one."""
+    host = str(name[0])
+    scope = name[3] if len(name) == 4 else 0
     if not scope:
         return host
     try:
@@ -59,7 +63,7 @@ def host_in(name: tuple[Any, ...]) -> str:
 
 
 def parse_address(text: str) -> Address:
-    """Raises ValueError for anything but ``/ip4|ip6|dns.../HOST/tcp/PORT/p2p/PEER``."""
+    """Parse ``/ip4|ip6|dns.../HOST/tcp/PORT/p2p/PEER``. Raises ValueError for anything else."""
     parts = text.split("/")
     if len(parts) != 7 or parts[0] or parts[3] != "tcp" or parts[5] != "p2p":
         raise ValueError(f"{text!r} is not a multiaddr like /ip4/192.0.2.7/tcp/8471/p2p/PEER")
@@ -78,16 +82,17 @@ def parse_peer_addresses(peer: str, texts: tuple[str, ...], *, names: int = 0) -
 
     Only the first `names` host names count: a peer must not make this node look up many.
     """
-    found = []
+    addresses = []
     for text in texts:
         try:
             address = parse_address(text)
         except ValueError:
             continue
         if address.peer == peer and (names > 0 or not address.is_name):
-            found.append(address)
-            names -= address.is_name
-    return found
+            addresses.append(address)
+            if address.is_name:
+                names -= 1
+    return addresses
 
 
 def is_host_name(host: str) -> bool:

@@ -33,8 +33,10 @@ has a link-local address there."""
 TUNNEL = re.compile(r"tun|tap|wg|utun|tailscale|zt|ipsec|ppp")
 _THUNDERBOLT = re.compile(r"thunderbolt|bridge0$")
 _WIRELESS = re.compile(r"wl|wifi|ath\d")
-_SIOCGIFFUNCTIONALTYPE, _IFREQ, _FUNCTIONAL_WIFI = 0xC02069AD, struct.Struct("16sI12x"), 3
-"""From macOS' sys/sockio.h and net/if.h."""
+# From macOS' sys/sockio.h and net/if.h.
+_SIOCGIFFUNCTIONALTYPE = 0xC02069AD
+_IFREQ = struct.Struct("16sI12x")
+_FUNCTIONAL_WIFI = 3
 
 GLOBAL_V6_PER_INTERFACE = 2
 """Privacy extensions give a machine a new address every day, and keep those of the last week."""
@@ -80,52 +82,58 @@ class LocalAddress(msgspec.Struct, frozen=True):
         return bool(INSIDE.match(self.interface))
 
     def reaches(self, host: str) -> bool:
-        """Whether the IP address `host` lies in this interface's subnet."""
+        """Return whether the IP address `host` lies in this interface's subnet."""
         ip = ipaddress.ip_address(host)
         network = ipaddress.ip_network(self.network)
         return ip.version == network.version and ip in network
 
 
 def local_addresses() -> tuple[LocalAddress, ...]:
-    """All addresses of interfaces that are up, loopback included. Takes under a millisecond."""
+    """Return all addresses of interfaces that are up, loopback included.
+
+    Takes under a millisecond.
+    """
     stats = psutil.net_if_stats()
-    found = []
+    result = []
     for name, addresses in psutil.net_if_addrs().items():
         if name in stats and not stats[name].isup:
             continue
         speed = stats[name].speed if name in stats else 0
-        medium = _medium(name)
+        medium = _detect_medium(name)
         for address in addresses:
             if address.family in (socket.AF_INET, socket.AF_INET6):
                 host = address.address.partition("%")[0]
-                network = _network(host, address.netmask)
-                found.append(LocalAddress(host, name, network, medium, speed))
-    return tuple(found)
+                network = _subnet_of(host, address.netmask)
+                result.append(LocalAddress(host, name, network, medium, speed))
+    return tuple(result)
 
 
 def reachable_hosts(listening: Iterable[str], among: Sequence[LocalAddress]) -> list[str]:
-    """IP addresses, without zones, to advertise for sockets bound to the IP addresses `listening`.
+    """Return the IP addresses to advertise for sockets that are bound to `listening`.
 
-    A wildcard stands for every address `among` those of its family that others may reach, which
-    excludes networks inside this machine. The likeliest come first. Loopback is included only if a
+    `among` are this machine's addresses. A wildcard expands to those of its family that other
+    machines may reach, the likeliest first and without zones. Loopback is included only if a
     socket is bound to it or if there is nothing else.
     """
-    named, versions = [], []
+    explicit_hosts = []
+    wildcard_versions = []
     for text in listening:
         bound = ipaddress.ip_address(text.partition("%")[0])
         if bound.is_unspecified:
-            versions.append(bound.version)
+            wildcard_versions.append(bound.version)
         else:
-            named.append(str(bound))
-    useful = [local for local in among if local.ip.version in versions and _is_reachable(local)]
+            explicit_hosts.append(str(bound))
+    useful = [
+        local for local in among if local.ip.version in wildcard_versions and _is_reachable(local)
+    ]
     # The sort is stable: equals stay in the order of interfaces.
-    hosts = [local.host for local in sorted(_few_global(useful), key=_likelihood)]
-    if versions and not hosts:
-        hosts = ["127.0.0.1" if 4 in versions else "::1"]
-    return list(dict.fromkeys(named + hosts))
+    hosts = [local.host for local in sorted(_limit_global_ipv6(useful), key=_reachability_order)]
+    if wildcard_versions and not hosts:
+        hosts = ["127.0.0.1" if 4 in wildcard_versions else "::1"]
+    return list(dict.fromkeys(explicit_hosts + hosts))
 
 
-def _few_global(locals_: Sequence[LocalAddress]) -> list[LocalAddress]:
+def _limit_global_ipv6(locals_: Sequence[LocalAddress]) -> list[LocalAddress]:
     counts: Counter[str] = Counter()
     kept = []
     for local in locals_:
@@ -137,7 +145,7 @@ def _few_global(locals_: Sequence[LocalAddress]) -> list[LocalAddress]:
     return kept
 
 
-def _likelihood(local: LocalAddress) -> tuple[bool, bool, int, int]:
+def _reachability_order(local: LocalAddress) -> tuple[bool, bool, int, int]:
     return local.medium is Medium.TUNNEL, local.ip.is_link_local, local.ip.version, local.medium
 
 
@@ -149,7 +157,7 @@ def _is_reachable(local: LocalAddress) -> bool:
     return not (ip.is_link_local and local.medium is Medium.TUNNEL)
 
 
-def _network(host: str, netmask: str | None) -> str:
+def _subnet_of(host: str, netmask: str | None) -> str:
     ip = ipaddress.ip_address(host)
     prefix: int = ip.max_prefixlen
     if netmask is not None:
@@ -158,7 +166,7 @@ def _network(host: str, netmask: str | None) -> str:
     return str(ipaddress.ip_network(f"{host}/{prefix}", strict=False))
 
 
-def _medium(name: str) -> Medium:
+def _detect_medium(name: str) -> Medium:
     if _THUNDERBOLT.match(name):
         return Medium.THUNDERBOLT
     if TUNNEL.match(name):
@@ -169,16 +177,17 @@ def _medium(name: str) -> Medium:
 
 
 def _is_mac_wifi(name: str) -> bool:
-    """Names do not show it there: en0 is Wi-Fi on a MacBook, and Ethernet on a Mac mini."""
+    """Ask macOS whether an interface is Wi-Fi: en0 is on a MacBook, but not on a Mac mini."""
     on_mac = sys.platform == "darwin"
     if not (on_mac and name.startswith("en")):
         return False
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         try:
             reply = fcntl.ioctl(any_socket, _SIOCGIFFUNCTIONALTYPE, _IFREQ.pack(name.encode(), 0))
-        except OSError:  # It has just gone.
+        except OSError:  # The interface has just gone.
             return False
-    return bool(_IFREQ.unpack(reply)[1] == _FUNCTIONAL_WIFI)
+    _, functional_type = _IFREQ.unpack(reply)
+    return bool(functional_type == _FUNCTIONAL_WIFI)
 
 
 MAX_ADDRESSES = 16
@@ -202,17 +211,22 @@ class OwnAddresses:
         """Set, and replaced, once everything else has been notified of a move."""
 
     def announced(self) -> list[AnnouncedAddress]:
-        """The addresses of `--announce`, each with its port; none before this node listens."""
-        return [each._replace(port=each.port or self.port) for each in self._announced if self.port]
+        """Return the addresses of `--announce`, each with its port.
+
+        The result is empty before this node listens.
+        """
+        if not self.port:
+            return []
+        return [address._replace(port=address.port or self.port) for address in self._announced]
 
     def hosts(self) -> list[str]:
-        """The IP addresses to advertise, the likeliest to be reachable first."""
+        """Return the IP addresses to advertise, the likeliest to be reachable first."""
         return reachable_hosts(self.bound, self.locals)[:MAX_ADDRESSES]
 
-    async def run(self, moved: Callable[[NetworkChange], None]) -> None:
-        """Call `moved` for every move."""
+    async def run(self, on_change: Callable[[NetworkChange], None]) -> None:
+        """Poll the addresses, and call `on_change` when they change or the machine has slept."""
         self.locals = local_addresses()
-        monitor = NetworkMonitor(trio.current_time(), time.time(), self._outside())
+        monitor = NetworkMonitor(trio.current_time(), time.time(), self._external_hosts())
         while True:
             await trio.sleep(INTERVAL)
             try:
@@ -220,11 +234,11 @@ class OwnAddresses:
             except OSError as error:
                 # There may be no free file descriptor, for example. That does not mean a move.
                 log.debug("cannot look up this machine's addresses: %s", error)
-            if change := monitor.poll(trio.current_time(), time.time(), self._outside()):
-                moved(change)
+            if change := monitor.poll(trio.current_time(), time.time(), self._external_hosts()):
+                on_change(change)
                 self.moved.set()
                 self.moved = trio.Event()
 
-    def _outside(self) -> frozenset[str]:
+    def _external_hosts(self) -> frozenset[str]:
         # Containers may come and go while the machine stays in place.
         return frozenset(local.zoned for local in self.locals if not local.inside)

@@ -11,15 +11,15 @@ TIMEOUT_S = 1.5
 
 
 async def active_rdma_devices() -> dict[str, str]:
-    """The devices with a cable to another Mac, by interface; none on other systems."""
+    """Return the devices with a cable to another Mac, by interface; none on other systems."""
     on_mac = sys.platform == "darwin"
     if on_mac:
         # Before macOS 26.2 there is no such program.
         with trio.move_on_after(TIMEOUT_S), suppress(OSError):
-            done = await trio.run_process(
+            result = await trio.run_process(
                 ["ibv_devinfo"], capture_stdout=True, stderr=subprocess.DEVNULL, check=False
             )
-            return parse_devinfo(done.stdout.decode(errors="replace"))
+            return parse_devinfo(result.stdout.decode(errors="replace"))
     return {}
 
 

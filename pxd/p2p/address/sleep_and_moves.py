@@ -41,12 +41,14 @@ class NetworkMonitor:
         self._addresses = addresses
 
     def poll(self, steady: float, wall: float, addresses: frozenset[str]) -> NetworkChange | None:
-        """What changed since the last poll, which was due `INTERVAL` ago; None if nothing."""
-        late = max(steady - self._steady, wall - self._wall) - INTERVAL
-        moved = NetworkChange(
-            slept=late if late > SLEPT else 0.0,
+        """Return what changed since the last poll, or None. Call this every `INTERVAL` seconds."""
+        late_s = max(steady - self._steady, wall - self._wall) - INTERVAL
+        change = NetworkChange(
+            slept=late_s if late_s > SLEPT else 0.0,
             lost=self._addresses - addresses,
             gained=addresses - self._addresses,
         )
-        self._steady, self._wall, self._addresses = steady, wall, addresses
-        return moved if moved != NetworkChange() else None
+        self._steady = steady
+        self._wall = wall
+        self._addresses = addresses
+        return change if change != NetworkChange() else None

@@ -1,0 +1,1 @@
+"""Dials and accepts connections, and admits only peers that prove the cluster key."""

@@ -26,7 +26,8 @@ PROTOCOL = "/pxd/copied/1"
 PING_TIMEOUT = 2.0
 """How many seconds an earlier incarnation has to prove that it continues."""
 
-FIRST_DELAY, MAX_DELAY = 0.5, 30.0
+FIRST_DELAY = 0.5
+MAX_DELAY = 30.0
 
 
 class CloneDetector:
@@ -38,29 +39,32 @@ class CloneDetector:
         self._sessions = sessions
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:  # noqa: ARG002
-        """Serve `PROTOCOL`."""
+        """Handle a peer's notice, on `PROTOCOL`, that this node is a copy."""
         log.info("%s is connected with another node of this identity", connection.peer)
         self.found.set()
 
     async def is_copy(self, connection: Connection) -> bool:
-        """Whether to drop `connection`, which was just admitted, because an earlier incarnation of
-        the peer continues. Also notifies a later incarnation that is already connected."""
+        """Return whether a new connection comes from a later copy of a peer that is still running.
+
+        Whichever of the two copies started later is notified.
+        """
         session = self._sessions.get(connection.peer)
         if session is None or session.instance == connection.instance or not session.alive:
             return False
-        known = session.connection
-        if not await known.muxer.answers(PING_TIMEOUT):
+        existing = session.connection
+        if not await existing.muxer.answers(PING_TIMEOUT):
             return False
-        later = connection if connection.instance > session.instance else known
+        later = connection if connection.instance > session.instance else existing
         log.warning(
             "two nodes have the identity %s, at %s and %s, so one's data directory is a copy; "
             "the one that started later will take a new identity",
             connection.peer,
-            known.address,
+            existing.address,
             connection.address,
         )
         try:
-            (await later.open_stream(PROTOCOL)).finish()
+            stream = await later.open_stream(PROTOCOL)
+            stream.finish()
         except StreamClosed as error:
             log.debug("%s cannot be notified that it is a copy: %s", later.address, error)
         return later is connection
@@ -68,13 +72,13 @@ class CloneDetector:
     async def check(self, host: Host, addresses: Sequence[Address]) -> None:
         """Connect to `addresses`, where a node with this identity runs; `host` notices a copy."""
         backoff = Backoff(FIRST_DELAY, MAX_DELAY, random.Random())
-        left = list(addresses)
-        while left:
-            for address in tuple(left):
+        remaining = list(addresses)
+        while remaining:
+            for address in tuple(remaining):
                 try:
                     await host.dial(address)
                 except DialFailed as error:
                     log.debug("checked who has this identity at %s: %s", address.host, error)
                     if error.reason not in ("unreachable", "nobody"):
-                        left.remove(address)
+                        remaining.remove(address)
             await trio.sleep(backoff.next())

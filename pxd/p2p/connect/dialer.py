@@ -27,6 +27,7 @@ MAX_DIALS = 3
 FAILURE_CACHED = 1.0
 ATTEMPTS_KEPT = 1024
 REFUSED = ("wrong-key", "old-key", "version", "banned")
+"""The reasons of `DialFailed` that retrying will not fix."""
 
 
 class _Attempt:
@@ -45,14 +46,14 @@ class Dialer:
         host: Host,
         sessions: Sessions,
         book: AddressBook,
-        own: OwnAddresses,
+        own_addresses: OwnAddresses,
         relay_client: RelayClient,
     ) -> None:
         self._start_soon = start_soon
         self._host = host
         self._sessions = sessions
         self._book = book
-        self._own = own
+        self._own = own_addresses
         self._relay_client = relay_client
         self._attempts: dict[str, _Attempt] = {}
 
@@ -82,7 +83,8 @@ class Dialer:
     async def dial(self, peer: str, *, cached: float = 0.0) -> DialFailed | None:
         """Try to connect to `peer`. Returns None once it is admitted, else the failure.
 
-        The new connection may already have ended when this returns.
+        A failure less than `cached` seconds old is returned without dialing. The new connection may
+        already have ended when this returns.
         """
         attempt = self._attempts.get(peer)
         if attempt and attempt.done.is_set():
@@ -120,27 +122,29 @@ class Dialer:
             await self._try_addresses(peer, failures, nursery.cancel_scope)
 
     async def _race(self, peer: str) -> DialFailed | None:
+        """Race the peer's addresses against the relays; return None, or the most telling
+        failure."""
         if peer in self._host.banned:
             return DialFailed("banned", "it was kicked out of the cluster")
         failures: list[DialFailed] = []
-        from_relays: list[DialFailed] = []
-        tried = trio.Event()
+        relay_failures: list[DialFailed] = []
+        direct_done = trio.Event()
 
         async def directly() -> None:
             await self._try_addresses(peer, failures, nursery.cancel_scope)
-            tried.set()
+            direct_done.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(directly)
             with trio.move_on_after(RELAY_AFTER):
-                await tried.wait()
+                await direct_done.wait()
             if not _refusals(failures):
-                await self._try_relays(peer, from_relays, nursery.cancel_scope)
+                await self._try_relays(peer, relay_failures, nursery.cancel_scope)
         # A dial that succeeded is no failure to remember, even if its connection is gone again.
         was_admitted = nursery.cancel_scope.cancel_called
         if was_admitted or peer in self._sessions.peers():
             return None
-        failures += from_relays or [DialFailed("unreachable", "no address of it is known")]
+        failures += relay_failures or [DialFailed("unreachable", "no address of it is known")]
         return (_refusals(failures) or failures)[0]
 
     async def _try_addresses(
@@ -148,17 +152,20 @@ class Dialer:
     ) -> None:
         """Cancel `success` once the peer is admitted; return if all addresses have failed."""
         addresses = routes(self._book.addresses(peer), self._own.locals)
-        # A refusal at any other address may come from a NAT, or from another machine.
-        lost = self._sessions.lost_routes.get(peer)
-        decisive = {address for address in addresses if lost and _is_end_of(lost, address)}
+        # The peer has vanished if all addresses of its lost route refuse. A refusal at any other
+        # address may come from a NAT, or from another machine.
+        lost_route = self._sessions.lost_routes.get(peer)
+        decisive = {
+            address for address in addresses if lost_route and _leads_to(lost_route, address)
+        }
 
         async def try_address(address: Address, failed: trio.Event) -> None:
             try:
                 await self._host.dial(address)
             except DialFailed as error:
-                where = f"{address.host}:{address.port}"
-                self._note(where, peer, error)
-                failures.append(DialFailed(error.reason, f"{where}: {error}"))
+                endpoint = f"{address.host}:{address.port}"
+                self._record_failure(endpoint, peer, error)
+                failures.append(DialFailed(error.reason, f"{endpoint}: {error}"))
                 failed.set()
                 if error.reason == "nobody" and address in decisive:
                     decisive.remove(address)
@@ -183,22 +190,25 @@ class Dialer:
                 await self._relay_client.dial(relay, peer)
             except DialFailed as error:
                 if error.reason in REFUSED:
-                    self._note(f"a node behind the relay {relay.peer}", peer, error)
+                    self._record_failure(f"a node behind the relay {relay.peer}", peer, error)
                 failures.append(DialFailed(error.reason, f"the relay {relay.peer}: {error}"))
             else:
                 success.cancel()
                 return
 
-    def _note(self, where: str, peer: str, failure: DialFailed) -> None:
+    def _record_failure(self, endpoint: str, peer: str, failure: DialFailed) -> None:
         if failure.reason in REFUSED:
-            message = f"refused by {where} (peer {peer}): {failure}"
-            self._host.refusals.warn(where, peer, failure.reason, message, by_peer=True)
+            message = f"refused by {endpoint} (peer {peer}): {failure}"
+            self._host.refusals.warn(endpoint, peer, failure.reason, message, by_peer=True)
         else:
-            self._host.refusals.note(where, peer, str(failure))
+            self._host.refusals.note(endpoint, peer, str(failure))
 
 
-def _is_end_of(route: Route, address: Address) -> bool:
-    """If the peer has dialled, only its host is known, and it may listen on any port there."""
+def _leads_to(route: Route, address: Address) -> bool:
+    """Return whether `route` is a direct path to `address`.
+
+    If the peer has dialed, only its host is known, and it may listen on any port there.
+    """
     is_host = address.without_zone().host == route.host.partition("%")[0]
     return route.path == "direct" and (is_host or route.address == f"{address.host}:{address.port}")
 
@@ -217,7 +227,7 @@ class Backoff:
         self._failures = 0
 
     def next(self) -> float:
-        """Seconds to wait: half to all of ``first * 2 ** failures``, at most `longest`."""
+        """Return the seconds to wait: 50 to 100% of ``min(maximum, first * 2 ** failures)``."""
         delay = min(self._maximum, self._first * 2.0 ** min(self._failures, 32))
         self._failures += 1
         return delay * self._rng.uniform(0.5, 1.0)

@@ -2,6 +2,9 @@
 
 A stranger can use a limited number of sockets for a limited time, and reaches no protocol but the
 key proof. Each connection is admitted separately, even if its peer is already connected.
+
+A connection goes through the Noise handshake (`dial_over` or `accept`), then the key proof
+(`_has_proved`), and is then passed to the `attend` callback, which admits it.
 """
 
 import logging
@@ -43,7 +46,7 @@ BYTES_PER_STRANGER = 256 * 1024
 
 CONNECTION_LIMIT = 1024
 
-_HUNG_UP = (
+_TOO_MANY_FAILURES = (
     "too many connections from {} failed to prove the cluster key; most new ones are dropped "
     "for now. Look for a node there with an outdated ticket; it may also be an attack"
 )
@@ -98,8 +101,10 @@ class Connection:
         self.address = route.address
         self.dialled = dialled
         self.instance = b""
+        """Identifies the peer's process; known after the key proof."""
         self.admitted = trio.Event()
         self.decided = trio.Event()
+        """Set once the connection is admitted or has failed."""
         self.failure: ProofFailed | None = None
         self.muxer = Yamux(secured, initiator=dialled)
         if not dialled:
@@ -123,7 +128,10 @@ class Connection:
         self.decided.set()
 
     async def open_stream(self, protocol: str) -> YamuxStream:
-        """Raises `StreamClosed` if the peer does not serve `protocol` or the connection ended."""
+        """Open a stream and negotiate `protocol` on it.
+
+        Raises `StreamClosed` if the peer does not serve `protocol` or the connection ended.
+        """
         stream = self.muxer.open_stream()
         try:
             with trio.fail_after(STREAM_TIMEOUT):
@@ -137,7 +145,7 @@ class Connection:
 
     @property
     def in_use(self) -> bool:
-        """Whether closing it would interrupt something."""
+        """Whether the connection has open streams."""
         return bool(self.muxer.open_streams)
 
     @property
@@ -146,7 +154,7 @@ class Connection:
         return not self.dialled and self._proof_stream is None
 
     async def offer_proof(self, stream: YamuxStream) -> None:
-        """Raises `StreamClosed` if the dialer asks for anything else."""
+        """Accept the dialer's stream for the key proof. Raises `StreamClosed` for any other."""
         await accept_protocol([key_proof.PROTOCOL], stream)
         if not self.awaits_proof:
             raise StreamClosed("one key proof is enough")
@@ -192,7 +200,7 @@ class Host:
         self.handlers: dict[str, StreamHandler] = {}
         """Handlers by protocol name. They see only admitted connections."""
         self.invitation: Invitation | None = None
-        """The latest one."""
+        """The latest invitation, if any."""
         self.refusals = refusals
         self._start_soon = start_soon
         self._identity = identity
@@ -248,7 +256,7 @@ class Host:
         try:
             with trio.move_on_after(route.admission_timeout):
                 secured = await self._identity.secure_outbound(transport, peer)
-                connection = self._keep(secured, route, dialled=True)
+                connection = self._start_connection(secured, route, dialled=True)
                 await connection.decided.wait()
         except PeerIDMismatchesPubkey as error:
             raise DialFailed("other-peer", "a different node answers there") from error
@@ -270,7 +278,8 @@ class Host:
     async def _accept(self, stream: trio.SocketStream) -> None:
         try:
             name = stream.socket.getpeername()
-            host, port = host_in(name), name[1]
+            host = host_in(name)
+            port = name[1]
             transport = TcpStream(stream)
         except OSError:
             # The client left before it was served.
@@ -285,25 +294,26 @@ class Host:
         connection = None
         caller = route.host or peer
         if not self._handshake_limiter.allows(caller, trio.current_time()):
-            self.refusals.warn(caller, "", "too-many-failures", _HUNG_UP.format(caller))
+            self.refusals.warn(caller, "", "too-many-failures", _TOO_MANY_FAILURES.format(caller))
             transport.reset()
             return
         try:
             with self._pending.admit(caller, within=route.admission_timeout):
                 invitation = self.invitation
-                invited = [invitation.protocol] if invitation else []
-                if await accept_protocol([NOISE, *invited], transport) != NOISE and invitation:
+                invitation_protocols = [invitation.protocol] if invitation else []
+                protocol = await accept_protocol([NOISE, *invitation_protocols], transport)
+                if protocol != NOISE and invitation:
                     await invitation.serve(transport, caller)
                     return
                 secured = await self._identity.secure_inbound(transport)
                 if peer and secured.peer != peer:
                     raise DialFailed("other-peer", f"{secured.peer} where {peer} was announced")
-                connection = self._keep(secured, route, dialled=False)
+                connection = self._start_connection(secured, route, dialled=False)
                 await connection.decided.wait()
         except Exception:
             log.debug("an inbound handshake failed", exc_info=True)
         finally:
-            self._judge(caller, connection)
+            self._record_handshake(caller, connection)
             if connection is None:
                 transport.reset()
             elif not connection.admitted.is_set():
@@ -313,14 +323,16 @@ class Host:
             with trio.CancelScope(shield=True):
                 await connection.muxer.closed.wait()
 
-    def _judge(self, caller: str, connection: Connection | None) -> None:
+    def _record_handshake(self, caller: str, connection: Connection | None) -> None:
         """Count inbound connections that were not admitted, whatever the reason: they cost work."""
         if connection and connection.admitted.is_set():
             self._handshake_limiter.admitted(caller, trio.current_time())
         else:
             self._handshake_limiter.failed(caller, trio.current_time())
 
-    def _keep(self, secured: NoiseConnection, route: Route, *, dialled: bool) -> Connection:
+    def _start_connection(
+        self, secured: NoiseConnection, route: Route, *, dialled: bool
+    ) -> Connection:
         connection = Connection(secured, route, dialled=dialled)
         if self._stopping or len(self._connections) >= connections_allowed(CONNECTION_LIMIT):
             connection.muxer.abort("too many connections")
@@ -335,7 +347,7 @@ class Host:
             async with trio.open_nursery() as nursery:
                 # Shielded, so that it keeps working while `_close_all` closes it properly.
                 nursery.cancel_scope.shield = True
-                nursery.start_soon(self._carry, connection, nursery.cancel_scope)
+                nursery.start_soon(self._run_muxer, connection, nursery.cancel_scope)
                 if await self._has_proved(connection):
                     await self._attend(connection)
         except Exception:
@@ -348,21 +360,17 @@ class Host:
                 reason = connection.muxer.reason
                 log.debug("the connection with %s ended: %s", connection.peer, reason)
 
-    async def _carry(self, connection: Connection, scope: trio.CancelScope) -> None:
+    async def _run_muxer(self, connection: Connection, scope: trio.CancelScope) -> None:
         await connection.muxer.run(partial(self._on_stream, connection))
         scope.cancel()
 
     async def _has_proved(self, connection: Connection) -> bool:
+        """Run the key proof and return whether the peer may be admitted. If not, disconnect."""
         try:
             with trio.move_on_after(connection.route.admission_timeout):
                 connection.instance = await connection.prove(self._proof)
                 if connection.peer == self._identity.peer_id:
-                    if connection.instance < self._proof.instance:
-                        self._copied.set()
-                    if connection.dialled:
-                        # The other end gets its proof a moment later, and then closes.
-                        await connection.muxer.closed.wait()
-                    await connection.muxer.close("this node's own identity answers there")
+                    await self._close_own_identity(connection)
                     return False
                 connection.trust()
                 return True
@@ -375,6 +383,15 @@ class Host:
                 self.refusals.warn(where, connection.peer, error.reason, message)
             await connection.muxer.close(f"refused: {error}")
             return False
+
+    async def _close_own_identity(self, connection: Connection) -> None:
+        """Close a connection that leads to this node itself, or to a copy of it."""
+        if connection.instance < self._proof.instance:
+            self._copied.set()
+        if connection.dialled:
+            # The other end gets its proof a moment later, and then closes.
+            await connection.muxer.closed.wait()
+        await connection.muxer.close("this node's own identity answers there")
 
     async def _on_stream(self, connection: Connection, stream: YamuxStream) -> None:
         try:

@@ -29,22 +29,25 @@ from pxd.wire import Buffer
 
 log = logging.getLogger("pxd.p2p")
 
-DIGITS, PREFIX_DIGITS = 9, 2
+DIGITS = 9
+PREFIX_DIGITS = 2
 LASTS_S = 600.0
 TRIES = 3
-"""A code is void after as many wrong ones. A new machine also shows it to no more than so many that
-do not know it."""
+"""A code is void after this many wrong guesses. A new machine also tries its code on at most this
+many machines."""
 
-SHARE_BYTES, PROOF_BYTES = 33, 32
-_ONLY_ONCE = bytes(12)
-"""The nonce. Each key encrypts one message."""
+SHARE_BYTES = 33
+PROOF_BYTES = 32
+_NONCE = bytes(12)
+"""A fixed nonce is safe, because each key encrypts only one message."""
 
 Reason = Literal["used", "void", "expired", "wrong", "unknown"]
 """Why a code was refused. "unknown": the machine did not make it."""
 
-_SHARE, _TICKET = b"B", b"T"
-_WORDS: dict[bytes, Reason] = {b"u": "used", b"v": "void", b"e": "expired", b"w": "wrong"}
-"""How a member begins its messages. Its share of SPAKE2 has that first byte anyway."""
+# Each message of the member begins with a tag. Its SPAKE2 share begins with "B" anyway.
+_SHARE_TAG = b"B"
+_TICKET_TAG = b"T"
+_REFUSAL_TAGS: dict[bytes, Reason] = {b"u": "used", b"v": "void", b"e": "expired", b"w": "wrong"}
 
 
 class InvitationRefused(Exception):
@@ -56,7 +59,7 @@ class InvitationRefused(Exception):
 
 
 def protocol_of(code: str) -> str:
-    """The protocol name, which contains the code's prefix."""
+    """Return the protocol name, which contains the code's prefix."""
     return f"/pxd/join/1/{code[:PREFIX_DIGITS]}"
 
 
@@ -67,29 +70,31 @@ class Invitation:
         self.code = f"{secrets.randbelow(10**DIGITS):0{DIGITS}}"
         self.protocol = protocol_of(self.code)
         self._ticket = ticket
-        self._until = trio.current_time() + LASTS_S
+        self._expires_at = trio.current_time() + LASTS_S
         self._used_by = ""
-        self._wrong: tuple[str, ...] = ()
+        self._wrong_callers: tuple[str, ...] = ()
 
     def state(self) -> InvitationState:
         if self._used_by:
             return "used"
-        if len(self._wrong) >= TRIES:
+        if len(self._wrong_callers) >= TRIES:
             return "void"
-        return "open" if trio.current_time() < self._until else "expired"
+        return "open" if trio.current_time() < self._expires_at else "expired"
 
     def view(self) -> InvitationStatus:
-        left = max(0.0, self._until - trio.current_time())
-        return InvitationStatus(self.code, self.state(), round(left, 1), self._used_by, self._wrong)
+        remaining_s = max(0.0, self._expires_at - trio.current_time())
+        return InvitationStatus(
+            self.code, self.state(), round(remaining_s, 1), self._used_by, self._wrong_callers
+        )
 
     async def serve(self, stream: Transport, caller: str) -> None:
         """Answer `redeem`. The caller sets the deadline. Raises `StreamClosed`."""
         if self.state() != "open":
             await self._refuse(stream, caller)
             return
-        side = SPAKE2_B(self.code.encode())
-        await stream.write(await trio.to_thread.run_sync(side.start))
-        key = await _agree(side, await stream.read(SHARE_BYTES))
+        spake = SPAKE2_B(self.code.encode())
+        await stream.write(await trio.to_thread.run_sync(spake.start))
+        key = await _derive_key(spake, await stream.read(SHARE_BYTES))
         proof = await stream.read(PROOF_BYTES)
         # Another machine may have been faster. Nothing waits from here to the verdict.
         if self.state() != "open":
@@ -97,20 +102,24 @@ class Invitation:
         elif hmac.compare_digest(proof, _proof(key)):
             self._used_by = caller
             log.warning("%s sent a valid invitation code and received the cluster key", caller)
-            sealed = ChaCha20Poly1305(key).encrypt(_ONLY_ONCE, self._ticket().encode(), None)
-            await stream.write(_TICKET + len(sealed).to_bytes(2, "big") + sealed)
+            sealed = ChaCha20Poly1305(key).encrypt(_NONCE, self._ticket().encode(), None)
+            await stream.write(_TICKET_TAG + len(sealed).to_bytes(2, "big") + sealed)
         else:
-            self._wrong = (*self._wrong, caller)
-            left = TRIES - len(self._wrong)
-            after = f"after {left} more the code is invalid" if left else "the code is now invalid"
-            log.warning("refused %s, which sent a wrong code; %s", caller, after)
+            self._wrong_callers = (*self._wrong_callers, caller)
+            tries_left = TRIES - len(self._wrong_callers)
+            outlook = (
+                f"after {tries_left} more the code is invalid"
+                if tries_left
+                else "the code is now invalid"
+            )
+            log.warning("refused %s, which sent a wrong code; %s", caller, outlook)
             await stream.write(b"w")
 
     async def _refuse(self, stream: Transport, caller: str) -> None:
         state = self.state()
         log.warning("refused %s, which came for a code that is %s", caller, state)
-        [word] = [word for word, reason in _WORDS.items() if reason == state]
-        await stream.write(word)
+        [tag] = [tag for tag, reason in _REFUSAL_TAGS.items() if reason == state]
+        await stream.write(tag)
 
 
 class CodeAttempts:
@@ -130,33 +139,33 @@ async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
         await select(protocol_of(code), stream)
     except StreamClosed as error:
         raise InvitationRefused("unknown") from error
-    side = SPAKE2_A(code.encode())
-    mine = await trio.to_thread.run_sync(side.start)
-    await _expect(_SHARE, stream)
-    key = await _agree(side, _SHARE + await stream.read(SHARE_BYTES - 1))
-    # The proof tells the other end whether what it took for the code is right.
+    spake = SPAKE2_A(code.encode())
+    own_share = await trio.to_thread.run_sync(spake.start)
+    await _expect_tag(_SHARE_TAG, stream)
+    key = await _derive_key(spake, _SHARE_TAG + await stream.read(SHARE_BYTES - 1))
+    # The proof lets the other end test one guess of the code.
     if not attempts.left:
         raise InvitationRefused("wrong")
     attempts.left -= 1
-    await stream.write(mine + _proof(key))
-    await _expect(_TICKET, stream)
+    await stream.write(own_share + _proof(key))
+    await _expect_tag(_TICKET_TAG, stream)
     size = int.from_bytes(await stream.read(2), "big")
     try:
-        return ChaCha20Poly1305(key).decrypt(_ONLY_ONCE, await stream.read(size), None).decode()
+        return ChaCha20Poly1305(key).decrypt(_NONCE, await stream.read(size), None).decode()
     except (InvalidTag, ValueError) as error:
         raise InvitationRefused("wrong") from error
 
 
-async def _expect(word: bytes, stream: TcpStream) -> None:
-    heard = await stream.read(1)
-    if heard != word:
-        raise InvitationRefused(_WORDS.get(heard, "unknown"))
+async def _expect_tag(tag: bytes, stream: TcpStream) -> None:
+    received = await stream.read(1)
+    if received != tag:
+        raise InvitationRefused(_REFUSAL_TAGS.get(received, "unknown"))
 
 
-async def _agree(side: Any, share: Buffer) -> bytes:
-    """The key that SPAKE2 yields. Raises `StreamClosed` for a share that is none."""
+async def _derive_key(spake: Any, share: Buffer) -> bytes:
+    """Finish SPAKE2 and return the key. Raises `StreamClosed` for an invalid `share`."""
     try:
-        return bytes(await trio.to_thread.run_sync(side.finish, bytes(share)))
+        return bytes(await trio.to_thread.run_sync(spake.finish, bytes(share)))
     except (SPAKEError, NotOnCurve, ValueError) as error:
         raise StreamClosed(f"no share of SPAKE2 ({error})") from error
 

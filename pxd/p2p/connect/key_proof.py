@@ -33,11 +33,11 @@ class Admission:
         self._clock = clock
 
     def keys(self) -> tuple[bytes, ...]:
-        """Cluster keys that are valid now, the newest first."""
+        """Return the cluster keys that are valid now, the newest first."""
         return self.ring.keys(self._clock())
 
     def retired(self) -> tuple[bytes, ...]:
-        """Replaced cluster keys. A node that still has one is told so."""
+        """Return the replaced cluster keys. A node that still has one is told so."""
         return self.ring.retired(self._clock())
 
 
@@ -50,14 +50,14 @@ Role = Literal["dialer", "listener"]
 _DOMAIN = b"pxd cluster key proof 2"
 _HELLO = struct.Struct(">32s16sH")
 _OK = b"ok......"
-_WORD_BYTES = len(_OK)
+_STATUS_BYTES = len(_OK)
 _REFUSALS = {
     "wrong-key": b"wrongkey",
     "old-key": b"oldkey..",
     "banned": b"banned..",
     "version": b"version.",
 }
-_HEARD = {
+_REFUSAL_EXPLANATIONS = {
     b"wrongkey": ("wrong-key", "it says that this node holds another cluster's key"),
     b"oldkey..": (
         "old-key",
@@ -69,8 +69,11 @@ _HEARD = {
 
 
 class ProofFailed(Exception):
-    """`reason` is one word: wrong-key, old-key (the cluster's key was replaced), banned, version,
-    or protocol for a peer that does not follow the protocol."""
+    """The key proof failed at either end.
+
+    `reason` is one word: wrong-key, old-key (the cluster's key was replaced), banned, version, or
+    protocol for a peer that does not follow the protocol.
+    """
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -106,20 +109,20 @@ class ProofTranscript:
         self._parts = (session, dialer.encode(), listener.encode(), dialer_says, listener_says)
 
     def mac(self, key: bytes, role: Role) -> bytes:
-        """The proof that `role` sends."""
+        """Return the proof that `role` sends."""
         # The length before each part makes different exchanges always look different.
         parts = (_DOMAIN, role.encode(), *self._parts)
         transcript = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
         return hmac.digest(key, transcript, "sha256")
 
     def prover(self, macs: list[bytes], keys: tuple[bytes, ...], role: Role) -> bytes | None:
-        """The first of `keys` with which `role` made one of `macs`; None if there is none."""
-        found = None
+        """Return the first of `keys` with which `role` made one of `macs`, or None."""
+        matching_key = None
         for key in reversed(keys):
             expected = self.mac(key, role)
             if any(hmac.compare_digest(mac, expected) for mac in macs):
-                found = key
-        return found
+                matching_key = key
+        return matching_key
 
 
 class KeyProof:
@@ -142,28 +145,31 @@ class KeyProof:
         """Exchange proofs with `peer`; returns its instance. Raises `ProofFailed`."""
         if peer in self._admission.banned:
             raise ProofFailed("banned", "it was kicked out of the cluster")
-        mine = Hello.fresh(self.instance)
+        own_hello = Hello.fresh(self.instance)
         keys = self._admission.keys()[:KEYS_LIMIT]
         try:
-            await stream.write(mine.encode())
-            theirs = await Hello.read(stream)
-            if theirs.version != PROTOCOL_VERSION:
+            await stream.write(own_hello.encode())
+            peer_hello = await Hello.read(stream)
+            if peer_hello.version != PROTOCOL_VERSION:
                 # An older listener checks the version only after it has read a MAC.
                 await stream.write(bytes(MAC_BYTES))
-                _fail_version(theirs.version)
-            exchange = ProofTranscript(session, self._peer_id, peer, mine.encode(), theirs.encode())
-            macs = b"".join(exchange.mac(key, "dialer") for key in keys)
+                _fail_version(peer_hello.version)
+            transcript = ProofTranscript(
+                session, self._peer_id, peer, own_hello.encode(), peer_hello.encode()
+            )
+            macs = b"".join(transcript.mac(key, "dialer") for key in keys)
             await stream.write(bytes([len(keys)]) + macs)
-            word = bytes(await stream.read(_WORD_BYTES))
-            if word != _OK:
-                nonsense = ("protocol", "its reply to the key proof is invalid")
-                raise ProofFailed(*_HEARD.get(word, nonsense))
+            status = bytes(await stream.read(_STATUS_BYTES))
+            if status != _OK:
+                invalid = ("protocol", "its reply to the key proof is invalid")
+                reason, message = _REFUSAL_EXPLANATIONS.get(status, invalid)
+                raise ProofFailed(reason, message)
             mac = bytes(await stream.read(MAC_BYTES))
         except StreamClosed as error:
             raise ProofFailed("protocol", f"it aborted the key proof ({error})") from error
-        if exchange.prover([mac], keys, "listener") is None:
+        if transcript.prover([mac], keys, "listener") is None:
             raise ProofFailed("wrong-key", "it does not hold this cluster's key")
-        return theirs.instance
+        return peer_hello.instance
 
     async def listen(
         self,
@@ -173,31 +179,33 @@ class KeyProof:
         on_proved: Callable[[], None] = lambda: None,
     ) -> bytes:
         """Do the other side of `dial`. Calls `on_proved` before the peer learns the outcome."""
-        mine = Hello.fresh(self.instance)
+        own_hello = Hello.fresh(self.instance)
         try:
-            theirs = await Hello.read(stream)
-            await stream.write(mine.encode())
-            if theirs.version != PROTOCOL_VERSION:
+            peer_hello = await Hello.read(stream)
+            await stream.write(own_hello.encode())
+            if peer_hello.version != PROTOCOL_VERSION:
                 await _refuse(stream, "version")
-                _fail_version(theirs.version)
+                _fail_version(peer_hello.version)
             macs = await _read_macs(stream)
-            exchange = ProofTranscript(session, peer, self._peer_id, theirs.encode(), mine.encode())
-            key = exchange.prover(macs, self._admission.keys(), "dialer")
+            transcript = ProofTranscript(
+                session, peer, self._peer_id, peer_hello.encode(), own_hello.encode()
+            )
+            key = transcript.prover(macs, self._admission.keys(), "dialer")
             if key is None or peer in self._admission.banned:
-                failure = self._judge(exchange, macs, peer, has_key=key is not None)
+                failure = self._explain_refusal(transcript, macs, peer, has_key=key is not None)
                 await _refuse(stream, failure.reason)
                 raise failure
             on_proved()
-            await stream.write(_OK + exchange.mac(key, "listener"))
+            await stream.write(_OK + transcript.mac(key, "listener"))
         except StreamClosed as error:
             raise ProofFailed("protocol", f"it aborted the key proof ({error})") from error
-        return theirs.instance
+        return peer_hello.instance
 
-    def _judge(
-        self, exchange: ProofTranscript, macs: list[bytes], peer: str, *, has_key: bool
+    def _explain_refusal(
+        self, transcript: ProofTranscript, macs: list[bytes], peer: str, *, has_key: bool
     ) -> ProofFailed:
         """Explain a refusal. Only peers with a present or old cluster key get details."""
-        had_key = exchange.prover(macs, self._admission.retired(), "dialer") is not None
+        had_key = transcript.prover(macs, self._admission.retired(), "dialer") is not None
         if peer in self._admission.banned and (has_key or had_key):
             return ProofFailed("banned", "it was kicked out of the cluster")
         if had_key:

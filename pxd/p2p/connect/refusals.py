@@ -55,19 +55,21 @@ class Refusals:
         self._warned: Recent[tuple[str, str], float] = Recent(CAPACITY)
 
     def latest(self) -> tuple[Refusal, ...]:
-        """Oldest first."""
+        """Return the remembered refusals, oldest first."""
         return tuple(self._latest.values())
 
     def note(
         self, address: str, peer: str, reason: str, message: str = "", *, by_peer: bool = False
     ) -> None:
+        """Remember a refusal without logging it."""
         refusal = Refusal(address, peer, reason, self._clock(), message, by_peer)
         self._latest[address, peer] = refusal
 
     def forget(self, peer: str) -> None:
         """Drop all entries about a peer that is connected now."""
-        for key in [key for key in self._latest if key[1] == peer]:
-            del self._latest[key]
+        for address, refused_peer in list(self._latest):
+            if refused_peer == peer:
+                del self._latest[address, peer]
 
     def warn(
         self, address: str, peer: str, reason: str, message: str, *, by_peer: bool = False

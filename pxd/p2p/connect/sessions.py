@@ -42,28 +42,30 @@ class Session:
     @property
     def connection(self) -> Connection:
         """The connection to use. Both ends choose the same one: direct rather than through a relay,
-        and then the one that the lesser peer id dialled.
+        and then the one that the lesser peer id dialed.
 
         A connection that may be dead is used only if there is no other. Raises `PeerUnreachable` if
         all have ended.
         """
-        by_the_lesser = self._own_id < self.peer
-        usable = [c for c in self.connections if not c.muxer.closed.is_set()]
-        usable = [c for c in usable if not c.relay] or usable
-        if not usable:
+        candidates = [conn for conn in self.connections if not conn.muxer.closed.is_set()]
+        if not candidates:
             raise PeerUnreachable(f"lost the connection to {self.peer}")
-        sure = [c for c in usable if not c.muxer.unconfirmed] or usable
-        return ([c for c in sure if c.dialled == by_the_lesser] or sure)[-1]
+        # Apply each preference in turn, unless it would leave no candidate.
+        has_lesser_id = self._own_id < self.peer
+        candidates = [conn for conn in candidates if not conn.relay] or candidates
+        candidates = [conn for conn in candidates if not conn.muxer.unconfirmed] or candidates
+        candidates = [conn for conn in candidates if conn.dialled == has_lesser_id] or candidates
+        return candidates[-1]
 
     @property
     def alive(self) -> bool:
         """False between the loss of the last connection and `ended`."""
-        return any(not c.muxer.closed.is_set() for c in self.connections)
+        return any(not conn.muxer.closed.is_set() for conn in self.connections)
 
     @property
     def direct(self) -> bool:
         """Whether there is a connection that needs no relay."""
-        return any(not c.relay and not c.muxer.closed.is_set() for c in self.connections)
+        return any(not conn.relay and not conn.muxer.closed.is_set() for conn in self.connections)
 
     async def wait_direct(self) -> None:
         """Return once there is a direct connection; never if the session ends without one."""
@@ -88,7 +90,7 @@ class Sessions:
         self.own_id = own_id
         self._sessions: dict[str, Session] = {}
         self.lost_routes: Recent[str, Route] = Recent(PEERS)
-        """By peer, the route of the connection whose end ended its last session."""
+        """By peer, the route of the last connection of its previous session."""
         self._handlers: list[PeerHandler] = []
         self._vanished_handlers: list[Callable[[str], None]] = []
         self._lost_handlers: list[Callable[[str], None]] = []
@@ -140,6 +142,7 @@ class Sessions:
         return session
 
     def remove(self, session: Session, connection: Connection) -> None:
+        """Remove a closed connection, and end the session if that was its last one."""
         session.connections.remove(connection)
         if not connection.muxer.orderly:
             # Others on the same path may be broken too, which TCP would notice only much later.
@@ -167,7 +170,7 @@ class Sessions:
                         nursery.start_soon(connection.muxer.check, CHECK_TIMEOUT)
 
     async def close_surplus(self, session: Session) -> None:
-        """Close all connections but one, after two peers dialled each other at once or replaced a
+        """Close all connections but one, after two peers dialed each other at once or replaced a
         relayed connection.
 
         Only the lesser peer id closes, after both ends have had time to agree on one. It closes

@@ -18,14 +18,16 @@ from pxd.p2p.recent import Recent
 
 CAPACITY = 4096
 
-BURST, PER_SECOND = 20.0, 0.5
-TRUSTED_BURST, TRUSTED_PER_SECOND = 400.0, 20.0
+BURST = 20.0
+PER_SECOND = 0.5
+TRUSTED_BURST = 400.0
+TRUSTED_PER_SECOND = 20.0
 TRUSTED_FOR = 3600.0
 """Seconds after the last admission from an address."""
 
 
 class HandshakeLimiter:
-    """Pure. `now` is any steadily growing number of seconds; `host` is an IP address."""
+    """Rate-limits failed handshakes per address. `now` is in seconds on a monotonic clock."""
 
     def __init__(self, capacity: int = CAPACITY) -> None:
         self._strangers: Recent[str, TokenBucket] = Recent(capacity)
@@ -33,14 +35,14 @@ class HandshakeLimiter:
         self._trusted: Recent[str, tuple[TokenBucket, float]] = Recent(capacity)
 
     def allows(self, host: str, now: float) -> bool:
-        """Whether a connection from `host` may try to be admitted."""
-        network = _network(host)
+        """Return whether a connection from `host` may try to be admitted."""
+        network = _subscriber_network(host)
         bucket = self._trusted_bucket(network, now) or self._strangers.get(network)
         return bucket is None or bucket.has(now)
 
     def failed(self, host: str, now: float) -> None:
         """Note that an admission from `host` failed."""
-        network = _network(host)
+        network = _subscriber_network(host)
         bucket = self._trusted_bucket(network, now)
         if bucket is None:
             bucket = self._strangers.get(network) or TokenBucket(PER_SECOND, BURST)
@@ -49,7 +51,7 @@ class HandshakeLimiter:
 
     def admitted(self, host: str, now: float) -> None:
         """Note that a member was admitted from `host`, which has a large bucket from now on."""
-        network = _network(host)
+        network = _subscriber_network(host)
         bucket = self._trusted_bucket(network, now)
         bucket = bucket or TokenBucket(TRUSTED_PER_SECOND, TRUSTED_BURST)
         self._trusted[network] = bucket, now + TRUSTED_FOR
@@ -59,8 +61,8 @@ class HandshakeLimiter:
         return bucket if now < until else None
 
 
-def _network(host: str) -> str:
-    """One subscriber's network: an IPv4 address, an IPv6 /64 or a link-local address."""
+def _subscriber_network(host: str) -> str:
+    """Return one subscriber's network: an IPv4 address, an IPv6 /64 or a link-local address."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
@@ -98,7 +100,8 @@ class PendingConnections:
         if self._count(address) >= self._per_address:
             self._evict(address)
         elif len(self._scopes) >= self._total:
-            self._evict(max(set(self._scopes.values()), key=self._count))
+            busiest_address = max(set(self._scopes.values()), key=self._count)
+            self._evict(busiest_address)
         with trio.move_on_after(within) as scope:
             self._scopes[scope] = address
             try:
@@ -107,7 +110,7 @@ class PendingConnections:
                 self._scopes.pop(scope, None)
 
     def _count(self, address: str) -> int:
-        return sum(other == address for other in self._scopes.values())
+        return list(self._scopes.values()).count(address)
 
     def _evict(self, address: str) -> None:
         oldest = next(scope for scope, other in self._scopes.items() if other == address)

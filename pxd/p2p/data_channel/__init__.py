@@ -1,0 +1,1 @@
+"""Carries activations, tokens and weights between nodes, over direct TLS where possible."""

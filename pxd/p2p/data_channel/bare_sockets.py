@@ -1,8 +1,8 @@
-"""Opens TCP connections between two nodes that the daemons do not use themselves.
+"""Opens TCP connections between two nodes, for the daemons to hand to their executors.
 
-One begins like a data channel: on the data port, with TLS, a pinned certificate and a secret that
-admits the caller once. So strangers get no further than there. Both ends then describe themselves
-and drop TLS, which leaves a socket that another process can take over.
+Such a connection begins like a data channel: on the data port, with TLS, a pinned certificate and a
+secret that admits the caller once. This keeps strangers out. Both ends then describe themselves and
+drop TLS, which leaves a socket that another process can take over.
 """
 
 import socket
@@ -29,7 +29,7 @@ DIAL_S = 2 * CONNECT_TIMEOUT + 1
 class SocketRequest(msgspec.Struct, frozen=True):
     key: Annotated[bytes, msgspec.Meta(max_length=32)]
     dial_back: DataPort | None = None
-    """The caller could not connect, and asks to be dialled there."""
+    """The caller could not connect, and asks to be dialed there."""
 
 
 OPEN: Method[SocketRequest, DataPort | None] = Method(
@@ -45,7 +45,7 @@ class _Hello(msgspec.Struct, frozen=True):
     end: LinkEnd
 
 
-class _Wish:
+class _PendingOpen:
     """A call of `open` that waits for its socket."""
 
     def __init__(self, certificate: bytes) -> None:
@@ -55,99 +55,117 @@ class _Wish:
 
 
 class BareSockets:
-    """The node with the lesser id dials, so that two nodes always take the same path."""
+    """Implements `Network.open_socket` between two nodes.
+
+    The node with the lesser id dials, so that two nodes always take the same path.
+    """
 
     def __init__(self, own_id: str, channels: DataChannels, ends: LinkEnds) -> None:
         self._own_id = own_id
         self._channels = channels
         self._ends = ends
-        self._wishes: dict[tuple[str, bytes], _Wish] = {}
-        self._wished = trio.Event()
+        self._pending_opens: dict[tuple[str, bytes], _PendingOpen] = {}
+        self._open_called = trio.Event()
 
     async def open(self, session: Session, key: bytes, certificate: bytes) -> BareSocket:
         """See `Network.open_socket`."""
         if session.connection.route.path != "direct":
             raise PeerUnreachable(f"there is no direct path to {session.peer}")
-        if (session.peer, key) in self._wishes:
+        if (session.peer, key) in self._pending_opens:
             raise NetworkError("this link is being opened already")
-        self._wishes[session.peer, key] = wish = _Wish(certificate)
-        self._wished.set()
-        self._wished = trio.Event()
+        pending = _PendingOpen(certificate)
+        self._pending_opens[session.peer, key] = pending
+        self._open_called.set()
+        self._open_called = trio.Event()
         try:
             if self._own_id < session.peer:
-                await self._ask(session, key, wish)
-            await wish.done.wait()
+                await self._initiate(session, key, pending)
+            await pending.done.wait()
         except BaseException:
-            if wish.result:
-                wish.result.socket.close()
+            if pending.result:
+                pending.result.socket.close()
             raise
         finally:
-            wish.done.set()
-            del self._wishes[session.peer, key]
-        assert wish.result is not None
-        return wish.result
+            pending.done.set()
+            del self._pending_opens[session.peer, key]
+        assert pending.result is not None
+        return pending.result
 
     async def on_open(self, peer: str, request: SocketRequest) -> DataPort | None:
         """Serve `OPEN`. Only the peer for which this node waits gets an answer."""
         with trio.move_on_after(WAIT_S):
-            while (peer, request.key) not in self._wishes:
-                await self._wished.wait()
-        if (wish := self._wishes.get((peer, request.key))) is None:
+            while (peer, request.key) not in self._pending_opens:
+                await self._open_called.wait()
+        pending = self._pending_opens.get((peer, request.key))
+        if pending is None:
             raise CallFailed("unknown-link", "it does not expect this link")
         if request.dial_back is None:
-            return self._expect(peer, wish)
+            return self._expect(peer, pending)
         try:
-            await self._dial(peer, request.dial_back, wish)
+            await self._dial(peer, request.dial_back, pending)
         except PeerUnreachable as error:
             raise CallFailed("unreachable", str(error)) from error
         return None
 
-    async def _ask(self, session: Session, key: bytes, wish: _Wish) -> None:
+    async def _initiate(self, session: Session, key: bytes, pending: _PendingOpen) -> None:
+        """Ask for the peer's data port and dial it. If that fails, have the peer dial back."""
         call = partial(rpc_calls.call, session.connection, OPEN)
-        if (there := await call(SocketRequest(key), WAIT_S + CALL_TIMEOUT)) is None:
+        data_port = await call(SocketRequest(key), WAIT_S + CALL_TIMEOUT)
+        if data_port is None:
             raise PeerUnreachable(f"{session.peer} named no data port")
         try:
-            await self._dial(session.peer, there, wish)
+            await self._dial(session.peer, data_port, pending)
         except PeerUnreachable:
             # A firewall often closes only one direction.
-            await call(SocketRequest(key, self._expect(session.peer, wish)), DIAL_S + CALL_TIMEOUT)
+            await call(
+                SocketRequest(key, self._expect(session.peer, pending)), DIAL_S + CALL_TIMEOUT
+            )
 
-    def _expect(self, peer: str, wish: _Wish) -> DataPort:
-        return self._channels.expect(peer, wish, partial(self._take, wish, False), wish.done)
+    def _expect(self, peer: str, pending: _PendingOpen) -> DataPort:
+        return self._channels.expect(
+            peer, pending, partial(self._greet_and_detach, pending, False), pending.done
+        )
 
-    async def _dial(self, peer: str, there: DataPort, wish: _Wish) -> None:
+    async def _dial(self, peer: str, data_port: DataPort, pending: _PendingOpen) -> None:
         try:
             with trio.fail_after(DIAL_S):
-                stream = await self._channels.dial(peer, there, self._ends.is_trusted_peer)
-                await self._take(wish, True, stream)
+                stream = await self._channels.dial(peer, data_port, self._ends.is_trusted_peer)
+                await self._greet_and_detach(pending, True, stream)
         except (OSError, StreamClosed, trio.TooSlowError) as error:
             reason = str(error) or "no answer"
             raise PeerUnreachable(f"cannot connect to the data port of {peer}: {reason}") from error
 
-    async def _take(self, wish: _Wish, dialled: bool, stream: TlsStream) -> None:
-        """Raises `OSError` and `StreamClosed`. The dialler reads last, and its executor writes
-        first, so neither daemon reads what is meant for an executor."""
+    async def _greet_and_detach(
+        self, pending: _PendingOpen, dialled: bool, stream: TlsStream
+    ) -> None:
+        """Exchange hellos, drop TLS, and complete `pending` with the socket.
+
+        The dialer reads last, and its executor writes first, so neither daemon reads what is meant
+        for an executor. Raises `OSError` and `StreamClosed`.
+        """
         try:
             with trio.move_on_after(CONNECT_TIMEOUT) as scope:
-                own = await self._ends.describe(*stream.hosts())
-                hello = msgspec.msgpack.encode(_Hello(wish.certificate, own))
+                own_end = await self._ends.describe(*stream.hosts())
+                hello = msgspec.msgpack.encode(_Hello(pending.certificate, own_end))
                 frame = len(hello).to_bytes(2), hello
                 if dialled:
                     await stream.write(*frame)
-                theirs = _decode(await stream.read(int.from_bytes(await stream.read(2))))
+                hello_size = int.from_bytes(await stream.read(2))
+                peer_hello = _decode_hello(await stream.read(hello_size))
                 if not dialled:
                     await stream.write(*frame)
-            if scope.cancelled_caught or wish.done.is_set():
+            if scope.cancelled_caught or pending.done.is_set():
                 raise StreamClosed("it came too late")
-            here, there = self._ends.agree(own, theirs.end, stream.hosts()[1])
+            _, remote_host = stream.hosts()
+            here, there = self._ends.agree(own_end, peer_hello.end, remote_host)
             bare = socket.socket(fileno=stream.detach())
-            wish.result = BareSocket(bare, dialled, theirs.certificate, here, there)
-            wish.done.set()
+            pending.result = BareSocket(bare, dialled, peer_hello.certificate, here, there)
+            pending.done.set()
         finally:
             stream.close()
 
 
-def _decode(data: bytearray) -> _Hello:
+def _decode_hello(data: bytearray) -> _Hello:
     try:
         return msgspec.msgpack.decode(data, type=_Hello)
     except DECODE_ERRORS as error:

@@ -59,16 +59,23 @@ class DataPort(msgspec.Struct, frozen=True):
     """Where routers forward to `port`."""
 
     def endpoints(self, connected: str, known: Iterable[str]) -> list[tuple[str, int]]:
-        """The hosts and ports to try, in order. `connected` is the host at the other end of the
-        libp2p connection, and `known` are those of all the peer's addresses."""
+        """Return the hosts and ports to try, in order.
+
+        `connected` is the host at the other end of the libp2p connection, and `known` are those of
+        all the peer's addresses.
+        """
         forwarded = dict(self.announced)
-        own = [host for host in known if host not in forwarded]
-        direct = [(host, self.port) for host in (connected, *own)]
-        ways = (*direct, *self.announced) if connected in own else (*self.announced, *direct)
-        return list(dict.fromkeys(ways))
+        interface_hosts = [host for host in known if host not in forwarded]
+        direct = [(host, self.port) for host in (connected, *interface_hosts)]
+        if connected in interface_hosts:
+            ordered = (*direct, *self.announced)
+        else:
+            ordered = (*self.announced, *direct)
+        return list(dict.fromkeys(ordered))
 
     def greeting(self, caller: str) -> bytes:
-        """A MAC of the caller's peer id, so that a secret given to another peer is refused."""
+        """Return a MAC of the caller's peer id, so that a secret given to another peer is
+        refused."""
         return hmac.digest(self.secret, caller.encode(), "sha256")
 
 
@@ -76,7 +83,7 @@ OPEN: Method[None, DataPort] = Method("pxd.channel.open", type(None), DataPort, 
 
 
 class _Expected(NamedTuple):
-    """What to do with a caller who shows a secret, unless it has `ended`."""
+    """An expected caller on the data port. `take` gets its stream, unless `ended` is set."""
 
     owner: object
     take: Callable[[TlsStream], Awaitable[None]]
@@ -86,7 +93,7 @@ class _Expected(NamedTuple):
 class DataChannels:
     """Sends frames, and passes those that arrive to `inbox`.
 
-    `own.data_port` accepts direct channels. With `direct=False` this node opens none.
+    `own_addresses.data_port` accepts direct channels. With `direct=False` this node opens none.
     """
 
     def __init__(
@@ -95,7 +102,7 @@ class DataChannels:
         sessions: Sessions,
         inbox: FrameInbox,
         book: AddressBook,
-        own: OwnAddresses,
+        own_addresses: OwnAddresses,
         *,
         direct: bool,
     ) -> None:
@@ -103,7 +110,7 @@ class DataChannels:
         self._sessions = sessions
         self._inbox = inbox
         self._book = book
-        self._own = own
+        self._own = own_addresses
         self._direct = direct
         self._outbox = FrameOutbox(start_soon, self._open, sessions.frames_lost)
         self.send = self._outbox.send
@@ -115,7 +122,7 @@ class DataChannels:
         await trio.serve_listeners(self._accept, listeners)
 
     async def on_open(self, peer: str, _: None) -> DataPort:
-        """Serve `OPEN`."""
+        """Serve `OPEN`: tell the peer where and how to open a direct channel."""
         session = self._sessions.get(peer)
         if session is None:
             raise CallFailed("unknown-peer", "this connection is gone")
@@ -131,18 +138,20 @@ class DataChannels:
         """Admit `peer` once on the data port, and pass its stream to `take`. The secret is valid
         until `ended`, or until the same `owner` gets another."""
         secret = os.urandom(SECRET_BYTES)
-        own = self._own
+        own_addresses = self._own
         announced = tuple(
-            (host, data_port_at(port, own.port, own.data_port)) for host, port in own.announced()
+            (host, data_port_at(port, own_addresses.port, own_addresses.data_port))
+            for host, port in own_addresses.announced()
         )
-        there = DataPort(own.data_port, server_context()[1], secret, announced)
+        _, certificate = server_context()
+        data_port = DataPort(own_addresses.data_port, certificate, secret, announced)
         self._expected = {
             greeting: other
             for greeting, other in self._expected.items()
             if other.owner is not owner and not other.ended.is_set()
         }
-        self._expected[there.greeting(peer)] = _Expected(owner, take, ended)
-        return there
+        self._expected[data_port.greeting(peer)] = _Expected(owner, take, ended)
+        return data_port
 
     async def on_stream(self, connection: Connection, stream: YamuxStream) -> None:
         """Serve `PROTOCOL`, which is used if no direct connection is possible."""
@@ -163,9 +172,11 @@ class DataChannels:
         try:
             host = transport.socket.getpeername()[0]
             with self._pending.admit(host, within=CONNECT_TIMEOUT):
-                stream = TlsStream(transport, server_context()[0], server=True)
+                context, _ = server_context()
+                stream = TlsStream(transport, context, server=True)
                 await stream.handshake()
-                expected = self._expected.pop(bytes(await stream.read(SECRET_BYTES)), None)
+                greeting = bytes(await stream.read(SECRET_BYTES))
+                expected = self._expected.pop(greeting, None)
             if expected is not None and not expected.ended.is_set():
                 await expected.take(stream)
         except (OSError, StreamClosed) as error:
@@ -174,6 +185,7 @@ class DataChannels:
             transport.socket.close()
 
     async def _open(self, session: Session) -> FrameStream:
+        """Open a direct channel if possible, and otherwise a stream of the libp2p connection."""
         route = session.connection.route
         # If one port is unreachable, or only reachable by hole punching, so is the one beside it.
         if self._direct and not route.relay and not route.punched:
@@ -193,25 +205,28 @@ class DataChannels:
         return Libp2pFrames(connection, await connection.open_stream(PROTOCOL))
 
     async def _open_direct(self, session: Session) -> FrameStream:
-        there = await rpc_calls.call(session.connection, OPEN, None, CALL_TIMEOUT)
-        return await self.dial(session.peer, there)
+        data_port = await rpc_calls.call(session.connection, OPEN, None, CALL_TIMEOUT)
+        return await self.dial(session.peer, data_port)
 
     async def dial(
-        self, peer: str, there: DataPort, is_preferred: Callable[[str], bool] = lambda _: False
+        self, peer: str, data_port: DataPort, is_preferred: Callable[[str], bool] = lambda _: False
     ) -> TlsStream:
         """Connect to a peer's data port, at preferred hosts first, and then on the path of the
         libp2p connection. Raises `PeerUnreachable`, `OSError` and `StreamClosed`."""
-        if (session := self._sessions.get(peer)) is None:
+        session = self._sessions.get(peer)
+        if session is None:
             raise PeerUnreachable(f"lost the connection to {peer}")
-        if not there.port:
+        if not data_port.port:
             raise PeerUnreachable("the peer has no data port")
         failure: Exception = PeerUnreachable("the peer has no known address")
         known = routes(self._book.addresses(session.peer), self._own.locals)
-        endpoints = there.endpoints(session.connection.host, (each.host for each in known))
-        for host, port in sorted(endpoints, key=lambda each: not is_preferred(each[0])):
+        endpoints = data_port.endpoints(
+            session.connection.host, (address.host for address in known)
+        )
+        for host, port in sorted(endpoints, key=lambda endpoint: not is_preferred(endpoint[0])):
             try:
                 with trio.fail_after(CONNECT_TIMEOUT):
-                    return await self._connect(host, port, there)
+                    return await self._connect(host, port, data_port)
             except (OSError, StreamClosed) as error:
                 failure = error
             except ValueError as error:
@@ -221,13 +236,13 @@ class DataChannels:
                 failure = PeerUnreachable(f"no answer from {host} port {port}")
         raise failure
 
-    async def _connect(self, host: str, port: int, there: DataPort) -> TlsStream:
+    async def _connect(self, host: str, port: int, data_port: DataPort) -> TlsStream:
         transport = await trio.open_tcp_stream(host, port)
         try:
             stream = TlsStream(transport, client_context(), server=False)
-            if await stream.handshake() != there.certificate:
+            if await stream.handshake() != data_port.certificate:
                 raise ssl.SSLError("the certificate is not the announced one")
-            await stream.write(there.greeting(self._sessions.own_id))
+            await stream.write(data_port.greeting(self._sessions.own_id))
             return stream
         except BaseException:
             await trio.aclose_forcefully(transport)

@@ -27,23 +27,25 @@ class FrameInbox:
         self._wants: FrameFilter = lambda *_: True
         self._streams: dict[str, FrameStream] = {}
         self._waiting: dict[str, trio.CancelScope] = {}
+        """By peer, the scope in which its latest channel waits for the peer's lock."""
         # A lock lives as long as a task uses it: the handler may outlive a channel.
-        self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._peer_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         # Unbounded: a frame handler that sends to its own node must not wait for itself.
         self._to_self, self._from_self = trio.open_memory_channel[tuple[wire.Frame, wire.Buffer]](
             float("inf")
         )
-        self._own_turn = trio.Lock()
-        self._own_frames = 0
+        self._own_lock = trio.Lock()
+        self._num_own_frames = 0
 
     def on_frame(self, handler: FrameHandler, wants: FrameFilter = lambda *_: True) -> None:
-        self._handler, self._wants = handler, wants
+        self._handler = handler
+        self._wants = wants
 
     async def send_to_self(self, frame: wire.Frame, body: wire.Buffer) -> None:
         """Handle a frame at once, or leave it to `run` if others come before it."""
-        self._own_frames += 1
-        if self._own_frames == 1:
-            self._own_turn.acquire_nowait()
+        self._num_own_frames += 1
+        if self._num_own_frames == 1:
+            self._own_lock.acquire_nowait()
             await self._handle_own(frame, body)
         else:
             self._to_self.send_nowait((frame, body))
@@ -51,7 +53,7 @@ class FrameInbox:
 
     async def run(self) -> None:
         async for frame, body in self._from_self:
-            await self._own_turn.acquire()
+            await self._own_lock.acquire()
             await self._handle_own(frame, body)
 
     async def _handle_own(self, frame: wire.Frame, body: wire.Buffer) -> None:
@@ -60,8 +62,8 @@ class FrameInbox:
         except Exception:
             log.exception("a frame to this node failed")
         finally:
-            self._own_frames -= 1
-            self._own_turn.release()
+            self._num_own_frames -= 1
+            self._own_lock.release()
 
     async def _deliver(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
         if self._handler is None:
@@ -93,11 +95,11 @@ class FrameInbox:
                 del self._streams[peer], self._waiting[peer]
 
     async def _read(self, peer: str, stream: FrameStream) -> None:
-        # Take the turn before reading a frame, so that a peer has only one frame here at a time.
+        # Take the lock before reading a frame, so that a peer has only one frame here at a time.
         # Stop waiting for it when the peer opens a newer channel.
-        turn = self._turns.setdefault(peer, trio.Lock())
+        lock = self._peer_locks.setdefault(peer, trio.Lock())
         with self._waiting[peer]:
-            await turn.acquire()
+            await lock.acquire()
         try:
             while self._streams.get(peer) is stream:
                 frame, body = await wire.read_frame(
@@ -105,5 +107,5 @@ class FrameInbox:
                 )
                 await self._deliver(peer, frame, body)
         finally:
-            if turn.statistics().owner is trio.lowlevel.current_task():
-                turn.release()
+            if lock.statistics().owner is trio.lowlevel.current_task():
+                lock.release()

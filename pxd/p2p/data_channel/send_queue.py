@@ -24,7 +24,7 @@ QUIET = 5.0
 
 class _Channel:
     def __init__(self) -> None:
-        self.turn = trio.Lock()
+        self.send_lock = trio.Lock()
         """Makes senders write in the order in which they came."""
         self.stream: FrameStream | None = None
         self.host = ""
@@ -47,7 +47,7 @@ class FrameOutbox:
         """`lost` is called with a peer if frames sent to it may be lost."""
         self._start_soon = start_soon
         self._opener = opener
-        self._lost = lost
+        self._on_lost = lost
         self._channels: WeakKeyDictionary[Session, _Channel] = WeakKeyDictionary()
 
     async def send(self, session: Session, header: bytes, body: wire.Buffer) -> None:
@@ -58,27 +58,28 @@ class FrameOutbox:
             channel = self._channels[session] = _Channel()
         try:
             # Skip the trip through the scheduler if nobody else is sending.
-            channel.turn.acquire_nowait()
+            channel.send_lock.acquire_nowait()
         except trio.WouldBlock:
-            await channel.turn.acquire()
+            await channel.send_lock.acquire()
         try:
-            stream = await self._stream(session, channel)
+            stream = await self._ensure_stream(session, channel)
             await stream.write(header, body)
             channel.used_at = trio.current_time()
         except (StreamClosed, NetworkError) as error:
-            self._break(session.peer, channel)
+            self._drop_broken_stream(session.peer, channel)
             message = f"{session.peer}: the data channel broke ({error})"
             raise PeerUnreachable(message) from error
         finally:
-            channel.turn.release()
+            channel.send_lock.release()
 
-    def _break(self, peer: str, channel: _Channel) -> None:
+    def _drop_broken_stream(self, peer: str, channel: _Channel) -> None:
         if channel.stream:
             channel.stream.close()
             channel.stream = None
-            self._lost(peer)
+            self._on_lost(peer)
 
-    async def _stream(self, session: Session, channel: _Channel) -> FrameStream:
+    async def _ensure_stream(self, session: Session, channel: _Channel) -> FrameStream:
+        """Return the channel's stream. Open a new one if there is none or the path has changed."""
         stream = channel.stream
         if isinstance(stream, Libp2pFrames) and stream.connection.relay and session.direct:
             # Frames on the new path must not overtake those on the old one.
@@ -93,8 +94,12 @@ class FrameOutbox:
                 return stream
         if stream:
             stream.close()
-        channel.stream, channel.leaving, channel.host = None, False, session.connection.host
-        channel.stream = stream = await self._opener(session)
+        # First, because this raises if the session has lost its last connection.
+        channel.host = session.connection.host
+        channel.stream = None
+        channel.leaving = False
+        stream = await self._opener(session)
+        channel.stream = stream
         channel.ended = trio.Event()
         session.streams.add(stream)
         self._start_soon(self._watch, session, channel, stream, channel.ended)
@@ -109,7 +114,7 @@ class FrameOutbox:
         except StreamClosed as error:
             log.debug("the data channel to %s ended: %s", session.peer, error)
             if channel.stream is stream and not channel.leaving:
-                self._break(session.peer, channel)
+                self._drop_broken_stream(session.peer, channel)
         finally:
             ended.set()
             stream.close()

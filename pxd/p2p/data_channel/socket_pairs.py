@@ -9,28 +9,39 @@ from pxd.p2p.network import BareSocket, NetworkError
 from pxd.wire import LinkEnd
 
 
-class _First:
+class _FirstCaller:
     def __init__(self, certificate: bytes, end: LinkEnd) -> None:
-        self.certificate, self.end = certificate, end
+        self.certificate = certificate
+        self.end = end
         self.result: BareSocket | None = None
         self.joined = trio.Event()
 
 
 class SocketPairs:
+    """Implements `Network.open_socket` for two ranks on the same node."""
+
     def __init__(self) -> None:
-        self._waiting: dict[Hashable, _First] = {}
+        self._waiting: dict[Hashable, _FirstCaller] = {}
 
     async def open(self, key: Hashable, certificate: bytes, end: LinkEnd) -> BareSocket:
-        """Wait for the other caller. Raises `NetworkError`."""
+        """Return one end of a socket pair, once another task has called this with the same `key`.
+
+        Raises `NetworkError`.
+        """
         if first := self._waiting.pop(key, None):
             try:
                 ours, theirs = socket.socketpair()
             except OSError as error:
                 raise NetworkError(f"cannot open a socket: {error}") from error
-            first.result = BareSocket(theirs, False, certificate, first.end, end)
+            first.result = BareSocket(
+                theirs, dialled=False, certificate=certificate, here=first.end, there=end
+            )
             first.joined.set()
-            return BareSocket(ours, True, first.certificate, end, first.end)
-        self._waiting[key] = first = _First(certificate, end)
+            return BareSocket(
+                ours, dialled=True, certificate=first.certificate, here=end, there=first.end
+            )
+        first = _FirstCaller(certificate, end)
+        self._waiting[key] = first
         try:
             await first.joined.wait()
         except BaseException:

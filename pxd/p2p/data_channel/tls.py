@@ -40,7 +40,7 @@ def server_context() -> tuple[ssl.SSLContext, bytes]:
 
 
 def client_context() -> ssl.SSLContext:
-    """Accept any certificate: the caller compares it with the expected one."""
+    """Make a context that accepts any certificate. The caller must check the certificate itself."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -49,7 +49,9 @@ def client_context() -> ssl.SSLContext:
 
 
 class FrameStream(Protocol):
-    """Raises `StreamClosed` once the stream has ended. One task reads and one writes.
+    """The byte stream under a data channel.
+
+    Raises `StreamClosed` once the stream has ended. One task reads and one writes.
 
     A cancelled read leaves the stream at an unknown position, so it must be closed then.
     """
@@ -83,7 +85,10 @@ class TlsStream:
         tcp.keep_alive(transport, idle_s=10, interval_s=3, probes=3)
 
     async def handshake(self) -> bytes:
-        """Returns the peer's certificate (DER). Raises `ssl.SSLError` or `StreamClosed`."""
+        """Run the TLS handshake, and return the peer's certificate (DER).
+
+        Raises `ssl.SSLError` or `StreamClosed`.
+        """
         while True:
             try:
                 self._tls.do_handshake()
@@ -107,17 +112,21 @@ class TlsStream:
                     await trio.lowlevel.checkpoint()
             await self._flush()
         except trio.Cancelled:
-            # The peer cannot use half a frame, so the rest leaves before the next one.
+            # The peer cannot use half a frame. Encrypt the rest, which the next write sends first.
             for _ in records:
                 pass
             raise
 
     def _encrypt(self, parts: tuple[Buffer, ...]) -> Iterator[None]:
-        for part in [b"".join(parts)] if sum(map(len, parts)) <= RECORD else parts:
+        """Encrypt `parts` into the outgoing buffer, yielding after each chunk."""
+        if sum(map(len, parts)) <= RECORD:
+            parts = (b"".join(parts),)
+        for part in parts:
             view = memoryview(part)
             while len(view):
                 try:
-                    view = view[self._tls.write(view[:CHUNK]) :]
+                    num_written = self._tls.write(view[:CHUNK])
+                    view = view[num_written:]
                 except ssl.SSLError as error:
                     raise StreamClosed(str(error)) from error
                 yield
@@ -127,22 +136,22 @@ class TlsStream:
         view = memoryview(data)
         while len(view):
             try:
-                read = cast(int, self._tls.read(len(view), view))
+                num_read = cast(int, self._tls.read(len(view), view))
             except ssl.SSLWantReadError:
                 await self._fill()
             except ssl.SSLError as error:
                 raise StreamClosed(str(error)) from error
             else:
-                if not read:
+                if not num_read:
                     raise StreamClosed("the peer closed the connection")
-                view = view[read:]
+                view = view[num_read:]
         return data
 
     def close(self) -> None:
         self._transport.socket.close()
 
     def hosts(self) -> tuple[str, str]:
-        """The IP addresses of this end and of the other. Raises `OSError`."""
+        """Return the IP addresses of this end and of the other. Raises `OSError`."""
         return self._transport.socket.getsockname()[0], self._transport.socket.getpeername()[0]
 
     def detach(self) -> int:
@@ -150,7 +159,9 @@ class TlsStream:
         return self._transport.socket.detach()
 
     async def _fill(self) -> None:
-        if (descriptor := self._transport.socket.fileno()) < 0:
+        """Wait for encrypted bytes on the socket, and add them to the incoming buffer."""
+        descriptor = self._transport.socket.fileno()
+        if descriptor < 0:
             raise StreamClosed("this node closed the connection")
         try:
             # trio would first try to read, which between two frames is nearly always in vain.

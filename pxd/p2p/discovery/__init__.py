@@ -1,0 +1,1 @@
+"""Finds nodes on the local network, and stays connected with all members on the best path."""

@@ -18,16 +18,17 @@ from pxd.p2p.transport.yamux import StreamClosed
 SEARCH_S = 10.0
 AFTER_REFUSAL_S = 3.0
 """How long to go on searching once a machine has refused the code."""
-CONNECT_S, REPLY_S = 3.0, 5.0
+CONNECT_S = 3.0
+REPLY_S = 5.0
 
-_NEW = "`pxd invite` there creates a new one"
+_NEW_CODE_ADVICE = "`pxd invite` there creates a new one"
 _REASONS: dict[Reason, str] = {
     "wrong": "{} does not accept the code. Check it: three wrong attempts invalidate it",
-    "used": f"another machine has used the code of {{}}; {_NEW}",
-    "void": f"{{}} received three wrong codes, so its code is no longer valid; {_NEW}",
-    "expired": f"the code of {{}} has expired; {_NEW}",
+    "used": f"another machine has used the code of {{}}; {_NEW_CODE_ADVICE}",
+    "void": f"{{}} received three wrong codes, so its code is no longer valid; {_NEW_CODE_ADVICE}",
+    "expired": f"the code of {{}} has expired; {_NEW_CODE_ADVICE}",
 }
-"""What matters most to a person comes first. {} is the machine that refused."""
+"""The message for each refusal, the most useful first. {} is the machine that refused."""
 
 
 class NoTicket(Exception):
@@ -38,9 +39,9 @@ class _Search:
     def __init__(self, code: str, done: trio.CancelScope) -> None:
         self.ticket = ""
         self.refused: dict[str, Reason] = {}
-        """By host."""
+        """Why the code was refused, by host."""
         self.silent: dict[str, str] = {}
-        """Why nobody could be asked there, by host."""
+        """Why connecting failed, by host."""
         self._code = code
         self._done = done
         self._attempts = CodeAttempts()
@@ -56,10 +57,10 @@ class _Search:
             except (OSError, ValueError) as error:
                 self.silent[address.host] = str(error)
             else:
-                await self._show(stream, address.host)
+                await self._redeem_at(stream, address.host)
                 return
 
-    async def _show(self, stream: TcpStream, host: str) -> None:
+    async def _redeem_at(self, stream: TcpStream, host: str) -> None:
         try:
             with trio.fail_after(REPLY_S):
                 self.ticket = await redeem(self._code, stream, self._attempts)
@@ -74,31 +75,33 @@ class _Search:
         finally:
             stream.reset()
 
-    def why_not(self, multicast: str) -> str:
+    def explain_failure(self, multicast_error: str) -> str:
         for reason, text in _REASONS.items():
-            hosts = [host for host, given in self.refused.items() if given == reason]
+            hosts = [host for host, refusal in self.refused.items() if refusal == reason]
             if hosts:
                 return text.format(" and ".join(hosts))
-        at = "give its address with --at HOST"
+        advice = "give its address with --at HOST"
         if self.refused:
             asked = ", ".join(self.refused)
             return (
                 f"no machine here has this code now (asked: {asked}). It may be mistyped, or used "
-                f"already; if that machine is elsewhere, {at}"
+                f"already; if that machine is elsewhere, {advice}"
             )
         reasons = [f"cannot connect to {host}: {why}" for host, why in self.silent.items()]
         if is_denied():
             reasons.append(f"{DENIED}: {REMEDY}")
         if reasons:
             return "; ".join(reasons)
-        why = f" ({multicast})" if multicast else ""
-        return f"found no other pxd on this network{why}; if the machine is elsewhere, {at}"
+        why = f" ({multicast_error})" if multicast_error else ""
+        return f"found no other pxd on this network{why}; if the machine is elsewhere, {advice}"
 
 
 async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str, list[str]]:
-    """Return the ticket of the member that made `code`: the one `at` that host and port, or any on
-    the local network; and the hosts that only claimed to have made it. Raises `NoTicket`."""
-    multicast = ""
+    """Redeem `code` at the host and port `at`, or else anywhere on the local network.
+
+    Returns the ticket, and the hosts that falsely claimed to have made the code. Raises `NoTicket`.
+    """
+    multicast_error = ""
     with trio.move_on_after(SEARCH_S) as searching:
         search = _Search(code, searching)
         if at:
@@ -108,18 +111,19 @@ async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str
                 async with trio.open_nursery() as nursery:
                     await _ask_all(search, nursery)
             except* NoMulticast as group:
-                multicast = str(group.exceptions[0])
+                multicast_error = str(group.exceptions[0])
     if not search.ticket:
-        raise NoTicket(search.why_not(multicast))
+        raise NoTicket(search.explain_failure(multicast_error))
     return search.ticket, [host for host, why in search.refused.items() if why == "wrong"]
 
 
 async def _ask_all(search: _Search, nursery: trio.Nursery) -> None:
-    among, asked = local_addresses(), set[str]()
+    among = local_addresses()
+    asked = set[str]()
 
-    def found(heard: Announcement) -> None:
-        if heard.addresses and heard.peer not in asked:
-            asked.add(heard.peer)
-            nursery.start_soon(search.ask, routes(heard.addresses, among))
+    def on_found(announcement: Announcement) -> None:
+        if announcement.addresses and announcement.peer not in asked:
+            asked.add(announcement.peer)
+            nursery.start_soon(search.ask, routes(announcement.addresses, among))
 
-    await browse_lan(found)
+    await browse_lan(on_found)

@@ -28,12 +28,13 @@ class _Target:
     def __init__(self, peer: str, *, wanted: bool) -> None:
         self.peer = peer
         self.wanted = wanted
-        self.poke = trio.Event()
+        self.retry_now = trio.Event()
         """Set if there is a reason to try at once."""
-        self.afresh = False
+        self.resets_backoff = False
         """Whether earlier failures no longer matter, because this machine has moved."""
         self.refused = False
         self.state: str | None = None
+        """The last problem that was logged; empty once connected, None before any attempt."""
 
 
 class KeepConnected:
@@ -61,30 +62,30 @@ class KeepConnected:
         target = self._targets.get(peer)
         if target:
             if not target.refused:
-                target.poke.set()
+                target.retry_now.set()
         elif len(self._targets) < TARGETS:
             target = self._targets[peer] = _Target(peer, wanted=wanted)
-            self._start_soon(self._pursue, target)
+            self._start_soon(self._keep_connected, target)
 
     def try_again(self) -> None:
         """Try all unreachable peers again, because this machine has moved."""
         for target in self._targets.values():
-            target.afresh = True
+            target.resets_backoff = True
             target.refused = False
-            target.poke.set()
+            target.retry_now.set()
 
     def _on_peer(self, peer: str, up: bool) -> None:
         if peer in self._targets:
-            self._targets[peer].poke.set()
+            self._targets[peer].retry_now.set()
         elif up:
             self.seek(peer)
 
-    async def _pursue(self, target: _Target) -> None:
+    async def _keep_connected(self, target: _Target) -> None:
         backoff = Backoff(FIRST_DELAY, MAX_DELAY, self._rng)
         while True:
-            target.poke = trio.Event()
-            if target.afresh:
-                target.afresh = False
+            target.retry_now = trio.Event()
+            if target.resets_backoff:
+                target.resets_backoff = False
                 backoff.reset()
                 # Do not dial hundreds of peers at the same moment.
                 await trio.sleep(self._rng.uniform(0, SPREAD * len(self._targets)))
@@ -112,17 +113,17 @@ class KeepConnected:
             else:
                 self._report(target, str(failure))
             with trio.move_on_after(delay):
-                await target.poke.wait()
+                await target.retry_now.wait()
 
     def _report(self, target: _Target, problem: str) -> None:
         """Log the state if it has changed."""
         if problem == target.state:
             return
-        had_problem, target.state = bool(target.state), problem
+        had_problem = bool(target.state)
+        target.state = problem
         if problem:
             level = logging.WARNING if target.wanted else logging.INFO
             log.log(level, "cannot reach %s yet, still trying: %s", target.peer, problem)
         else:
-            log.log(
-                logging.INFO if had_problem else logging.DEBUG, "connected with %s", target.peer
-            )
+            level = logging.INFO if had_problem else logging.DEBUG
+            log.log(level, "connected with %s", target.peer)

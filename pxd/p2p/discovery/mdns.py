@@ -49,7 +49,7 @@ ADDRESSES_PER_PEER = 16
 
 
 def badge(cluster_key: bytes, peer_id: str) -> str:
-    """The digest by which members recognise each other: 8 bytes of HMAC-SHA256, in hex."""
+    """Return the digest by which members recognize each other: 8 bytes of HMAC-SHA256, in hex."""
     message = b"pxd mdns badge 1" + peer_id.encode()
     return hmac.digest(cluster_key, message, "sha256")[:8].hex()
 
@@ -75,7 +75,7 @@ class DiscoveryStatus(msgspec.Struct, frozen=True):
 
     mdns: str
     """Why multicast does not work; empty while it does."""
-    heard: tuple[DiscoveredNode, ...]
+    announcement: tuple[DiscoveredNode, ...]
     """Members of this cluster."""
     foreign: tuple[DiscoveredNode, ...]
     """Nodes with another cluster key."""
@@ -85,7 +85,7 @@ _Seen = Recent[str, tuple[tuple[Address, ...], float]]
 """The latest announcement per node, and when it came."""
 
 
-def _discovered(seen: _Seen) -> tuple[DiscoveredNode, ...]:
+def _list_discovered(seen: _Seen) -> tuple[DiscoveredNode, ...]:
     now = time.monotonic()
     return tuple(
         DiscoveredNode(peer, tuple(map(str, addresses)), round(now - at, 3))
@@ -105,30 +105,31 @@ class LanDiscovery:
         peer_id: str,
         instance: bytes,
         admission: Admission,
-        own: OwnAddresses,
+        own_addresses: OwnAddresses,
     ) -> None:
         self._peer_id = peer_id
         # Two nodes with the same identity, one of them a copy, must hear of each other.
         self._name = f"{peer_id}-{instance[-4:].hex()}"
         self._admission = admission
-        self._own = own
-        self._said_foreign = False
+        self._own = own_addresses
+        self._warned_of_foreign = False
         self._problem = ""
         self._members: _Seen = Recent(CAPACITY)
         self._foreign: _Seen = Recent(CAPACITY)
 
     def discovered(self) -> DiscoveryStatus:
         return DiscoveryStatus(
-            self._problem, _discovered(self._members), _discovered(self._foreign)
+            self._problem, _list_discovered(self._members), _list_discovered(self._foreign)
         )
 
-    async def run(self, found: Callable[[Announcement], None]) -> None:
-        """Call `found` with announcements of members, and of other nodes with this peer id."""
+    async def run(self, on_found: Callable[[Announcement], None]) -> None:
+        """Call `on_found` with announcements of members, and of other nodes with this peer id."""
         while True:
-            hosts, [key, *_] = self._own.hosts(), self._admission.keys()
+            hosts = self._own.hosts()
+            key = self._admission.keys()[0]
             moved = self._own.moved
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._speak, hosts, found)
+                nursery.start_soon(self._announce_and_browse, hosts, on_found)
                 # After a change of networks or keys, announce this machine under the new ones.
                 while not moved.is_set() and self._admission.keys()[0] == key:
                     with trio.move_on_after(RETRY_AFTER):
@@ -137,16 +138,19 @@ class LanDiscovery:
                         break
                 nursery.cancel_scope.cancel()
 
-    async def _speak(self, hosts: list[str], found: Callable[[Announcement], None]) -> None:
+    async def _announce_and_browse(
+        self, hosts: list[str], on_found: Callable[[Announcement], None]
+    ) -> None:
         try:
             async with _announcements(partial(self._start, hosts)) as announcements:
                 self._problem = ""
-                async for heard in announcements:
-                    self._hear(heard, found)
+                async for announcement in announcements:
+                    self._on_announcement(announcement, on_found)
         except NoMulticast as error:
-            await self._failed(str(error))
+            await self._report_failure(str(error))
 
-    async def _failed(self, problem: str) -> None:
+    async def _report_failure(self, problem: str) -> None:
+        """Record and log that multicast failed, unless a network change soon explains it."""
         moved = self._own.moved
         with trio.move_on_after(2 * INTERVAL):
             # Most likely an interface is just going away.
@@ -160,31 +164,33 @@ class LanDiscovery:
             )
         self._problem = problem
 
-    def _hear(self, heard: Announcement, found: Callable[[Announcement], None]) -> None:
-        if heard.peer == self._peer_id:
-            found(heard)
+    def _on_announcement(
+        self, announcement: Announcement, on_found: Callable[[Announcement], None]
+    ) -> None:
+        if announcement.peer == self._peer_id:
+            on_found(announcement)
             return
         # Before a change of keys, a member may have counted as foreign.
-        self._members.pop(heard.peer, None)
-        self._foreign.pop(heard.peer, None)
-        if heard.kind == "member":
-            self._members[heard.peer] = heard.addresses, time.monotonic()
-            found(heard)
-        elif heard.kind == "stranger":
-            self._foreign[heard.peer] = heard.addresses, time.monotonic()
-            if not self._said_foreign and heard.addresses:
-                self._said_foreign = True
+        self._members.pop(announcement.peer, None)
+        self._foreign.pop(announcement.peer, None)
+        if announcement.kind == "member":
+            self._members[announcement.peer] = announcement.addresses, time.monotonic()
+            on_found(announcement)
+        elif announcement.kind == "stranger":
+            self._foreign[announcement.peer] = announcement.addresses, time.monotonic()
+            if not self._warned_of_foreign and announcement.addresses:
+                self._warned_of_foreign = True
                 log.warning(
                     "a pxd node with another cluster key is on this network, at %s; if the two "
                     "belong together, `pxd invite` on one of them shows the code for `pxd join "
                     "CODE` on the other one",
-                    heard.addresses[0].host,
+                    announcement.addresses[0].host,
                 )
 
     def _start(
         self, hosts: list[str], hand_over: Callable[[Announcement], None]
     ) -> zeroconf.Zeroconf:
-        """Blocks for about a second; run it in a worker thread."""
+        """Announce this node and start browsing. Blocks for about a second, so use a thread."""
         info = ServiceInfo(
             SERVICE,
             f"{self._name}.{SERVICE}",
@@ -210,8 +216,8 @@ class NoMulticast(Exception):
     """Multicast does not work; the message says why."""
 
 
-async def browse_lan(found: Callable[[Announcement], None]) -> None:
-    """Call `found` with what all nodes on the local network announce, without being one.
+async def browse_lan(on_found: Callable[[Announcement], None]) -> None:
+    """Call `on_found` with each announcement on the local network, without announcing anything.
 
     Raises `NoMulticast`.
     """
@@ -221,28 +227,30 @@ async def browse_lan(found: Callable[[Announcement], None]) -> None:
         service = open_multicast(
             interfaces_to_use(reachable_hosts(("0.0.0.0", "::"), among), among)
         )
-        _browse(service, hand_over, tuple, "")
+        _browse(service, hand_over, keys=lambda: (), own_name="")
         return service
 
     async with _announcements(start) as announcements:
-        async for heard in announcements:
-            found(heard)
+        async for announcement in announcements:
+            on_found(announcement)
 
 
 @asynccontextmanager
 async def _announcements(
     start: Callable[[Callable[[Announcement], None]], zeroconf.Zeroconf],
 ) -> "AsyncIterator[trio.MemoryReceiveChannel[Announcement]]":
-    """Run the zeroconf library, which has threads of its own. `start` blocks, and has them hand
-    over what they hear."""
+    """Run zeroconf, and yield a channel of the announcements that its threads receive.
+
+    `start` runs in a worker thread, and gets a thread-safe callback that feeds the channel.
+    """
     send, receive = trio.open_memory_channel[Announcement](FOUND_QUEUE)
     token = trio.lowlevel.current_trio_token()
 
-    def hand_over(heard: Announcement) -> None:
+    def hand_over(announcement: Announcement) -> None:
         try:
-            token.run_sync_soon(_offer, send, heard)
+            token.run_sync_soon(_enqueue_or_drop, send, announcement)
         except trio.RunFinishedError:
-            log.debug("heard of %s after the end", heard.peer)
+            log.debug("heard of %s after the end", announcement.peer)
 
     try:
         service = await trio.to_thread.run_sync(start, hand_over)
@@ -266,7 +274,8 @@ def _browse(
 
     def changed(name: str, state_change: ServiceStateChange, **_: object) -> None:
         if state_change is ServiceStateChange.Removed:
-            hand_over(Announcement("gone", name.removesuffix(f".{SERVICE}").partition("-")[0]))
+            peer = name.removesuffix(f".{SERVICE}").partition("-")[0]
+            hand_over(Announcement("gone", peer))
         elif name != f"{own_name}.{SERVICE}":
             look_up(name)
 
@@ -274,12 +283,12 @@ def _browse(
         # The announcement may contain anything.
         try:
             info = service.get_service_info(SERVICE, name, timeout=LOOKUP_TIMEOUT_MS)
-            heard = read_announcement(info, *keys()) if info else None
+            announcement = read_announcement(info, *keys()) if info else None
         except Exception:
             log.debug("could not look up %s", name, exc_info=True)
             return
-        if heard:
-            hand_over(heard)
+        if announcement:
+            hand_over(announcement)
 
     ServiceBrowser(service, SERVICE, handlers=[changed])
 
@@ -293,12 +302,8 @@ def open_multicast(hosts: list[str]) -> zeroconf.Zeroconf:
         version = IPVersion.All
     else:
         version = IPVersion.V4Only
-    ignored = 6 if version is IPVersion.V4Only else 0
-    return zeroconf.Zeroconf(
-        interfaces=[host for host in hosts if ipaddress.ip_address(host).version != ignored],
-        ip_version=version,
-        use_asyncio=False,
-    )
+        hosts = [host for host in hosts if ipaddress.ip_address(host).version == 4]
+    return zeroconf.Zeroconf(interfaces=list(hosts), ip_version=version, use_asyncio=False)
 
 
 def interfaces_to_use(hosts: list[str], among: tuple[LocalAddress, ...]) -> list[str]:
@@ -322,17 +327,17 @@ def read_announcement(info: ServiceInfo, *keys: bytes) -> Announcement:
     Raises ValueError for an announcement that makes no sense.
     """
     peer = (info.properties.get(b"id") or b"").decode("ascii")
-    shown = info.properties.get(b"badge") or b""
-    member = any(hmac.compare_digest(shown, badge(key, peer).encode()) for key in keys)
+    peer_badge = info.properties.get(b"badge") or b""
+    is_member = any(hmac.compare_digest(peer_badge, badge(key, peer).encode()) for key in keys)
     # The dialer adds the zone of a link-local address.
     hosts = (host.partition("%")[0] for host in info.parsed_addresses(IPVersion.All))
     addresses = [str(Address(host, info.port or 0, peer)) for host in hosts][:ADDRESSES_PER_PEER]
-    known = tuple(parse_address(address) for address in addresses)
-    return Announcement("member" if member else "stranger", peer, known)
+    parsed = tuple(parse_address(address) for address in addresses)
+    return Announcement("member" if is_member else "stranger", peer, parsed)
 
 
 def _close(service: zeroconf.Zeroconf) -> None:
-    """Blocks. It needs a second try if this process was frozen during the first one."""
+    """Close zeroconf, blocking. A retry is needed if this process was frozen during an attempt."""
     for _ in range(CLOSE_TRIES):
         try:
             service.close()
@@ -343,8 +348,10 @@ def _close(service: zeroconf.Zeroconf) -> None:
     log.warning("cannot end the search for other nodes cleanly; some threads are left behind")
 
 
-def _offer(send: "trio.MemorySendChannel[Announcement]", heard: Announcement) -> None:
+def _enqueue_or_drop(
+    send: "trio.MemorySendChannel[Announcement]", announcement: Announcement
+) -> None:
     try:
-        send.send_nowait(heard)
+        send.send_nowait(announcement)
     except trio.WouldBlock:
-        log.debug("dropped an announcement of %s", heard.peer)
+        log.debug("dropped an announcement of %s", announcement.peer)

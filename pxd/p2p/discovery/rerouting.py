@@ -28,21 +28,22 @@ class Rerouting:
         host: Host,
         sessions: Sessions,
         book: AddressBook,
-        own: OwnAddresses,
+        own_addresses: OwnAddresses,
     ) -> None:
         self._host = host
         self._sessions = sessions
         self._book = book
-        self._own = own
+        self._own = own_addresses
         self._checking: set[str] = set()
         self._pending: set[str] = set()
         self._preferred: Recent[str, tuple[str, ...]] = Recent(PEERS)
 
     def prefers(self, peer: str, hosts: tuple[str, ...]) -> bool:
         """Note the order of the addresses in a peer's record, which mDNS does not keep. Returns
-        whether that is news."""
-        before, self._preferred[peer] = self._preferred.get(peer), hosts
-        return hosts != before
+        whether the order has changed."""
+        previous = self._preferred.get(peer)
+        self._preferred[peer] = hosts
+        return hosts != previous
 
     async def check(self, peer: str) -> None:
         """Try paths that are better than the current one, at once and a few more times."""
@@ -57,19 +58,24 @@ class Rerouting:
                 self._pending.discard(peer)
                 for delay in DELAYS:
                     await trio.sleep(delay)
-                    if peer in self._pending or not await self._improve(peer):
+                    if peer in self._pending or not await self._try_faster_routes(peer):
                         break
         finally:
             self._checking.discard(peer)
 
-    async def _improve(self, peer: str) -> bool:
-        """Returns whether there is a better path that could not be used."""
-        session, among = self._sessions.get(peer), self._own.locals
+    async def _try_faster_routes(self, peer: str) -> bool:
+        """Dial faster paths until one works. Return True if there were some and all failed."""
+        session = self._sessions.get(peer)
+        local_addresses = self._own.locals
         if session is None or not session.alive:
             return False
-        now, failed = session.connection, False
-        known, preferred = self._book.addresses(peer), self._preferred.get(peer, ())
-        for address in faster_routes(now.host, now.local_host, known, preferred, among):
+        connection = session.connection
+        failed = False
+        known = self._book.addresses(peer)
+        preferred = self._preferred.get(peer, ())
+        for address in faster_routes(
+            connection.host, connection.local_host, known, preferred, local_addresses
+        ):
             try:
                 await self._host.dial(address)
             except DialFailed as error:

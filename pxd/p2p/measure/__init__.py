@@ -1,0 +1,1 @@
+"""Measures the bandwidth to a peer and the offset of its clock."""

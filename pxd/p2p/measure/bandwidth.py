@@ -33,8 +33,9 @@ MAX_DURATION_S = 12.0
 """Time limit of a measurement. Afterwards the receiver accepts another one."""
 
 FROM_ONE_PEER_S = 60.0
+"""The minimum seconds between two measurements by the same peer."""
 FROM_ALL_S = 5.0
-"""Minimum average seconds between measurements that one peer, and that all peers, are granted."""
+"""The minimum average seconds between measurements by any peers."""
 
 PEERS_KEPT = 1024
 _MIN_S = 1e-5
@@ -83,20 +84,21 @@ class _Incoming:
         """The arrival times of each round's frames."""
         self.complete = [trio.Event() for _ in ROUNDS]
 
-    def add(self, round_: int, now: float) -> None:
-        """Raises `wire.WireError` for a surplus frame."""
-        if self.complete[round_].is_set():
+    def add(self, round_index: int, now: float) -> None:
+        """Record the arrival of a frame. Raises `wire.WireError` for a surplus frame."""
+        if self.complete[round_index].is_set():
             raise wire.WireError("more filler than belongs to a measurement")
-        self.arrivals[round_].append(now)
-        if len(self.arrivals[round_]) == FRAMES:
-            self.complete[round_].set()
+        self.arrivals[round_index].append(now)
+        if len(self.arrivals[round_index]) == FRAMES:
+            self.complete[round_index].set()
 
-    def took(self, round_: int) -> float:
-        """Seconds that a complete round took."""
-        first, *_, last = self.arrivals[round_]
+    def took(self, round_index: int) -> float:
+        """Return the seconds that a complete round took."""
+        first, *_, last = self.arrivals[round_index]
         return min(last - first, MAX_DURATION_S)
 
     def running(self, now: float) -> bool:
+        """Return whether more rounds of this measurement may arrive."""
         complete = [index for index, event in enumerate(self.complete) if event.is_set()]
         over = self.complete[-1].is_set() or any(
             self.took(index) >= LONG_ENOUGH_S for index in complete
@@ -117,7 +119,7 @@ class BandwidthProber:
         self._filler = b""
         self._measuring = False
         self._incoming: _Incoming | None = None
-        self._granted: Recent[str, float] = Recent(PEERS_KEPT)
+        self._granted_at: Recent[str, float] = Recent(PEERS_KEPT)
         self._allowance = TokenBucket(1 / FROM_ALL_S, 2.0)
         network.serve(BEGIN, self._on_begin)
         network.serve(SENT, self._on_sent)
@@ -127,7 +129,7 @@ class BandwidthProber:
 
         Raises `Interrupted`, or `NetworkError` if the peer is busy and refuses.
         """
-        if self._measuring or self._in_use() or self._busy():
+        if self._measuring or self._is_being_measured() or self._busy():
             raise Interrupted
         self._measuring = True
         try:
@@ -152,15 +154,15 @@ class BandwidthProber:
                     raise Interrupted
                 await self._network.send(peer, frame, body)
             sent = RoundSent(number, index)
-            took = await self._network.call(peer, SENT, sent, timeout=REPLY_TIMEOUT_S)
+            duration = await self._network.call(peer, SENT, sent, timeout=REPLY_TIMEOUT_S)
             # The time that the first frame took is unknown.
-            rate = len(body) * (FRAMES - 1) / max(took.seconds, _MIN_S) / 1e9
-            if took.seconds >= LONG_ENOUGH_S:
+            rate = len(body) * (FRAMES - 1) / max(duration.seconds, _MIN_S) / 1e9
+            if duration.seconds >= LONG_ENOUGH_S:
                 break
         return rate
 
     def arrived(self, peer: str, frame: wire.Filler) -> None:
-        """Raises `wire.WireError` for filler that this node has not accepted."""
+        """Record a filler frame. Raises `wire.WireError` if no accepted measurement expects it."""
         incoming = self._incoming
         if (
             incoming is None
@@ -171,18 +173,18 @@ class BandwidthProber:
             raise wire.WireError("filler that nobody asked for")
         incoming.add(frame.round, trio.current_time())
 
-    def _in_use(self) -> bool:
+    def _is_being_measured(self) -> bool:
         return self._incoming is not None and self._incoming.running(trio.current_time())
 
     async def _on_begin(self, peer: str, begin: BeginMeasurement) -> None:
-        """Raises `CallFailed`: "busy" or "too-often"."""
+        """Accept a peer's measurement, or raise `CallFailed`: "busy" or "too-often"."""
         now = trio.current_time()
-        if self._measuring or self._in_use() or self._busy():
+        if self._measuring or self._is_being_measured() or self._busy():
             raise CallFailed("busy", "this node is busy")
-        since = now - self._granted.get(peer, float("-inf"))
-        if since < FROM_ONE_PEER_S or not self._allowance.take(now):
+        since_last_s = now - self._granted_at.get(peer, float("-inf"))
+        if since_last_s < FROM_ONE_PEER_S or not self._allowance.take(now):
             raise CallFailed("too-often", "this node was measured a short while ago")
-        self._granted[peer] = now
+        self._granted_at[peer] = now
         self._incoming = _Incoming(peer, begin.number, now + MAX_DURATION_S)
 
     async def _on_sent(self, peer: str, sent: RoundSent) -> RoundDuration:

@@ -42,14 +42,18 @@ class ClockProber:
         return ClockReading(self._wall())
 
     async def compare(self, network: Network, peer: str, *, timeout: float) -> ClockOffset:
-        """Return the best of `SAMPLES`, each within `timeout` seconds. Raises `NetworkError`."""
+        """Measure the peer's clock `SAMPLES` times, and return the least uncertain offset.
+
+        Each call may take `timeout` seconds. Raises `NetworkError`.
+        """
         best: ClockOffset | None = None
         for _ in range(SAMPLES):
-            before, began = self._wall(), self._steady()
+            wall_start = self._wall()
+            steady_start = self._steady()
             response = await network.call(peer, CLOCK, None, timeout=timeout)
-            rtt = self._steady() - began
+            rtt = self._steady() - steady_start
             # The peer answers at once, so its times of receipt and of sending are the same.
-            offset = ClockOffset(response.now - (before + rtt / 2), rtt / 2)
+            offset = ClockOffset(response.now - (wall_start + rtt / 2), rtt / 2)
             if best is None or offset.uncertainty < best.uncertainty:
                 best = offset
         assert best is not None

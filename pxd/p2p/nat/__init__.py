@@ -1,0 +1,1 @@
+"""Reaches nodes behind NAT: relays, hole punching, and reachability checks."""

@@ -102,39 +102,44 @@ class DialBackService:
         self._identity = identity
         self._addresses_of = addresses_of
         self._host_of = host_of
-        self._running = 0
+        self._num_running = 0
         self._allowance: Recent[str, TokenBucket] = Recent(REQUESTERS)
 
     async def serve(self, peer: str, request: DialBack) -> DialBackResponse:
-        """Raises `CallFailed`: "too-often", "busy", or "no-address" if no record is known."""
+        """Probe the addresses in the peer's record, and return the outcome for each.
+
+        Raises `CallFailed`: "too-often", "busy", or "no-address" if no record is known.
+        """
         announced = direct(self._addresses_of(peer))
         parsed = parse_peer_addresses(peer, announced, names=MAX_ANNOUNCED)
         addresses = list(dict.fromkeys(parsed))[:MAX_ADDRESSES]
         if not addresses:
             raise CallFailed("no-address", "the record known here names no address")
-        if self._running >= AT_ONCE:
+        if self._num_running >= AT_ONCE:
             raise CallFailed("busy", "this node dials back for others; ask again in some seconds")
-        self._spend(peer)
-        here = _ip(self._host_of(peer) or "")
-        self._running += 1
+        self._check_rate_limit(peer)
+        peer_ip = _parse_ip(self._host_of(peer) or "")
+        self._num_running += 1
         try:
-            loopback = here is not None and here.is_loopback
+            loopback = peer_ip is not None and peer_ip.is_loopback
             return await self._dial(addresses, request, loopback)
         finally:
-            self._running -= 1
+            self._num_running -= 1
 
     async def _dial(
         self, addresses: list[Address], request: DialBack, loopback: bool
     ) -> DialBackResponse:
         listen: dict[Address, Outcome] = {}
         data: dict[Address, Outcome] = {}
-        here = local_addresses()
+        own_addresses = local_addresses()
 
-        async def dial(found: dict[Address, Outcome], address: Address, *where: Any) -> None:
-            outcome = await probe(*where)
+        async def dial(
+            outcomes: dict[Address, Outcome], address: Address, *probe_args: Any
+        ) -> None:
+            outcome = await probe(*probe_args)
             # One path to a link-local address is enough.
-            if found.get(address) != "ok":
-                found[address] = outcome
+            if outcomes.get(address) != "ok":
+                outcomes[address] = outcome
 
         async def dial_both(address: Address) -> None:
             hosts = await _look_up(address.host) if address.is_name else [address.host]
@@ -142,10 +147,12 @@ class DialBackService:
                 listen[address] = "unknown-name"
             allowed = (host for host in hosts if may_dial(host, loopback=loopback))
             data_port = data_port_at(address.port, request.listen_port, request.data_port)
-            for way in routes([address._replace(host=host) for host in allowed], here):
-                nursery.start_soon(dial, listen, address, *way, self._identity)
+            for route in routes([address._replace(host=host) for host in allowed], own_addresses):
+                nursery.start_soon(
+                    dial, listen, address, route.host, route.port, route.peer, self._identity
+                )
                 if request.data_port:
-                    nursery.start_soon(dial, data, address, way.host, data_port)
+                    nursery.start_soon(dial, data, address, route.host, data_port)
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
@@ -159,8 +166,8 @@ class DialBackService:
             )
         )
 
-    def _spend(self, peer: str) -> None:
-        """Each peer may ask `BURST` times at once, and once more every `REFILL_SECONDS`."""
+    def _check_rate_limit(self, peer: str) -> None:
+        """Count a request of `peer`, and raise `CallFailed` if it asks too often."""
         now = trio.current_time()
         bucket = self._allowance.get(peer) or TokenBucket(1 / REFILL_SECONDS, BURST)
         self._allowance[peer] = bucket
@@ -169,14 +176,16 @@ class DialBackService:
 
 
 async def _look_up(name: str) -> list[str]:
-    """The first IP address of each family that a name has; none if the lookup fails."""
+    """Return the first IP address of each family that a name has; none if the lookup fails."""
     with trio.move_on_after(PROBE_TIMEOUT):
         try:
-            found = await trio.socket.getaddrinfo(name, 0, type=trio.socket.SOCK_STREAM)
+            results = await trio.socket.getaddrinfo(name, 0, type=trio.socket.SOCK_STREAM)
         except OSError as error:
             log.debug("cannot look up %s: %s", name, error)
         else:
-            return list({family: str(where[0]) for family, *_, where in reversed(found)}.values())
+            # Reversed, so that the first address of a family overwrites the later ones.
+            by_family = {family: str(sockaddr[0]) for family, *_, sockaddr in reversed(results)}
+            return list(by_family.values())
     return []
 
 
@@ -186,17 +195,18 @@ def direct(addresses: Sequence[str]) -> tuple[str, ...]:
 
 
 def may_dial(host: str, *, loopback: bool) -> bool:
-    """Whether `host` can be another node's address: no multicast, and loopback only if allowed.
+    """Return whether `host` can be another node's address: no multicast, and loopback only if
+    allowed.
 
     Names do not count: by the time of the dial they could point to anything.
     """
-    ip = _ip(host)
+    ip = _parse_ip(host)
     if ip is None or ip.is_multicast or ip.is_unspecified or host == "255.255.255.255":
         return False
     return loopback or not ip.is_loopback
 
 
-def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         ip = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

@@ -1,9 +1,9 @@
-"""Replaces a relayed connection with a direct one, by dialling again or punching through NAT.
+"""Replaces a relayed connection with a direct one, by dialing again or punching through NAT.
 
-Both ends tell each other over the relay which address they will call from. They then call each
-other at the same moment until a call gets through: to the routers, each looks like the reply to
-the other. Each round calls from a new port instead of the listen port, because routers keep the
-number of a port that no other machine uses.
+Both ends tell each other over the relay which address they will dial from. They then dial each
+other at the same moment until a connection opens (TCP simultaneous open): to the routers, each
+attempt looks like the reply to the other. Each round uses a new port instead of the listen port,
+because routers keep the number of a port that no other machine uses.
 
 This fails behind a router that gives every connection another port. The relay then stays.
 """
@@ -32,13 +32,13 @@ ROUNDS = 3
 ROUND_TIMEOUT = 5.0
 CALL_TIMEOUT = 5.0
 AGAIN_AFTER = 0.2
-"""Seconds until a call that was rejected within a round is repeated."""
+"""Seconds until a rejected connection attempt is repeated within a round."""
 
 FIRST_DELAY = 15.0
 MAX_DELAY = 600.0
 """The maximum pause, in seconds, between attempts to replace a relay. Pauses double up to this."""
 
-_STAYS = (
+_STILL_RELAYED = (
     "no direct connection with %s can be made, neither directly nor by hole punching; %s relays "
     "all traffic, which is slower. To avoid that, open the listen port of one of the two nodes"
 )
@@ -48,12 +48,12 @@ _Host = Annotated[str, msgspec.Meta(max_length=64, pattern=r"^[^%]*$")]
 
 
 class Punch(msgspec.Struct, frozen=True):
-    """Says that the sender calls from `port`, and that others see it at one of `hosts`."""
+    """Says that the sender dials from `port`, and that others see it at one of `hosts`."""
 
     hosts: Annotated[tuple[_Host, ...], msgspec.Meta(max_length=HOSTS)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     response_delay: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT)] = 0.0
-    """Seconds until the sender has the response and calls. Some routers reject a call that comes
+    """Seconds until the sender has the response and dials. Some routers reject a SYN that comes
     before one from the inside, and then both are lost."""
 
 
@@ -79,7 +79,7 @@ class HolePuncher:
         backoff = Backoff(FIRST_DELAY, MAX_DELAY, random.Random())
         # The dialer has just tried all addresses. The other end begins with hole punching.
         delay = FIRST_DELAY if connection.dialled else 0.0
-        said = False
+        has_logged = False
         while True:
             with trio.move_on_after(delay):
                 await session.wait_direct()
@@ -90,9 +90,9 @@ class HolePuncher:
             if session.direct:
                 log.info("connected with %s without %s", connection.peer, connection.address)
                 return
-            if not said:
-                said = True
-                log.info(_STAYS, connection.peer, connection.address)
+            if not has_logged:
+                has_logged = True
+                log.info(_STILL_RELAYED, connection.peer, connection.address)
             delay = backoff.next()
 
     async def _punch(self, session: Session, connection: Connection) -> None:
@@ -103,48 +103,49 @@ class HolePuncher:
                 began = trio.current_time()
                 await connection.muxer.answers(CALL_TIMEOUT)
                 response_delay = (trio.current_time() - began) / 2
-                with await _reserve_port() as holder:
-                    mine = Punch(hosts, holder.getsockname()[1], response_delay)
-                    theirs = await rpc_calls.call(connection, PUNCH, mine, CALL_TIMEOUT)
-                    if hosts and theirs.hosts:
-                        await self._round(session, mine.port, theirs, accept=True)
+                with await _reserve_port() as port_holder:
+                    own_punch = Punch(hosts, port_holder.getsockname()[1], response_delay)
+                    peer_punch = await rpc_calls.call(connection, PUNCH, own_punch, CALL_TIMEOUT)
+                    if hosts and peer_punch.hosts:
+                        await self._round(session, own_punch.port, peer_punch, accept=True)
                 if session.direct:
                     return
         except (NetworkError, OSError) as error:
             log.debug("hole punching with %s broke off: %s", connection.peer, error)
 
-    async def serve(self, peer: str, theirs: Punch) -> Punch:
+    async def serve(self, peer: str, peer_punch: Punch) -> Punch:
         """Serve `PUNCH` on the end that asked for the relay.
 
-        Raises `CallFailed`, so that a peer can rarely make this node call addresses of its choice.
+        Raises `CallFailed` unless a punch is due. This limits how often a peer can make this node
+        dial addresses of its choice.
         """
         session = self._sessions.get(peer)
-        relayed = session and not session.direct and session.connection.dialled
-        if not session or not relayed or peer in self._answering:
+        dialed_via_relay = session is not None and not session.direct and session.connection.dialled
+        if not session or not dialed_via_relay or peer in self._answering:
             raise CallFailed("not-due", "no hole punching is due on this connection")
         self._answering.add(peer)
         try:
             hosts = await self._own_hosts(session.connection)
-            holder = await _reserve_port()
-            self._start_soon(self._answer, session, holder, theirs)
+            port_holder = await _reserve_port()
+            self._start_soon(self._answer, session, port_holder, peer_punch)
         except BaseException:
             self._answering.discard(peer)
             raise
-        return Punch(hosts, holder.getsockname()[1])
+        return Punch(hosts, port_holder.getsockname()[1])
 
     async def _answer(
-        self, session: Session, holder: trio.socket.SocketType, theirs: Punch
+        self, session: Session, port_holder: trio.socket.SocketType, peer_punch: Punch
     ) -> None:
         try:
-            with holder:
-                await trio.sleep(theirs.response_delay)
-                await self._round(session, holder.getsockname()[1], theirs, accept=False)
+            with port_holder:
+                await trio.sleep(peer_punch.response_delay)
+                await self._round(session, port_holder.getsockname()[1], peer_punch, accept=False)
         finally:
             self._answering.discard(session.peer)
 
     async def _own_hosts(self, connection: Connection) -> tuple[str, ...]:
         """Ask the relay and other connected peers for the address at which they see this node."""
-        found: dict[str, None] = {}
+        observed_hosts: dict[str, None] = {}
 
         async def ask(other: Connection) -> None:
             try:
@@ -153,26 +154,27 @@ class HolePuncher:
                 log.debug("%s does not say where this node is: %s", other.peer, error)
             else:
                 if may_dial(host, loopback=False):
-                    found[host] = None
+                    observed_hosts[host] = None
 
         peers = sorted(self._sessions.peers(), key=lambda peer: (peer != connection.relay, peer))
         sessions = [self._sessions.get(peer) for peer in peers]
+        direct_sessions = [session for session in sessions if session and session.direct]
         async with trio.open_nursery() as nursery:
-            for session in [each for each in sessions if each and each.direct][:HOSTS]:
+            for session in direct_sessions[:HOSTS]:
                 nursery.start_soon(ask, session.connection)
-        return tuple(found)
+        return tuple(observed_hosts)
 
     async def observed(self, peer: str, _: None) -> str:
-        """Serve `OBSERVED`."""
+        """Serve `OBSERVED`: return the IP address at which this node sees the peer."""
         session = self._sessions.get(peer)
         return session.connection.host.partition("%")[0] if session and session.alive else ""
 
-    async def _round(self, session: Session, port: int, theirs: Punch, *, accept: bool) -> None:
-        """Call the other end from `port` until there is a direct connection."""
+    async def _round(self, session: Session, port: int, peer_punch: Punch, *, accept: bool) -> None:
+        """Dial the other end from `port` until there is a direct connection."""
 
         async def call(host: str) -> None:
-            stream = TcpStream(await _call(port, host, theirs.port))
-            route = Route(f"{host}:{theirs.port}", host, punched=True)
+            stream = TcpStream(await _connect_from(port, host, peer_punch.port))
+            route = Route(f"{host}:{peer_punch.port}", host, punched=True)
             if accept:
                 self._start_soon(self._host.accept, stream, route, session.peer)
                 return
@@ -183,41 +185,41 @@ class HolePuncher:
 
         with trio.move_on_after(ROUND_TIMEOUT):
             async with trio.open_nursery() as nursery:
-                for host in theirs.hosts:
+                for host in peer_punch.hosts:
                     if may_dial(host, loopback=False):
                         nursery.start_soon(call, host)
                 await session.wait_direct()
                 nursery.cancel_scope.cancel()
 
 
-def _socket(family: int) -> trio.socket.SocketType:
-    made = trio.socket.socket(family, socket.SOCK_STREAM)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+def _new_reusable_socket(family: int) -> trio.socket.SocketType:
+    sock = trio.socket.socket(family, socket.SOCK_STREAM)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if hasattr(socket, "SO_REUSEPORT"):
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    limit_segments([made], SMALLEST)
-    return made
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    limit_segments([sock], SMALLEST)
+    return sock
 
 
 async def _reserve_port() -> trio.socket.SocketType:
     """Reserve a port until the socket is closed. Raises OSError if there is none."""
-    holder = _socket(socket.AF_INET)
-    await holder.bind(("", 0))
-    return holder
+    port_holder = _new_reusable_socket(socket.AF_INET)
+    await port_holder.bind(("", 0))
+    return port_holder
 
 
-async def _call(port: int, host: str, there: int) -> trio.SocketStream:
+async def _connect_from(port: int, host: str, remote_port: int) -> trio.SocketStream:
     """Connect from `port`, again and again, because one end is always a little early."""
     while True:
         try:
-            made = _socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+            sock = _new_reusable_socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
             try:
-                await made.bind(("", port))
-                await made.connect((host, there))
-                return trio.SocketStream(made)
+                await sock.bind(("", port))
+                await sock.connect((host, remote_port))
+                return trio.SocketStream(sock)
             except BaseException:
-                made.close()
+                sock.close()
                 raise
         except OSError as error:
-            log.debug("calling %s:%d from port %d: %s", host, there, port, error)
+            log.debug("calling %s:%d from port %d: %s", host, remote_port, port, error)
             await trio.sleep(AGAIN_AFTER)

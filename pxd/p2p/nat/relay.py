@@ -47,21 +47,21 @@ _REFUSALS: dict[Outcome, str] = {
     "unknown": "is not connected with it",
 }
 
-_peers = msgspec.msgpack.Decoder(Annotated[str, msgspec.Meta(min_length=1, max_length=128)])
-_outcomes: msgspec.msgpack.Decoder[Outcome] = msgspec.msgpack.Decoder(Outcome)
+_peer_decoder = msgspec.msgpack.Decoder(Annotated[str, msgspec.Meta(min_length=1, max_length=128)])
+_outcome_decoder: msgspec.msgpack.Decoder[Outcome] = msgspec.msgpack.Decoder(Outcome)
 
 
 async def _ask(stream: YamuxStream, peer: str) -> Outcome:
     """Ask the other end to connect `stream` with `peer`, and return the outcome."""
     stream.window = WINDOW
     await stream.write(pack(peer))
-    return await read_message(stream, _outcomes, MESSAGE_LIMIT)
+    return await read_message(stream, _outcome_decoder, MESSAGE_LIMIT)
 
 
 async def _read_peer(stream: YamuxStream) -> str:
     stream.window = WINDOW
     with trio.fail_after(HANDSHAKE_TIMEOUT):
-        return await read_message(stream, _peers, MESSAGE_LIMIT)
+        return await read_message(stream, _peer_decoder, MESSAGE_LIMIT)
 
 
 class RelayClient:
@@ -77,12 +77,12 @@ class RelayClient:
         self._sessions = sessions
 
     def towards(self, peer: str) -> list[Connection]:
-        """Connections with relays that may lead to `peer`.
+        """Return the connections with relays that may lead to `peer`.
 
         Both ends get the same order and so meet at one relay. Orders differ between pairs.
         """
         sessions = [self._sessions.get(relay) for relay in self.chosen | self.named]
-        direct = [each.connection for each in sessions if each and each.direct]
+        direct = [session.connection for session in sessions if session and session.direct]
 
         def rank(relay: Connection) -> bytes:
             ends = "".join(sorted((self._sessions.own_id, peer)))
@@ -111,7 +111,7 @@ class RelayClient:
                 stream.reset()
         if outcome != "connected":
             raise DialFailed("unreachable", _REFUSALS[outcome])
-        return await self._host.dial_over(stream, peer, _through(relay))
+        return await self._host.dial_over(stream, peer, _route_through(relay))
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:
         """Serve `STOP`: accept a peer through a relay. Returns when the connection has ended."""
@@ -120,10 +120,10 @@ class RelayClient:
             await stream.write(pack("denied"))
         else:
             await stream.write(pack("connected"))
-            await self._host.accept(stream, _through(connection), peer)
+            await self._host.accept(stream, _route_through(connection), peer)
 
 
-def _through(relay: Connection) -> Route:
+def _route_through(relay: Connection) -> Route:
     return Route(f"the relay {relay.peer}", relay=relay.peer)
 
 
@@ -156,30 +156,35 @@ class RelayServer:
         self._sessions = sessions
         self._admission = admission
         self._ends: Counter[str] = Counter()
+        """The number of circuits by member. A circuit counts once for each of its ends."""
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:
         """Connect the stream with the peer that it names, until either end is done."""
-        caller, peer = connection.peer, await _read_peer(stream)
+        caller = connection.peer
+        peer = await _read_peer(stream)
         target = self._sessions.get(peer)
         outcome: Outcome = "full"
         if connection.relay or peer == caller or {peer, caller} & self._admission.banned:
             outcome = "denied"
         elif target is None or not target.direct:
             outcome = "unknown"
-        elif self._ends.total() < 2 * CIRCUITS and all(
-            self._ends[end] < CIRCUITS_PER_MEMBER for end in (caller, peer)
-        ):
+        elif self._has_capacity(caller, peer):
             self._ends.update((caller, peer))
             try:
                 outcome = await self._connect(stream, target.connection, caller)
             finally:
                 self._ends.subtract((caller, peer))
-                self._ends += Counter()
+                self._ends += Counter()  # Drops the zero counts.
         if outcome != "connected":
             await stream.write(pack(outcome))
 
+    def _has_capacity(self, caller: str, peer: str) -> bool:
+        if self._ends.total() >= 2 * CIRCUITS:
+            return False
+        return all(self._ends[end] < CIRCUITS_PER_MEMBER for end in (caller, peer))
+
     async def _connect(self, stream: YamuxStream, target: Connection, caller: str) -> Outcome:
-        """Pass on until either end is done, or return why that is not possible."""
+        """Relay traffic until either end is done, or return why that is not possible."""
         onward = None
         outcome: Outcome = "silent"
         try:
@@ -196,22 +201,22 @@ class RelayServer:
                 onward.reset()
 
 
-async def pass_on(one: YamuxStream, other: YamuxStream) -> None:
+async def pass_on(first: YamuxStream, second: YamuxStream) -> None:
     """Copy both ways until one end is done, or nothing has moved for `IDLE_TIMEOUT` seconds."""
     with trio.CancelScope() as idle:
 
-        def moved() -> None:
+        def reset_idle_timer() -> None:
             idle.deadline = trio.current_time() + IDLE_TIMEOUT
 
         async def copy(source: YamuxStream, sink: YamuxStream) -> None:
             with contextlib.suppress(StreamClosed):
                 while data := await source.read_some(CHUNK):
-                    moved()
+                    reset_idle_timer()
                     await sink.write(data)
-                    moved()
+                    reset_idle_timer()
             idle.cancel()
 
-        moved()
+        reset_idle_timer()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(copy, one, other)
-            nursery.start_soon(copy, other, one)
+            nursery.start_soon(copy, first, second)
+            nursery.start_soon(copy, second, first)

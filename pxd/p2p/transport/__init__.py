@@ -1,0 +1,1 @@
+"""The protocol layers of a libp2p connection: TCP, multistream-select, Noise and Yamux."""

@@ -18,7 +18,7 @@ async def select(protocol: str, stream: Any) -> None:
 
 def protocol_request(protocol: str) -> bytes:
     """Encode a request for `protocol`. Sending more data with it saves a round trip."""
-    return _line(_MULTISTREAM) + _line(protocol)
+    return _encode_line(_MULTISTREAM) + _encode_line(protocol)
 
 
 async def expect(protocol: str, stream: Any) -> None:
@@ -31,14 +31,14 @@ async def accept_protocol(protocols: Collection[str], stream: Any) -> str:
     """Agree on one of `protocols` as the other side. Raises `StreamClosed`."""
     if await _read_line(stream) != _MULTISTREAM:
         raise StreamClosed("it does not speak multistream")
-    await stream.write(_line(_MULTISTREAM))
+    await stream.write(_encode_line(_MULTISTREAM))
     while (wanted := await _read_line(stream)) not in protocols:
-        await stream.write(_line("na"))
-    await stream.write(_line(wanted))
+        await stream.write(_encode_line("na"))
+    await stream.write(_encode_line(wanted))
     return wanted
 
 
-def _line(text: str) -> bytes:
+def _encode_line(text: str) -> bytes:
     return bytes([len(text) + 1]) + text.encode() + b"\n"
 
 

@@ -58,14 +58,15 @@ class TcpStream:
         view = memoryview(data)
         try:
             while len(view):
-                view = view[await tcp.send_some(self._stream.socket, view, tcp.SMALLEST) :]
+                num_sent = await tcp.send_some(self._stream.socket, view, tcp.SMALLEST)
+                view = view[num_sent:]
         except (OSError, trio.ClosedResourceError) as error:
             raise StreamClosed(str(error)) from error
         # Let other tasks run, however much is sent.
         await trio.lowlevel.checkpoint()
 
     def reset(self) -> None:
-        """End it at once. Blocked operations raise."""
+        """Close the socket at once. Blocked operations raise."""
         self._stream.socket.close()
 
 
@@ -109,9 +110,10 @@ class Libp2pIdentity:
         self._noise = NoiseTransport(keys, noise_privkey=X25519PrivateKey.new())
 
     async def secure_outbound(self, stream: Transport, peer: str) -> NoiseConnection:
-        """Raises any exception if the other end is not `peer` or does not speak libp2p.
+        """Run the Noise handshake as the dialer, and negotiate Yamux.
 
-        The caller sets the deadline and closes the stream if this fails.
+        May raise any exception if the other end is not `peer` or does not speak libp2p. The caller
+        sets the deadline and closes the stream if this fails.
         """
         await select(NOISE, stream)
         session = await self._noise.secure_outbound(stream, ID.from_base58(peer))
@@ -131,11 +133,12 @@ def peer_id_of(seed: bytes) -> str:
 
 
 def handshake_hash(session: Any) -> bytes:
-    """The 32-byte hash that Noise calls h, which covers both ends' new keys and all messages.
+    """Return the 32-byte hash that Noise calls h, which covers both ends' new keys and all
+    messages.
 
     Raises rather than return anything else, so that no proof is ever bound to nothing.
     """
-    found = session.conn.noise_state.get_handshake_hash()
-    if not isinstance(found, bytes) or len(found) != HANDSHAKE_HASH_BYTES:
+    digest = session.conn.noise_state.get_handshake_hash()
+    if not isinstance(digest, bytes) or len(digest) != HANDSHAKE_HASH_BYTES:
         raise TypeError("libp2p's Noise session has no handshake hash")
-    return found
+    return digest

@@ -30,52 +30,54 @@ SHORT = 16 * 1024
 MANY = 50
 """One lost packet in this many counts as heavy loss."""
 
-_REPEATED, _SEGMENTS_OUT = slice(100, 104), slice(136, 140)
-"""tcpi_total_retrans and tcpi_segs_out in Linux' tcp_info, whose fields never move."""
+# Byte ranges in Linux' tcp_info, whose fields never move.
+_RETRANSMITS = slice(100, 104)  # tcpi_total_retrans
+_SEGMENTS_OUT = slice(136, 140)  # tcpi_segs_out
 
 
 def limit_segments(sockets: Iterable[trio.socket.SocketType], size: int) -> None:
     """Limit TCP segments in both directions. Accepted connections inherit the limit."""
-    for each in sockets:
+    for sock in sockets:
         try:
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
         except OSError:
             # macOS does not accept this, and finds out by itself.
             return
 
 
-async def send_some(each: trio.socket.SocketType, data: memoryview, size: int) -> int:
+async def send_some(sock: trio.socket.SocketType, data: memoryview, size: int) -> int:
     """Pass `data`, or the first part of it, to the system; return how many bytes that was.
 
     With heavy packet loss, a short message is passed on one packet at a time. Some paths treat data
     that the system or the network card splits later as one large packet.
     """
-    if len(data) <= SHORT and _loses_many(each):
-        return await each.send(data[:size], socket.MSG_EOR)
+    if len(data) <= SHORT and _has_heavy_loss(sock):
+        return await sock.send(data[:size], socket.MSG_EOR)
     while True:
         try:
-            # Skip the trip through the scheduler that `each.send` always makes.
-            return os.write(each.fileno(), data)
+            # Skip the trip through the scheduler that `sock.send` always makes.
+            return os.write(sock.fileno(), data)
         except BlockingIOError:
-            await trio.lowlevel.wait_writable(each)
+            await trio.lowlevel.wait_writable(sock)
 
 
-def _loses_many(each: trio.socket.SocketType) -> bool:
-    """Whether TCP repeats so much that it is slow anyway; unknown outside Linux."""
+def _has_heavy_loss(sock: trio.socket.SocketType) -> bool:
+    """Return whether TCP retransmits so much that it is slow anyway; False outside Linux."""
     info = b""
     if sys.platform == "linux":
-        info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_OUT.stop)
-    repeated = int.from_bytes(info[_REPEATED], sys.byteorder)
-    return repeated * MANY > int.from_bytes(info[_SEGMENTS_OUT], sys.byteorder)
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_OUT.stop)
+    num_retransmits = int.from_bytes(info[_RETRANSMITS], sys.byteorder)
+    num_segments = int.from_bytes(info[_SEGMENTS_OUT], sys.byteorder)
+    return num_retransmits * MANY > num_segments
 
 
 def cause_of(error: BaseException) -> BaseException:
     """Find the original error: trio wraps the errors of a host's several addresses."""
     while True:
-        deeper = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
-        if deeper is None:
+        cause = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
+        if cause is None:
             return error
-        error = deeper
+        error = cause
 
 
 def endpoint(wanted: str | None, default: str) -> tuple[str, int]:
@@ -138,9 +140,13 @@ def keep_alive(
     connection: socket.socket | trio.SocketStream, *, idle_s: int, interval_s: int, probes: int
 ) -> None:
     """Have the kernel probe an idle connection, and end it after so many unanswered `probes`."""
-    # The first option is Linux's name for the idle time, the second that of macOS.
-    options = {"TCP_KEEPIDLE": idle_s, "TCP_KEEPALIVE": idle_s}
-    for name, value in (options | {"TCP_KEEPINTVL": interval_s, "TCP_KEEPCNT": probes}).items():
+    options = {
+        "TCP_KEEPIDLE": idle_s,  # Linux
+        "TCP_KEEPALIVE": idle_s,  # macOS
+        "TCP_KEEPINTVL": interval_s,
+        "TCP_KEEPCNT": probes,
+    }
+    for name, value in options.items():
         if hasattr(socket, name):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

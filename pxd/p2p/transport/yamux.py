@@ -3,6 +3,10 @@
 It follows https://github.com/hashicorp/yamux/blob/master/spec.md, so any libp2p node can speak it
 as ``/yamux/1.0.0``. libp2p 0.8.1 has one too, but that lets a peer exceed its window, dies with a
 cancelled write, deadlocks under bulk in both directions and does not notice a silent peer.
+
+One task writes to the connection: control frames first, then the streams' data, round-robin. One
+task reads, and never waits for a stream, because the receive window bounds what a stream buffers.
+So a slow or cancelled stream cannot block or corrupt the others.
 """
 
 import itertools
@@ -16,19 +20,27 @@ import trio
 
 log = logging.getLogger("pxd.p2p")
 
+# Frame types
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
-SYN, ACK, FIN, RST = 1, 2, 4, 8
+# Flags
+SYN = 1
+ACK = 2
+FIN = 4
+RST = 8
 _HEADER = struct.Struct(">BBHII")
+"""Version, frame type, flags, stream id, and a value: the length, credit or ping id."""
 
 INITIAL_WINDOW = 256 * 1024
 WINDOW = 1 << 20
 QUANTUM = 32 * 1024
+"""The bytes that a stream may send before the next stream gets its turn."""
 COALESCE = 4 * 1024
 """Pieces smaller than this are merged: one object for each would be much larger than its data."""
 
 CONTROL_LIMIT = 4096
+"""The maximum number of queued control frames."""
 
-_FIRST_QUESTION = 1 << 31
+_FIRST_AWAITED_PING = 1 << 31
 """Pings from this number on have a task waiting for the ack."""
 
 PING_INTERVAL = 2.0
@@ -68,7 +80,7 @@ class YamuxStream:
         self.window = WINDOW
         self._muxer = muxer
         self._received: deque[bytes | bytearray] = deque()
-        self._buffered = 0
+        self._buffered_bytes = 0
         self._receive_window = INITIAL_WINDOW
         self._received_bytes = 0
         self._receive_ended = False
@@ -76,16 +88,16 @@ class YamuxStream:
         self._send_window = INITIAL_WINDOW
         self._send_ended = False
         self._outgoing: deque[memoryview] = deque()
-        self._begun = False
+        self._write_started = False
         self._sent = trio.Event()
         self._reset = False
-        self._cut = False
+        self._write_aborted = False
         self.scope = trio.CancelScope()
         """Runs the task that serves the stream, until the stream is reset."""
 
     async def read_some(self, limit: int) -> bytes:
         """Return at most `limit` bytes; b"" at the end. Raises `StreamClosed` after a reset."""
-        while not self._buffered:
+        while not self._buffered_bytes:
             if self._reset:
                 raise StreamClosed("the stream was reset")
             if self._receive_ended:
@@ -96,12 +108,12 @@ class YamuxStream:
         if len(chunk) > limit:
             self._received.appendleft(chunk[limit:])
             chunk = chunk[:limit]
-        self._buffered -= len(chunk)
+        self._buffered_bytes -= len(chunk)
         self._return_credit()
         return bytes(chunk)
 
     async def read(self, count: int) -> bytearray:
-        """Raises `StreamClosed` if the stream ends before `count` bytes."""
+        """Return exactly `count` bytes. Raises `StreamClosed` if the stream ends before that."""
         data = bytearray()
         while len(data) < count:
             chunk = await self.read_some(count - len(data))
@@ -118,16 +130,18 @@ class YamuxStream:
         views = deque(memoryview(part).cast("B") for part in parts if len(part))
         if not views:
             return
-        self._outgoing, self._begun, self._sent = views, False, trio.Event()
+        self._outgoing = views
+        self._write_started = False
+        self._sent = trio.Event()
         self._muxer.wake(self)
         try:
             await self._sent.wait()
         except trio.Cancelled:
-            if not self._begun:
+            if not self._write_started:
                 self._outgoing.clear()
             raise
         # A peer may reset the stream as soon as it has everything, before this task runs again.
-        if self._cut or self._muxer.closed.is_set():
+        if self._write_aborted or self._muxer.closed.is_set():
             raise StreamClosed("the stream was reset")
 
     async def flush(self) -> None:
@@ -158,7 +172,7 @@ class YamuxStream:
         size = min(len(part), self._send_window, QUANTUM)
         if size < len(part):
             self._outgoing.appendleft(part[size:])
-        self._begun = True
+        self._write_started = True
         self._send_window -= size
         return part[:size]
 
@@ -167,10 +181,12 @@ class YamuxStream:
         return bool(self._outgoing) and self._send_window > 0
 
     def written(self) -> None:
+        """Wake the writer if all of its data has been sent."""
         if not self._outgoing:
             self._sent.set()
 
     def grant(self, credit: int) -> None:
+        """Widen the send window by the `credit` bytes that the peer has granted."""
         self._send_window += credit
         if self._send_window > 1 << 32:
             raise ProtocolViolation("a send window beyond 4 GiB")
@@ -184,6 +200,7 @@ class YamuxStream:
         self._received_bytes += size
 
     def deliver(self, data: bytes) -> None:
+        """Buffer received data, and wake the reader."""
         if len(data) >= COALESCE:
             self._received.append(data)
         elif self._received and len(self._received[-1]) < COALESCE:
@@ -191,7 +208,7 @@ class YamuxStream:
             self._received[-1] += data
         else:
             self._received.append(bytearray(data))
-        self._buffered += len(data)
+        self._buffered_bytes += len(data)
         self._arrived.set()
 
     def end_receiving(self) -> None:
@@ -200,17 +217,19 @@ class YamuxStream:
         self._forget_if_done()
 
     def abandon(self) -> None:
+        """End the stream locally and wake its tasks, without notifying the peer."""
         self._reset = True
         self.scope.cancel()
-        self._cut = bool(self._outgoing)
+        self._write_aborted = bool(self._outgoing)
         self._outgoing.clear()
         self._arrived.set()
         self._sent.set()
         self._muxer.forget(self)
 
     def _return_credit(self) -> None:
+        """Send a window update once at least half of the window can be granted again."""
         window = min(self.window, self._muxer.window)
-        credit = window - self._receive_window - self._buffered
+        credit = window - self._receive_window - self._buffered_bytes
         # Widen the window only for streams that use it; `window` can still be lowered before.
         if self._received_bytes < INITIAL_WINDOW // 2:
             return
@@ -242,18 +261,19 @@ class Yamux:
         self._next_id = 1 if initiator else 2
         self._peer_parity = 0 if initiator else 1
         self._streams: dict[int, YamuxStream] = {}
-        self._inbound = 0
-        self._served = 0
+        self._num_inbound = 0
+        self._num_serving_tasks = 0
         self._control: deque[bytes] = deque()
         self._ready: deque[YamuxStream] = deque()
-        self._work = trio.Event()
+        self._has_output = trio.Event()
         self._flushed = trio.Event()
-        self._heard = False
+        self._received_since_ping = False
         self._activity = trio.Event()
-        self._questions = itertools.count(_FIRST_QUESTION)
-        self._answers: dict[int, trio.Event] = {}
+        self._ping_ids = itertools.count(_FIRST_AWAITED_PING)
+        self._ping_acks: dict[int, trio.Event] = {}
         self._buffer = bytearray()
-        self._frame: tuple[YamuxStream | None, int, int] | None = None
+        self._partial_frame: tuple[YamuxStream | None, int, int] | None = None
+        """The data frame being received: its stream (None if closed), flags, and missing bytes."""
         self._on_stream: Callable[[YamuxStream], None] = YamuxStream.reset
 
     async def run(self, on_stream: Callable[[YamuxStream], Awaitable[None]]) -> None:
@@ -269,10 +289,10 @@ class Yamux:
                 with stream.scope:
                     await on_stream(stream)
             finally:
-                self._served -= 1
+                self._num_serving_tasks -= 1
 
         def start(stream: YamuxStream) -> None:
-            self._served += 1
+            self._num_serving_tasks += 1
             nursery.start_soon(serve, stream)
 
         async with trio.open_nursery() as nursery:
@@ -292,7 +312,7 @@ class Yamux:
         return tuple(self._streams.values())
 
     def open_stream(self) -> YamuxStream:
-        """Raises `StreamClosed` if the connection has ended."""
+        """Open an outbound stream. Raises `StreamClosed` if the connection has ended."""
         if self.closed.is_set():
             raise StreamClosed(self.reason)
         stream = YamuxStream(self, self._next_id)
@@ -340,36 +360,40 @@ class Yamux:
 
     async def answers(self, within: float) -> bool:
         """Send a ping, and return whether the peer answers it within `within` seconds."""
-        number = next(self._questions)
-        answer = self._answers[number] = trio.Event()
-        self.control(PING, SYN, 0, number)
+        ping_id = next(self._ping_ids)
+        answer = trio.Event()
+        self._ping_acks[ping_id] = answer
+        self.control(PING, SYN, 0, ping_id)
         with trio.move_on_after(within):
             await answer.wait()
-        del self._answers[number]
+        del self._ping_acks[ping_id]
         return answer.is_set() and not self.closed.is_set()
 
     def wake(self, stream: YamuxStream) -> None:
+        """Queue `stream` for the write loop if it can send."""
         if stream.can_send and stream not in self._ready:
             self._ready.append(stream)
-            self._work.set()
+            self._has_output.set()
 
     def control(self, kind: int, flags: int, stream_id: int, value: int = 0) -> None:
+        """Queue a frame without a body. Aborts the connection if too many are waiting."""
         if len(self._control) >= CONTROL_LIMIT:
             self.abort("the peer makes more work than it reads answers")
             return
         self._control.append(_HEADER.pack(0, kind, flags, stream_id, value))
-        self._work.set()
+        self._has_output.set()
 
     def forget(self, stream: YamuxStream) -> None:
-        if self._streams.pop(stream.id, None) and stream.id % 2 == self._peer_parity:
-            self._inbound -= 1
+        removed = self._streams.pop(stream.id, None)
+        if removed and stream.id % 2 == self._peer_parity:
+            self._num_inbound -= 1
 
     async def _write_loop(self) -> None:
         try:
             while True:
                 while not self._control and not self._ready:
-                    self._work = trio.Event()
-                    await self._work.wait()
+                    self._has_output = trio.Event()
+                    await self._has_output.wait()
                 data, streams = self._next_batch()
                 # Nothing is left of streams that were reset, and libp2p takes b"" for the end.
                 if data:
@@ -383,6 +407,7 @@ class Yamux:
             self.abort("the connection broke")
 
     def _next_batch(self) -> tuple[bytes, list[YamuxStream]]:
+        """Return the next frames to write, and the streams whose data they carry."""
         parts: list[bytes | memoryview] = list(self._control)
         self._control.clear()
         streams: list[YamuxStream] = []
@@ -403,13 +428,13 @@ class Yamux:
         # Count intervals, not seconds: if this process was paused, it could read nothing, and must
         # not take that for silence of the peer.
         missed = 0
-        number = 0
+        ping_id = 0
         while missed < MISSED_PINGS:
-            self._heard = False
-            number = (number + 1) % _FIRST_QUESTION
-            self.control(PING, SYN, 0, number)
+            self._received_since_ping = False
+            ping_id = (ping_id + 1) % _FIRST_AWAITED_PING
+            self.control(PING, SYN, 0, ping_id)
             await trio.sleep(PING_INTERVAL)
-            missed = 0 if self._heard else missed + 1
+            missed = 0 if self._received_since_ping else missed + 1
         self.abort(f"the peer has been silent for {PING_INTERVAL * MISSED_PINGS:g} s")
 
     async def _read_loop(self) -> None:
@@ -421,7 +446,7 @@ class Yamux:
                     if self.receive_limit < 0:
                         raise ProtocolViolation("more than it may send yet")
                 self._buffer += data
-                self._heard = True
+                self._received_since_ping = True
                 self._activity.set()
                 self._parse()
         except ProtocolViolation as error:
@@ -435,16 +460,16 @@ class Yamux:
         buffer = self._buffer
         offset = 0
         while True:
-            if self._frame:
-                stream, flags, left = self._frame
-                piece = bytes(buffer[offset : offset + left])
+            if self._partial_frame:
+                stream, flags, num_missing = self._partial_frame
+                piece = bytes(buffer[offset : offset + num_missing])
                 offset += len(piece)
                 if piece and stream and stream.id in self._streams:
                     stream.deliver(piece)
-                if len(piece) < left:
-                    self._frame = stream, flags, left - len(piece)
+                if len(piece) < num_missing:
+                    self._partial_frame = stream, flags, num_missing - len(piece)
                     break
-                self._frame = None
+                self._partial_frame = None
                 if stream:
                     self._apply_end(stream, flags)
             elif len(buffer) - offset >= _HEADER.size:
@@ -460,8 +485,8 @@ class Yamux:
         if kind == PING:
             if flags & SYN:
                 self.control(PING, ACK, 0, value)
-            elif value in self._answers:
-                self._answers[value].set()
+            elif value in self._ping_acks:
+                self._ping_acks[value].set()
         elif kind == GO_AWAY:
             self.orderly = True
             self.abort("the peer closed the connection")
@@ -472,7 +497,7 @@ class Yamux:
                     stream.announce(value)
                 elif value > WINDOW:
                     raise ProtocolViolation(f"{value} bytes for a stream that is closed")
-                self._frame = stream, flags, value
+                self._partial_frame = stream, flags, value
             elif stream:
                 stream.grant(value)
                 self._apply_end(stream, flags)
@@ -480,10 +505,10 @@ class Yamux:
     def _accept(self, stream_id: int) -> YamuxStream | None:
         if stream_id % 2 != self._peer_parity or stream_id == 0 or stream_id in self._streams:
             raise ProtocolViolation(f"the peer opened stream {stream_id}")
-        if max(self._inbound, self._served) >= self.inbound_limit:
+        if max(self._num_inbound, self._num_serving_tasks) >= self.inbound_limit:
             self.control(WINDOW_UPDATE, RST, stream_id)
             return None
-        self._inbound += 1
+        self._num_inbound += 1
         stream = self._streams[stream_id] = YamuxStream(self, stream_id)
         self.control(WINDOW_UPDATE, ACK, stream_id)
         self._on_stream(stream)

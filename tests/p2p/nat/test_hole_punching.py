@@ -59,11 +59,11 @@ async def test_a_socket_that_cannot_be_made_is_tried_again(monkeypatch: pytest.M
         tries.append(family)
         raise OSError("address family not supported")
 
-    monkeypatch.setattr(hole_punching, "_socket", fail)
+    monkeypatch.setattr(hole_punching, "_new_reusable_socket", fail)
     monkeypatch.setattr(hole_punching, "AGAIN_AFTER", 0)
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(hole_punching._call, 1, "2001:db8::1", 1)
+            nursery.start_soon(hole_punching._connect_from, 1, "2001:db8::1", 1)
             await eventually(lambda: len(tries) > 1)
             scope.cancel()
     assert set(tries) == {socket.AF_INET6}

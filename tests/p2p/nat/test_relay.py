@@ -115,7 +115,7 @@ async def hop(member: Connection, request: bytes) -> AsyncIterator[tuple[str, Ya
     try:
         await stream.write(request)
         with trio.fail_after(5):
-            yield await read_message(stream, relay._outcomes), stream
+            yield await read_message(stream, relay._outcome_decoder), stream
     finally:
         stream.reset()
 
@@ -264,7 +264,7 @@ async def test_an_end_that_does_not_read_holds_the_other_back(
 
     async def never_read(_connection: Connection, stream: YamuxStream) -> None:
         stream.window = relay.WINDOW
-        await read_message(stream, relay._peers)
+        await read_message(stream, relay._peer_decoder)
         await stream.write(pack("connected"))
         await served.wait()
 
@@ -303,7 +303,7 @@ async def test_an_idle_circuit_is_closed(star: Star, monkeypatch: pytest.MonkeyP
 
 
 async def _accept_and_say_nothing(_connection: Connection, stream: YamuxStream) -> None:
-    await read_message(stream, relay._peers)
+    await read_message(stream, relay._peer_decoder)
     await stream.write(pack("connected"))
     await stream.read(1)
 
