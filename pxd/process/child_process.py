@@ -32,7 +32,7 @@ STDERR_LINE_CHARACTERS = 1000
 _SECRETS = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "PXD_API_KEY", "PXD_JOIN")
 _STACK_DUMP = re.compile("Fatal Python error: (Aborted|Segmentation|Bus error|Illegal|Floating)")
 """The first line of what `faulthandler` prints."""
-_HINTS: dict[int, str] = {
+_SIGNAL_HINTS: dict[int, str] = {
     signal.SIGKILL: " (out of memory?)",
     signal.SIGXCPU: " (it used too much processor time)",
 }
@@ -42,10 +42,11 @@ class ChildProcess:
     """Runs a child process. Its owner must run `read_output`, and await `reap` at the end."""
 
     def __init__(self, process: trio.Process, connection: socket.socket, label: str) -> None:
-        self.pid, self.socket = process.pid, connection
+        self.pid = process.pid
+        self.socket = connection
         self._process = process
         self.stream = trio.SocketStream(trio.socket.from_stdlib_socket(connection))
-        self._ahead = bytearray()
+        self._read_buffer = bytearray()
         self._reaped = False
         self._output = _LineTail(f"{label} {process.pid}")
 
@@ -82,32 +83,35 @@ class ChildProcess:
     async def send_with_sockets(self, data: bytes, sockets: Sequence[socket.socket]) -> None:
         """Send `data` and copies of `sockets`, for `FrameSocket.take_sockets`. Raises `OSError` and
         `trio.BrokenResourceError`."""
-        descriptors = array.array("i", (each.fileno() for each in sockets))
+        descriptors = array.array("i", (sock.fileno() for sock in sockets))
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors.tobytes())]
         sent = await self.stream.socket.sendmsg([data], rights)
         await self.stream.send_all(data[sent:])
 
     async def read_exactly(self, size: int) -> bytearray:
         """Read `size` bytes, and more in advance to save system calls. Raises `EOFError`."""
-        while len(self._ahead) < min(size, READ_AHEAD):
+        while len(self._read_buffer) < min(size, READ_AHEAD):
             await trio.lowlevel.wait_readable(self.socket)
             with suppress(BlockingIOError):
-                more = self.socket.recv(READ_AHEAD)
-                if not more:
+                chunk = self.socket.recv(READ_AHEAD)
+                if not chunk:
                     raise EOFError
-                self._ahead += more
-        data, self._ahead = self._ahead[:size], self._ahead[size:]
+                self._read_buffer += chunk
+        data = self._read_buffer[:size]
+        self._read_buffer = self._read_buffer[size:]
         return data if len(data) == size else await self._read_large(data, size)
 
-    async def _read_large(self, begun: bytearray, size: int) -> bytearray:
+    async def _read_large(self, prefix: bytearray, size: int) -> bytearray:
+        """Extend `prefix` to `size` bytes, reading directly into the result."""
         data = bytearray(size)
-        data[: len(begun)] = begun
-        view, done = memoryview(data), len(begun)
-        while done < size:
-            count = await self.stream.socket.recv_into(view[done:])
+        data[: len(prefix)] = prefix
+        view = memoryview(data)
+        num_read = len(prefix)
+        while num_read < size:
+            count = await self.stream.socket.recv_into(view[num_read:])
             if count == 0:
                 raise EOFError
-            done += count
+            num_read += count
         return data
 
     @property
@@ -120,7 +124,7 @@ class ChildProcess:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether a signal or a debugger has suspended it."""
+        """Whether a signal or a debugger has suspended the process."""
         try:
             status = psutil.Process(self.pid).status()
         except psutil.Error:
@@ -129,7 +133,7 @@ class ChildProcess:
 
     @property
     def signal(self) -> int:
-        """The number of the signal that ended it; 0 if none did."""
+        """The number of the signal that ended the process; 0 if none did."""
         return max(0, -(self._process.returncode or 0))
 
     @property
@@ -177,16 +181,17 @@ class _LineTail:
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
-        self._rest = b""
+        self._partial_line = b""
         self._level = logging.INFO
         self._lines: deque[str] = deque(maxlen=STDERR_LINES)
         self._last_activity = ""
         self._is_dumping = False
 
     def add(self, data: bytes | bytearray) -> None:
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        if len(self._rest) > STDERR_LINE_CHARACTERS:
-            lines, self._rest = [*lines, self._rest], b""
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        if len(self._partial_line) > STDERR_LINE_CHARACTERS:
+            lines = [*lines, self._partial_line]
+            self._partial_line = b""
         for line in lines:
             text = line.decode(errors="replace").strip()[:STDERR_LINE_CHARACTERS]
             if text:
@@ -194,7 +199,10 @@ class _LineTail:
                 self._log(text)
 
     def _keep(self, text: str) -> None:
-        """Reports are cut short, so neither routine lines nor a stack dump may bury the reason."""
+        """Keep a line if it may explain a crash.
+
+        Reports are cut short, so neither routine lines nor a stack dump may bury the reason.
+        """
         if self._is_dumping or _STACK_DUMP.match(text):
             self._is_dumping = True
         elif text.startswith(("INFO ", "WARNING ")):
@@ -204,14 +212,18 @@ class _LineTail:
             self._lines.append(text)
 
     def _log(self, text: str) -> None:
-        """A worker's own lines begin with their level. Others, such as those of a traceback,
-        belong to the line before."""
+        """Log a line at the level that it begins with.
+
+        A line without a level, such as one of a traceback, gets the level of the line before.
+        """
         first, _, rest = text.partition(" ")
         if first in ("INFO", "WARNING", "ERROR"):
-            self._level, text = logging.getLevelNamesMapping()[first], rest
+            self._level = logging.getLevelNamesMapping()[first]
+            text = rest
         log.log(self._level, "%s: %s", self._prefix, text)
 
     def finish(self) -> list[str]:
+        """Return the lines that may explain the exit, or else the last routine line."""
         self.add(b"\n")
         if self._last_activity and not self._lines:
             return [self._last_activity]
@@ -224,16 +236,17 @@ def _exit_reason(code: int | None) -> str:
     if code >= 0:
         return f"it ended with exit code {code}"
     name = signal.Signals(-code).name
-    return f"it was killed by {name}{_HINTS.get(-code, '')}"
+    return f"it was killed by {name}{_SIGNAL_HINTS.get(-code, '')}"
 
 
 def worker_environment() -> dict[str, str]:
-    """The daemon's environment without its secrets, changed to find the same pxd package and never
-    use the network."""
-    search = [str(PACKAGE_ROOT), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    """Return the daemon's environment without its secrets, changed to find the same pxd package and
+    never use the network."""
+    inherited = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+    python_path = [str(PACKAGE_ROOT), *inherited]
     environment = {
         **{name: value for name, value in os.environ.items() if name not in _SECRETS},
-        "PYTHONPATH": os.pathsep.join(search),
+        "PYTHONPATH": os.pathsep.join(python_path),
         "HF_HUB_OFFLINE": "1",
         "HF_TOKEN_PATH": os.devnull,
         # tiktoken would keep vocabularies among the temporary files, by their paths alone.

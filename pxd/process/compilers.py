@@ -8,17 +8,22 @@ import psutil
 from pxd import hardware
 
 JOB_BYTES = 8 << 30
-"""What nvcc takes for the largest files of FlashInfer's experts."""
-_NAMES = frozenset({"cc1", "cc1plus", "cicc", "clang", "clang++", "cudafe++", "nvcc", "ptxas"})
-_JOBS = "MAX_JOBS"
-_USERS_JOBS = os.environ.get(_JOBS)
+"""The memory that nvcc needs for the largest of FlashInfer's MoE kernels."""
+_COMPILER_NAMES = frozenset(
+    {"cc1", "cc1plus", "cicc", "clang", "clang++", "cudafe++", "nvcc", "ptxas"}
+)
+_JOBS_VARIABLE = "MAX_JOBS"
+_USERS_JOBS = os.environ.get(_JOBS_VARIABLE)
 
 
 def limit_jobs(coming: int = 0) -> None:
-    """Let SGLang and FlashInfer run as many compilers as fit into free memory, less `coming` bytes,
-    unless the user has set a number. By default they run one on each core."""
-    fitting = (hardware.memory_available() - coming) // JOB_BYTES
-    os.environ[_JOBS] = _USERS_JOBS or str(max(1, min(fitting, os.cpu_count() or 1)))
+    """Limit SGLang and FlashInfer to as many parallel compilers as fit into free memory.
+
+    By default they run one per core. `coming` is the bytes that are about to be allocated for
+    something else. A `MAX_JOBS` that the user has set wins.
+    """
+    num_fitting = (hardware.memory_available() - coming) // JOB_BYTES
+    os.environ[_JOBS_VARIABLE] = _USERS_JOBS or str(max(1, min(num_fitting, os.cpu_count() or 1)))
 
 
 class CompilerWatch:
@@ -27,18 +32,20 @@ class CompilerWatch:
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self._descendants: list[psutil.Process] = []
-        self._seconds: dict[int, float] = {}
+        self._cpu_seconds: dict[int, float] = {}
 
     def have_worked(self) -> bool:
-        """Whether one has begun, or used the processor, since the last call."""
-        before, self._seconds = self._seconds, {}
+        """Return whether a compiler has started or used CPU time since the last call."""
+        before = self._cpu_seconds
+        self._cpu_seconds = {}
         with suppress(psutil.Error):  # Any of them may end at any time.
             self._descendants = psutil.Process(self._pid).children(recursive=True)
         for process in self._descendants:
             with suppress(psutil.Error):
-                if process.name() in _NAMES:
-                    self._seconds[process.pid] = sum(process.cpu_times()[:2])
-        return any(seconds != before.get(pid) for pid, seconds in self._seconds.items())
+                if process.name() in _COMPILER_NAMES:
+                    times = process.cpu_times()
+                    self._cpu_seconds[process.pid] = times.user + times.system
+        return any(seconds != before.get(pid) for pid, seconds in self._cpu_seconds.items())
 
     def kill(self) -> None:
         """End the descendants that `have_worked` last saw. They would outlive their parent."""

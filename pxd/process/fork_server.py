@@ -1,4 +1,4 @@
-"""Forks workers for work whose cost depends on a client's or a model's text.
+"""Forks disposable workers for tasks that untrusted text can make arbitrarily expensive.
 
 A fork server loads what the work needs once. Its workers share that memory and start within
 milliseconds, so one that exceeds its limits can simply be killed. The client sends the server one
@@ -35,15 +35,19 @@ def serve_forks(connection: socket.socket, work: Callable[[socket.socket], None]
     # A collection in a worker would copy every page that holds an object.
     gc.freeze()
     with suppress(ConnectionError):
-        while descriptors := socket.recv_fds(connection, 1, 1)[1]:
+        while True:
+            _, descriptors, _, _ = socket.recv_fds(connection, 1, 1)
+            if not descriptors:
+                break
             with socket.socket(fileno=descriptors[0]) as theirs:
-                if (pid := os.fork()) == 0:
+                pid = os.fork()
+                if pid == 0:
                     os.close(connection.detach())
-                    _run(work, theirs)
+                    _run_worker(work, theirs)
             connection.sendall(PID.pack(pid))
 
 
-def _run(work: Callable[[socket.socket], None], connection: socket.socket) -> None:
+def _run_worker(work: Callable[[socket.socket], None], connection: socket.socket) -> None:
     try:
         with suppress(EOFError, ConnectionError):
             work(connection)
@@ -62,8 +66,8 @@ class ForkServer:
     """Runs `python -m module FD` for as long as this object lives. All methods block."""
 
     def __init__(self, module: str) -> None:
-        """Raises `OSError`."""
-        # Not at the top: with trio, it would add 7 MiB to each server.
+        """Start the server process. Raises `OSError`."""
+        # Imported here, because it pulls in trio, which would add 7 MiB to each server.
         from pxd.process.child_process import worker_environment
 
         self.connection, theirs = socket.socketpair()
@@ -78,18 +82,18 @@ class ForkServer:
                 env=worker_environment(),
             )
         self._end = weakref.finalize(self, _end, self._process, self.connection)
-        self._forking = threading.Lock()
+        self._fork_lock = threading.Lock()
 
     @property
     def ended(self) -> bool:
         return self._process.poll() is not None
 
     def fork(self) -> socket.socket:
-        """The socket of a new worker, which ends when that is closed. Raises `OSError`."""
+        """Fork a worker and return its socket. Closing that ends the worker. Raises `OSError`."""
         ours, theirs = socket.socketpair()
         ours.settimeout(TIMEOUT_S)
         # macOS loses a socket that is closed before it has been received.
-        with theirs, self._forking:
+        with theirs, self._fork_lock:
             try:
                 socket.send_fds(self.connection, [b"f"], [theirs.fileno()])
                 if not self.connection.recv(PID.size):

@@ -8,7 +8,9 @@ from types import ModuleType
 
 def import_quickly(name: str) -> ModuleType:
     """Import a module with the garbage collector paused, which saves a tenth of the time.
-    Later collections leave out all that exists then."""
+
+    All objects that exist afterwards are frozen, so later collections skip them.
+    """
     if name in sys.modules:
         return import_module(name)
     gc.disable()

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 MAX_BYTES = 4 << 20
-"""Of each of the two files."""
+"""The size limit of the log file, and of its rotated copy."""
 CHUNK_BYTES = 128 << 10
 MAX_LINES = 1_000_000
 
@@ -25,31 +25,32 @@ class LogFileHandler(logging.Handler):
     def __init__(self, path: Path) -> None:
         super().__init__()
         self._path = path
-        self._lost = 0
+        self._num_lost_lines = 0
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
             text = self.format(record)
-            if self._lost:
-                words = f"{self._lost} lines could not be written to this file"
-                gap = logging.LogRecord("pxd.node", logging.WARNING, "", 0, words, None, None)
+            if self._num_lost_lines:
+                message = f"{self._num_lost_lines} lines could not be written to this file"
+                gap = logging.LogRecord("pxd.node", logging.WARNING, "", 0, message, None, None)
                 text = f"{self.format(gap)}\n{text}"
             self._append(f"{text}\n".encode(errors="replace"))
-            self._lost = 0
+            self._num_lost_lines = 0
         except OSError:
-            self._lost += 1
+            self._num_lost_lines += 1
         except Exception:  # noqa: BLE001 - reported as by all handlers of `logging`
             self.handleError(record)
 
     def _append(self, data: bytes) -> None:
-        with open(self._path, "a+b", buffering=0, opener=_private) as file:
+        with open(self._path, "a+b", buffering=0, opener=_open_private) as file:
             if file.tell() + len(data) > MAX_BYTES:
                 # Without space for the copy, new lines are worth more than old ones.
                 with (
                     contextlib.suppress(OSError),
-                    open(_older(self._path), "wb", opener=_private) as copy,
+                    open(_rotated_path(self._path), "wb", opener=_open_private) as copy,
                 ):
-                    copy.write(_last_bytes(self._path)[1])
+                    _, tail = _read_tail(self._path)
+                    copy.write(tail)
                 file.truncate(0)
             size = file.seek(0, os.SEEK_END)
             if file.write(data) < len(data):
@@ -58,8 +59,10 @@ class LogFileHandler(logging.Handler):
 
 
 class LogPosition(msgspec.Struct, frozen=True):
-    """A byte of the log. `file` is a checksum of its file's first line, which survives a
-    rotation."""
+    """A position in the log.
+
+    `file` identifies the file by a checksum of its first line, which survives a rotation.
+    """
 
     file: int = 0
     offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] = 0
@@ -73,7 +76,7 @@ class LogQuery(msgspec.Struct, frozen=True):
 
 
 class LogChunk(msgspec.Struct, frozen=True):
-    """Whole lines, which may hold any character. `more` says that others follow `end` already."""
+    """Whole lines of the log, unescaped. `more` is true if there is more to read at `end`."""
 
     text: Annotated[str, msgspec.Meta(max_length=CHUNK_BYTES + 1)]
     end: LogPosition
@@ -82,56 +85,68 @@ class LogChunk(msgspec.Struct, frozen=True):
 
 def read_log(path: Path, query: LogQuery) -> LogChunk:
     """Read up to `CHUNK_BYTES`. A missing file counts as empty. Raises `OSError`."""
-    start = query.after or _start_of_last(path, query.last)
-    newest = _identify(path)
-    if start.file and start.file != newest and start.file == _identify(_older(path)):
-        chunk = _read(_older(path), start)
-        return LogChunk(chunk.text, chunk.end if chunk.more else LogPosition(newest), more=True)
-    return _read(path, start if start.file == newest else LogPosition(newest))
+    start = query.after or _find_last_lines(path, query.last)
+    current_file_id = _read_file_id(path)
+    if (
+        start.file
+        and start.file != current_file_id
+        and start.file == _read_file_id(_rotated_path(path))
+    ):
+        chunk = _read_chunk(_rotated_path(path), start)
+        end = chunk.end if chunk.more else LogPosition(current_file_id)
+        return LogChunk(chunk.text, end, more=True)
+    if start.file != current_file_id:
+        start = LogPosition(current_file_id)
+    return _read_chunk(path, start)
 
 
-def _older(path: Path) -> Path:
+def _rotated_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.1")
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _identify(path: Path) -> int:
-    """0 for a file without a line."""
+def _read_file_id(path: Path) -> int:
+    """Return the checksum of the file's first line; 0 for an empty or missing file."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         return zlib.crc32(file.readline(256))
     return 0
 
 
-def _last_bytes(path: Path) -> tuple[int, bytes]:
-    """The last `MAX_BYTES`, and their offset. Earlier versions of pxd wrote without a limit."""
+def _read_tail(path: Path) -> tuple[int, bytes]:
+    """Return (offset, data) of the last `MAX_BYTES`. Earlier versions wrote larger files."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        offset = file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_BYTES))
+        size = file.seek(0, os.SEEK_END)
+        offset = file.seek(max(0, size - MAX_BYTES))
         return offset, file.read(MAX_BYTES)
     return 0, b""
 
 
-def _start_of_last(path: Path, lines: int) -> LogPosition:
+def _find_last_lines(path: Path, num_lines: int) -> LogPosition:
+    """Return where the last `num_lines` lines begin, which may be in the rotated copy."""
     start = LogPosition()
-    for each in (path, _older(path)):
-        offset, data = _last_bytes(each)
+    for file_path in (path, _rotated_path(path)):
+        offset, data = _read_tail(file_path)
         if data:
-            before, *found = data.rsplit(b"\n", lines + 1)
-            if len(found) > lines:
-                return LogPosition(_identify(each), offset + len(before) + 1)
-            start, lines = LogPosition(_identify(each), offset), lines - len(found)
+            before, *tail_lines = data.rsplit(b"\n", num_lines + 1)
+            if len(tail_lines) > num_lines:
+                return LogPosition(_read_file_id(file_path), offset + len(before) + 1)
+            start = LogPosition(_read_file_id(file_path), offset)
+            num_lines -= len(tail_lines)
     return start
 
 
-def _read(path: Path, start: LogPosition) -> LogChunk:
+def _read_chunk(path: Path, start: LogPosition) -> LogChunk:
     data = b""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         file.seek(start.offset)
         data = file.read(CHUNK_BYTES)
     more = len(data) == CHUNK_BYTES
-    # The last line may still be being written.
-    data = data[: data.rfind(b"\n") + 1] or (data if more else b"")
+    # Drop a last line that is incomplete, unless it fills the whole chunk.
+    whole_lines = data[: data.rfind(b"\n") + 1]
+    if whole_lines or not more:
+        data = whole_lines
     end = LogPosition(start.file, start.offset + len(data))
     return LogChunk(data.decode(errors="replace"), end, more)

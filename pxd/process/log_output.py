@@ -19,7 +19,7 @@ from pxd.settings import LAUNCHD_LABEL, LogLevel
 
 BURST = 100.0
 REQUESTS = "pxd.requests"
-"""Somebody asked for each line of this logger, with `pxd start --log-requests`."""
+"""The logger of `pxd start --log-requests`. It is exempt from the rate limit."""
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
 _EPOCH_LEADER = re.compile(r"(?<=\d@)\w{6}\b")
@@ -38,23 +38,25 @@ def name_nodes(names: Callable[[], Mapping[str, str]]) -> None:
     _node_names = names
 
 
-def _for_people(text: str) -> str:
-    """Hide secrets, and replace peer ids with names; with their ends if there is none."""
+def _redact_and_name_nodes(text: str) -> str:
+    """Hide secrets, and replace each peer id with the node's name or else the id's suffix."""
     text = _SECRET.sub("[hidden]", text)
     names = _node_names() if _PEER_ID.search(text) or _EPOCH_LEADER.search(text) else {}
-    ends = {peer[-6:]: name for peer, name in names.items()}
-    text = _EPOCH_LEADER.sub(lambda end: ends.get(end[0], end[0]), text)
+    names_by_suffix = {peer[-6:]: name for peer, name in names.items()}
+    text = _EPOCH_LEADER.sub(lambda match: names_by_suffix.get(match[0], match[0]), text)
     return _PEER_ID.sub(lambda peer: names.get(peer[0]) or f"~{peer[0][-5:]}", text)
 
 
-def _one_line(text: str) -> str:
-    """Messages quote what peers say, which must not be able to forge further lines."""
+def _escape_unprintable(text: str) -> str:
+    """Escape control characters, so that text quoted from a peer cannot forge log lines."""
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
 class TextFormatter(logging.Formatter):
-    """Formats one line such as `2026-11-21 10:00:30.123 WARNING pxd.node: message`, or for people
-    who watch, `10:00:30 message`. A traceback follows, indented."""
+    """Formats a line as `2026-11-21 10:00:30.123 WARNING pxd.node: message`.
+
+    With `watched`, for a terminal, the format is `10:00:30 message`. A traceback follows, indented.
+    """
 
     default_msec_format = "%s.%03d"
 
@@ -65,12 +67,12 @@ class TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         if self._watched:
             level = f"{record.levelname.lower()}: " if record.levelno != logging.INFO else ""
-            begin = f"{self.formatTime(record, '%H:%M:%S')} {level}"
+            prefix = f"{self.formatTime(record, '%H:%M:%S')} {level}"
         else:
-            begin = f"{self.formatTime(record)} {record.levelname:7} {record.name}: "
+            prefix = f"{self.formatTime(record)} {record.levelname:7} {record.name}: "
         trace = self.formatException(record.exc_info).split("\n") if record.exc_info else []
-        lines = [begin + record.getMessage(), *trace]
-        return "\n  ".join(_one_line(_for_people(line)) for line in lines)
+        lines = [prefix + record.getMessage(), *trace]
+        return "\n  ".join(_escape_unprintable(_redact_and_name_nodes(line)) for line in lines)
 
 
 class LogRateLimiter(logging.Filter):
@@ -116,7 +118,7 @@ class _Outputs(logging.Handler):
         if self.stderr_is_file:
             return
         if self._in_launchd:
-            # It appends stderr to a file that nothing rotates.
+            # launchd appends stderr to a file that nothing rotates.
             with contextlib.suppress(OSError):
                 if os.fstat(sys.stderr.fileno()).st_size > MAX_BYTES:
                     os.ftruncate(sys.stderr.fileno(), 0)
@@ -124,11 +126,13 @@ class _Outputs(logging.Handler):
 
 
 def set_up(level: LogLevel = "info") -> None:
-    """Log to stderr: pxd from `level` on. Libraries log no less than warnings, as their debug
-    output has keys and the bodies of requests."""
-    number = logging.getLevelNamesMapping()[level.upper()]
-    logging.basicConfig(handlers=[_Outputs()], level=max(number, logging.WARNING), force=True)
-    logging.getLogger("pxd").setLevel(number)
+    """Log pxd's messages of `level` and above to stderr.
+
+    Libraries never log below warnings, because their debug output has keys and request bodies.
+    """
+    level_number = logging.getLevelNamesMapping()[level.upper()]
+    logging.basicConfig(handlers=[_Outputs()], level=max(level_number, logging.WARNING), force=True)
+    logging.getLogger("pxd").setLevel(level_number)
     logging.getLogger(REQUESTS).setLevel(logging.INFO)
     # zeroconf logs a stack for every packet sent to an interface that went away.
     logging.getLogger("zeroconf").setLevel(logging.ERROR)
@@ -137,7 +141,7 @@ def set_up(level: LogLevel = "info") -> None:
 
 def keep_in_file(path: Path) -> None:
     """Write the log of `set_up` to `path`, too, for `pxd logs`."""
-    for outputs in _outputs():
+    for outputs in _installed_outputs():
         outputs.file = LogFileHandler(path)
         outputs.file.setFormatter(outputs.formatter)
         with contextlib.suppress(OSError):  # There is no such file yet.
@@ -145,13 +149,13 @@ def keep_in_file(path: Path) -> None:
 
 
 def log_fatal(message: str, error: BaseException | None = None) -> None:
-    """Put into the log file what ends the daemon. The caller prints it on stderr."""
+    """Write the error that ends the daemon to the log file. The caller prints it on stderr."""
     trace = (type(error), error, error.__traceback__) if error else None
-    for outputs in _outputs():
+    for outputs in _installed_outputs():
         if outputs.file and not outputs.stderr_is_file:
             record = logging.LogRecord("pxd.node", logging.ERROR, "", 0, message, None, trace)
             outputs.file.handle(record)
 
 
-def _outputs() -> Iterator[_Outputs]:
-    return (each for each in logging.getLogger().handlers if isinstance(each, _Outputs))
+def _installed_outputs() -> Iterator[_Outputs]:
+    return (handler for handler in logging.getLogger().handlers if isinstance(handler, _Outputs))

@@ -12,9 +12,12 @@ import psutil
 
 _LIBC = ctypes.CDLL(None)
 _IS_GLIBC = hasattr(_LIBC, "malloc_trim")
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4  # from malloc.h
+# from malloc.h
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_MMAP_MAX = -4
 _POOLED = {_M_TRIM_THRESHOLD: 64 << 20, _M_MMAP_THRESHOLD: 32 << 20, _M_MMAP_MAX: 1 << 16}
-"""What glibc arrives at by itself in a process that frees large blocks."""
+"""The options that glibc converges on by itself in a process that frees large blocks."""
 
 _UNCHANGED_LIBRARY = re.compile(
     rb"^(\w+)-(\w+) r-[-x]p .*\.so[.\d]*\n(?:[A-Z].*\n)*?"
@@ -25,40 +28,48 @@ _UNCHANGED_LIBRARY = re.compile(
 
 
 def resident() -> int:
-    """Bytes that this process has in memory; on Linux without mapped files."""
+    """Return the bytes that this process has in memory; on Linux without mapped files."""
     info = psutil.Process().memory_info()
     return int(info.rss - getattr(info, "shared", 0))
 
 
 def trim() -> None:
-    """Return freed memory, which glibc keeps otherwise."""
+    """Give freed memory back to the system. glibc would otherwise keep it."""
     if _IS_GLIBC:
         _LIBC.malloc_trim(0)
 
 
 def release() -> None:
-    """Like `trim`, and unmap the pages of libraries. Most were only needed to start or to load:
-    130 MiB of PyTorch and LLVM. The others come back from the page cache."""
+    """Collect garbage, `trim`, and drop the resident pages of shared libraries.
+
+    Most of those pages were only needed to start or to load: 130 MiB of PyTorch and LLVM. The
+    others come back from the page cache.
+    """
     gc.collect()
     trim()
     with suppress(OSError):  # Linux only
-        for first, last in _UNCHANGED_LIBRARY.findall(Path("/proc/self/smaps").read_bytes()):
-            start, size = int(first, 16), int(last, 16) - int(first, 16)
+        for start_hex, end_hex in _UNCHANGED_LIBRARY.findall(Path("/proc/self/smaps").read_bytes()):
+            start = int(start_hex, 16)
+            size = int(end_hex, 16) - start
             _LIBC.madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_DONTNEED)
 
 
 @contextmanager
 def unpooled() -> Iterator[None]:
-    """Meanwhile, have glibc return large blocks as soon as they are freed. Converting weights would
-    else leave holes between them, of up to half their size. Steps are faster with a pool."""
-    with _options({_M_MMAP_THRESHOLD: 128 << 10}):
+    """Make glibc release large blocks as soon as they are freed, within a `with` block.
+
+    Converting weights would otherwise fragment the heap by up to half their size. This is not the
+    default, because steps are faster with a pool.
+    """
+    with _malloc_options({_M_MMAP_THRESHOLD: 128 << 10}):
         yield
 
 
 def peak_bytes(run: Callable[[], None]) -> int:
-    """The max memory that `run` takes beyond what it keeps, holes included; 0 without glibc."""
+    """Call `run` and return its peak temporary memory, with fragmentation; 0 without glibc."""
     trim()
-    with _options({_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1}):  # It then returns nothing.
+    # With these options glibc releases nothing, so the final size is the peak.
+    with _malloc_options({_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1}):
         run()
         peak = resident()
     trim()
@@ -66,14 +77,16 @@ def peak_bytes(run: Callable[[], None]) -> int:
 
 
 @contextmanager
-def _options(options: Mapping[int, int]) -> Iterator[None]:
-    _set(options)
+def _malloc_options(options: Mapping[int, int]) -> Iterator[None]:
+    _set_malloc_options(options)
     try:
         yield
     finally:
-        _set(_POOLED)
+        _set_malloc_options(_POOLED)
 
 
-def _set(options: Mapping[int, int]) -> None:
-    for option, value in options.items() if _IS_GLIBC else ():
+def _set_malloc_options(options: Mapping[int, int]) -> None:
+    if not _IS_GLIBC:
+        return
+    for option, value in options.items():
         _LIBC.mallopt(option, value)

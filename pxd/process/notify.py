@@ -31,28 +31,31 @@ def notify(state: str) -> bool:
 
 @contextlib.contextmanager
 def announced(files: DataFiles, url: str, token: str) -> Iterator[None]:
-    """Announce the daemon to other pxd commands by a file while this lasts. The file is in the data
-    directory, or among the system's temporary files if that is not writable."""
+    """Publish the daemon's URL and token to other pxd commands within a `with` block.
+
+    They go into a file in the data directory, or among the system's temporary files if that is not
+    writable.
+    """
     content = {"pid": os.getpid(), "http": url, "started": time.time(), "token": token}
     with contextlib.suppress(OSError):  # left by a killed process, or another user's
         files.daemon_elsewhere.unlink()
-    written = None
+    written_path = None
     for path in (files.daemon, files.daemon_elsewhere):
         try:
             write_private(path, msgspec.json.encode(content))
         except OSError as error:
             log.warning("cannot write %s, where other pxd commands look for this: %s", path, error)
         else:
-            written = path
+            written_path = path
             break
-    if public := os.environ.get("RUNTIME_DIRECTORY"):
-        # systemd makes it for a service of the whole machine, whose other users may ask and chat.
-        address = Path(public) / SERVICE_ADDRESS.name
-        address.write_bytes(msgspec.json.encode({"http": url}))
-        address.chmod(0o644)
+    if runtime_directory := os.environ.get("RUNTIME_DIRECTORY"):
+        # systemd sets this for a system-wide service. Other users get the URL, but not the token.
+        address_file = Path(runtime_directory) / SERVICE_ADDRESS.name
+        address_file.write_bytes(msgspec.json.encode({"http": url}))
+        address_file.chmod(0o644)
     try:
         yield
     finally:
-        if written:
-            with contextlib.suppress(OSError):  # read-only now, but its process has ended
-                written.unlink()
+        if written_path:
+            with contextlib.suppress(OSError):  # A leftover file names a process that has ended.
+                written_path.unlink()

@@ -7,7 +7,7 @@ MACOS_MAX = 10240
 """The maximum that macOS accepts if the hard limit is infinite (OPEN_MAX)."""
 
 RESERVED = 96
-"""For files that a daemon itself opens: libraries, state, executors, listening sockets."""
+"""Descriptors set aside for the daemon itself: libraries, state, executors, listening sockets."""
 ALL_CONNECTIONS = 5120
 """The maxima of HTTP, libp2p and data channels together."""
 
@@ -30,9 +30,12 @@ def raise_limit() -> None:
 
 
 def connections_allowed(maximum: int) -> int:
-    """How many connections of one kind are allowed, at most `maximum`. HTTP, libp2p and data
-    channels share what the limit leaves, in proportion to their maxima."""
+    """Return how many connections of one kind are allowed, at most `maximum`.
+
+    HTTP, libp2p and data channels share the unreserved descriptors in proportion to their maxima.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return maximum
-    return min(maximum, max(8, (soft - RESERVED) * maximum // ALL_CONNECTIONS))
+    share = (soft - RESERVED) * maximum // ALL_CONNECTIONS
+    return min(maximum, max(8, share))

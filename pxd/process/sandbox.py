@@ -40,11 +40,24 @@ _CACHE_VARIABLES = (
 )  # fmt: skip
 
 # From linux/landlock.h and linux/prctl.h; the numbers are the same on all architectures.
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_GET_VERSION, _PATH_BENEATH, _ALL_THREADS, _NO_NEW_PRIVS = 1, 1, 8, 38
-_EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR, _TRUNCATE = 1, 2, 4, 8, 1 << 14
+# System calls:
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+# Their arguments, and one of prctl:
+_GET_VERSION = 1
+_PATH_BENEATH = 1
+_ALL_THREADS = 8
+_NO_NEW_PRIVS = 38
+# Access rights:
+_EXECUTE = 1
+_WRITE_FILE = 2
+_READ_FILE = 4
+_READ_DIR = 8
+_TRUNCATE = 1 << 14
 _READ = _EXECUTE | _READ_FILE | _READ_DIR
-_OF_FILES = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
+_FILE_ACCESS = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
+"""The rights that apply to a file. Landlock accepts the others only for directories."""
 
 
 def is_turned_off() -> bool:
@@ -52,7 +65,7 @@ def is_turned_off() -> bool:
 
 
 def landlock_version() -> int:
-    """Landlock's ABI version; 0 if this system does not offer it."""
+    """Return Landlock's ABI version; 0 if this system does not offer it."""
     try:
         return _syscall(_CREATE_RULESET, 0, 0, _GET_VERSION) if sys.platform == "linux" else 0
     except OSError:
@@ -60,8 +73,10 @@ def landlock_version() -> int:
 
 
 def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool = False) -> None:
-    """Let this process open only `read`, `write`, and `system_paths`. The directories `write` are
-    created. One that `computes` also gets its scratch directory, compile caches and GPUs.
+    """Let this process open only `read`, `write` and `system_paths()`.
+
+    The directories in `write` are created. With `computes`, the process also gets its scratch
+    directory, compile caches and GPUs.
 
     Does nothing without Landlock. Raises `OSError`.
     """
@@ -71,19 +86,22 @@ def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool 
     # Once nothing is writable, the search for this directory would fail.
     with suppress(OSError):
         tempfile.gettempdir()
-    writable = [*write, *(_compute_paths() if computes else ())]
+    writable = list(write)
+    if computes:
+        writable.extend(_prepare_executor_paths())
     for path in writable:
         # Whoever needs the directory reports that it is missing.
         with suppress(OSError):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
     # ABI 2 added moving files between directories, and ABI 3 truncating them.
-    everything = (1 << (12 + min(version, 3))) - 1
+    num_rights = 12 + min(version, 3)
+    full_access = (1 << num_rights) - 1
     rules = [
         (_PACKAGE.parent, _READ_DIR),
         *((path, _READ) for path in (*system_paths(), *read)),
-        *((path, everything) for path in (Path(os.devnull), *writable)),
+        *((path, full_access) for path in (Path(os.devnull), *writable)),
     ]
-    ruleset = _syscall(_CREATE_RULESET, struct.pack("=Q", everything), 8, 0)
+    ruleset = _syscall(_CREATE_RULESET, struct.pack("=Q", full_access), 8, 0)
     try:
         for path, access in rules:
             _allow(ruleset, path, access)
@@ -94,23 +112,26 @@ def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool 
 
 
 def system_paths() -> list[Path]:
-    """What every sandboxed process may read: Python, libraries, and the system's public files."""
-    named = (os.environ.get(name, "").split(os.pathsep) for name in _LIBRARY_VARIABLES)
-    libraries = (sys.prefix, sys.base_prefix, *sys.path, *(each for some in named for each in some))
+    """Return what any sandboxed process may read: Python, libraries, and public system files."""
+    libraries = [sys.prefix, sys.base_prefix, *sys.path]
+    for name in _LIBRARY_VARIABLES:
+        libraries += os.environ.get(name, "").split(os.pathsep)
     home = Path(os.path.realpath(os.path.expanduser("~")))
-    found = {Path(os.path.realpath(path)) for path in libraries if os.path.isabs(path)}
-    found = {path for path in found if not home.is_relative_to(path)}
+    directories = {Path(os.path.realpath(path)) for path in libraries if os.path.isabs(path)}
+    # A search path must not expose the whole home directory.
+    directories = {path for path in directories if not home.is_relative_to(path)}
     if (_PACKAGE.parent / "pyproject.toml").exists():
-        found.discard(_PACKAGE.parent)  # A copy of the repository may hold data directories, too.
+        # A copy of the repository may hold data directories, too.
+        directories.discard(_PACKAGE.parent)
     public = (path for path in Path("/etc").glob("*") if _is_public_file(path))
-    return [*map(Path, _SYSTEM), *public, *found, _PACKAGE]
+    return [*map(Path, _SYSTEM), *public, *directories, _PACKAGE]
 
 
 def _is_public_file(path: Path) -> bool:
     return os.path.isfile(path) and bool(path.stat().st_mode & stat.S_IROTH)
 
 
-def _compute_paths() -> Iterator[Path]:
+def _prepare_executor_paths() -> Iterator[Path]:
     """Yield what an executor may write, and move its temporary files to its scratch directory."""
     home = Path(os.path.expanduser("~"))
     caches = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
@@ -124,12 +145,13 @@ def _compute_paths() -> Iterator[Path]:
     if os.path.exists(_VULKAN_DEVICES):
         yield from (Path(_VULKAN_DEVICES), caches / "mesa_shader_cache")
     # MLX keeps compiled kernels among the temporary files, which hold others' secrets, too.
-    temporary = mlx = Path(os.environ.get("TMPDIR") or "/tmp", "mlx")
-    yield mlx
+    mlx_cache = Path(os.environ.get("TMPDIR") or "/tmp", "mlx")
+    temporary = mlx_cache
+    yield mlx_cache
     if os.environ.get(scratch.VARIABLE):
         # The data directory may accept no new files.
         with suppress(OSError):
-            (scratch.own_directory() / "mlx").symlink_to(mlx)
+            (scratch.own_directory() / "mlx").symlink_to(mlx_cache)
             temporary = scratch.own_directory()
             yield temporary
     os.environ["TMPDIR"] = tempfile.tempdir = str(temporary)
@@ -145,7 +167,7 @@ def _allow(ruleset: int, path: Path, access: int) -> None:
         return  # It is missing, or closed to this user anyway.
     try:
         if not stat.S_ISDIR(os.fstat(descriptor).st_mode):
-            access &= _OF_FILES
+            access &= _FILE_ACCESS
         _syscall(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", access, descriptor), 0)
     finally:
         os.close(descriptor)
@@ -153,7 +175,8 @@ def _allow(ruleset: int, path: Path, access: int) -> None:
 
 def _syscall(*arguments: int | bytes) -> int:
     libc = ctypes.CDLL(None, use_errno=True)
-    result: int = libc.syscall(*(ctypes.c_long(a) if isinstance(a, int) else a for a in arguments))
+    c_arguments = [ctypes.c_long(arg) if isinstance(arg, int) else arg for arg in arguments]
+    result: int = libc.syscall(*c_arguments)
     if result < 0:
         error = ctypes.get_errno()
         remedy = f"{VARIABLE}=off starts a node without it"

@@ -14,21 +14,27 @@ from pxd.settings import StartupError
 PURPOSE = "PXD_RESTART"
 """The variable that tells `pxd start` that it is part of a restart."""
 CHECK = "check"
-"""Start no node. Fail if none could start, else print the saved options that are overridden."""
+"""The value of `PURPOSE` for a dry run. It fails if no node could start, and otherwise prints the
+saved options that are overridden."""
 
 
 def command() -> list[str]:
-    # A new single file unpacks itself to another directory.
+    """Return the command line that starts this daemon again."""
+    # Run a single-file build itself: after an update, it unpacks to another directory.
     if single_file := os.environ.get("PXD_FILE"):
         return [single_file, *sys.argv[1:]]
     return [sys.executable, *sys.orig_argv[1:]]
 
 
 def replace_process(ticket: str | None) -> NoReturn:
-    """Call it once the daemon has ended, with the `ticket` of a cluster that it has yet to join.
-    Raises `StartupError`."""
-    environment = {**os.environ, PURPOSE: "run"} | ({"PXD_JOIN": ticket} if ticket else {})
-    # They end and reap helper processes, which would otherwise stay as zombies.
+    """Replace this process with a new daemon. Call this after the old daemon has ended.
+
+    `ticket` is that of a cluster which the node has yet to join. Raises `StartupError`.
+    """
+    environment = {**os.environ, PURPOSE: "run"}
+    if ticket:
+        environment["PXD_JOIN"] = ticket
+    # The exit handlers end and reap helper processes, which would otherwise stay as zombies.
     atexit._run_exitfuncs()
     sys.stdout.flush()
     arguments = command()

@@ -8,12 +8,15 @@ import trio
 
 
 async def stop_on_signal(stop: Callable[[bool], None]) -> None:
-    """Call `stop` on a signal. Its argument says whether to stop at once."""
+    """Call `stop(False)` on the first signal, and `stop(True)`, meaning at once, on later ones.
+
+    From the third signal on, SIGINT exits the process without any cleanup.
+    """
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-        seen = 0
-        async for number in signals:
-            seen += 1
-            if seen > 2 and number == signal.SIGINT:
+        num_signals = 0
+        async for signum in signals:
+            num_signals += 1
+            if num_signals > 2 and signum == signal.SIGINT:
                 # Executor processes see their pipe close and end by themselves.
                 os._exit(130)
-            stop(seen > 1)
+            stop(num_signals > 1)

@@ -22,24 +22,28 @@ HeaderT = TypeVar("HeaderT")
 CHECK_MS = 1000
 READ_AHEAD = 64 << 10
 COALESCE = 16 << 10
+"""A body of up to this many bytes is sent in one system call with its header."""
 
 SOCKET_BUFFERS = (4 << 20, 1 << 20, 256 << 10)
 """Sizes to try. Linux cuts one down to its limit; macOS refuses one above kern.ipc.maxsockbuf."""
 
-_DESCRIPTORS = socket.CMSG_SPACE(2 * MAX_RANKS * array.array("i").itemsize)
-_GONE = select.POLLHUP | select.POLLERR | select.POLLNVAL
+_ANCILLARY_BYTES = socket.CMSG_SPACE(2 * MAX_RANKS * array.array("i").itemsize)
+_HANGUP_EVENTS = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Connected sockets for large messages."""
+    """Return two connected sockets with buffers for large messages."""
     pair = socket.socketpair()
     enlarge_buffers(*pair)
     return pair
 
 
 def enlarge_buffers(*ends: socket.socket) -> None:
-    """With the 8 KiB that macOS gives a socket pair, both processes would have to wake up thousands
-    of times for the hidden states of one step."""
+    """Give the sockets the largest of `SOCKET_BUFFERS` that the system accepts.
+
+    With the 8 KiB that macOS gives a socket pair, both processes would have to wake up thousands of
+    times for the hidden states of one step.
+    """
     for end, option in itertools.product(ends, (socket.SO_SNDBUF, socket.SO_RCVBUF)):
         for size in SOCKET_BUFFERS:
             with suppress(OSError):
@@ -51,23 +55,24 @@ class _CountingReader(RawIOBase):
     """Reads a socket. `BufferedReader` can then `tell` how much it has read ahead."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._connection, self._count = connection, 0
+        self._connection = connection
+        self._num_bytes_read = 0
         self.sockets: list[socket.socket] = []
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        count, ancillary, _, _ = self._connection.recvmsg_into((buffer,), _DESCRIPTORS)
+        count, ancillary, _, _ = self._connection.recvmsg_into((buffer,), _ANCILLARY_BYTES)
         for _, _, data in ancillary:
             for descriptor in array.array("i", data):
                 os.set_inheritable(descriptor, False)
                 self.sockets.append(socket.socket(fileno=descriptor))
-        self._count += count
+        self._num_bytes_read += count
         return count
 
     def tell(self) -> int:
-        return self._count
+        return self._num_bytes_read
 
 
 class FrameSocket(Generic[HeaderT]):
@@ -84,21 +89,25 @@ class FrameSocket(Generic[HeaderT]):
         self._reader = _CountingReader(connection)
         self._incoming = BufferedReader(self._reader, READ_AHEAD)
         self._limits = limits or Limits()
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
 
     def receive(self) -> tuple[HeaderT, Buffer]:
-        """Raises `EOFError` when the other end is closed, and `WireError`."""
+        """Block until a frame arrives, and return its header and body.
+
+        Raises `EOFError` if the other end is closed, and `WireError` for an invalid frame.
+        """
         header_size, body_size = decode_prefix(self._read(PREFIX_SIZE), self._limits)
         header = decode_header(self._read(header_size), body_size, self._decoder)
         return header, self._read(body_size)
 
     def take_sockets(self, count: int) -> list[socket.socket]:
-        """The sockets that came with the last frame; fewer if the system dropped some."""
-        taken, self._reader.sockets = self._reader.sockets[:count], self._reader.sockets[count:]
+        """Return the sockets that came with the last frame; fewer if the system dropped some."""
+        taken = self._reader.sockets[:count]
+        self._reader.sockets = self._reader.sockets[count:]
         return taken
 
     def wait(self, seconds: float) -> bool:
-        """Whether a frame begins to come in within so long, or the other end is closed."""
+        """Wait up to `seconds`; return whether data has arrived or the other end has closed."""
         if self._incoming.tell() < self._incoming.raw.tell():
             return True
         poller = select.poll()
@@ -107,7 +116,7 @@ class FrameSocket(Generic[HeaderT]):
 
     def send(self, header: Any, body: Buffer = b"") -> None:
         data = encode(header, len(body), self._limits)
-        with self._sending:
+        with self._send_lock:
             if len(body) <= COALESCE:
                 self._connection.sendall(b"".join((data, body)))
             else:
@@ -115,7 +124,7 @@ class FrameSocket(Generic[HeaderT]):
                 self._connection.sendall(body)
 
     def fileno(self) -> int:
-        """For polls of several sockets. They do not show what has been read ahead; `wait` does."""
+        """Return the descriptor for polling. Unlike `wait`, a poll misses data already buffered."""
         return self._connection.fileno()
 
     def close(self) -> None:
@@ -154,7 +163,7 @@ def exit_with_parent(connection: socket.socket) -> None:
         poller = select.poll()
         poller.register(connection, 0)  # hang-up is always reported
         while os.getppid() == parent:
-            if any(events & _GONE for _, events in poller.poll(CHECK_MS)):
+            if any(events & _HANGUP_EVENTS for _, events in poller.poll(CHECK_MS)):
                 break
         os._exit(0)
 
