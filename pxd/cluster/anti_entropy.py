@@ -1,4 +1,4 @@
-"""Synchronises two members: they compare what they know and exchange only the differences.
+"""Synchronizes two members: they compare what they know and exchange only the differences.
 
 This follows the digest exchange of Cassandra's gossip. A digest takes about 80 bytes per node.
 """
@@ -30,7 +30,7 @@ class Difference(msgspec.Struct):
 
 
 def digests(table: MemberTable) -> list[Digest]:
-    """The whole table, in parts that each fit a message."""
+    """Summarize the whole table, in digests that each fit into a message."""
     nodes = sorted(table.members)
     parts = [nodes[start : start + ENTRIES] for start in range(0, len(nodes), ENTRIES)]
     bounds = [None, *(part[-1] for part in parts[:-1]), None]
@@ -47,40 +47,43 @@ def _entry(table: MemberTable, node: str) -> DigestEntry:
 
 def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
     """Compare a digest with the table. Neither side learns of dead nodes that it does not know."""
-    found = Difference()
+    difference = Difference()
     to_claim: list[str] = []
     for entry in digest.entries:
         member = table.members.get(entry.node)
         if member is None:
             if entry.state in ("dead", "left"):
                 continue
-            if table.is_buried(entry.node, entry.record[0]):
+            record_incarnation, _ = entry.record
+            if table.is_buried(entry.node, record_incarnation):
                 to_claim.append(entry.node)
             elif not table.is_full:
-                found.wants.append(entry.node)
+                difference.wants.append(entry.node)
             continue
         if entry.state != "alive":
-            found.heard.append(
+            difference.heard.append(
                 Claim(entry.node, entry.state, entry.incarnation, sender, entry.proof)
             )
         if standing(member) > standing(entry):
             to_claim.append(entry.node)
         if entry.record > member.record.order:
             # Also for this node itself: the signature shows whether it has to contradict.
-            found.wants.append(entry.node)
+            difference.wants.append(entry.node)
         elif entry.record < member.record.order:
-            found.records.append(table.signed[entry.node])
+            difference.records.append(table.signed[entry.node])
     listed = {entry.node for entry in digest.entries}
     for node, member in table.members.items():
         if node not in listed and member.live and _covers(digest, node):
-            found.records.append(table.signed[node])
+            difference.records.append(table.signed[node])
             to_claim.append(node)
-    found.claims = [claim for node in to_claim if (claim := table.claim_about(node))]
-    return found
+    difference.claims = [claim for node in to_claim if (claim := table.claim_about(node))]
+    return difference
 
 
 def _covers(digest: Digest, node: str) -> bool:
-    after, until = digest.after, digest.until
+    """Return whether `node` is in the range of ids that the digest lists."""
+    after = digest.after
+    until = digest.until
     return (after is None or node > after) and (until is None or node <= until)
 
 
@@ -90,7 +93,8 @@ def deltas(
     """Pack updates into deltas within the size limit; always yields at least one."""
     # A receiver ignores claims about a node whose record it does not have yet.
     parts = [
-        GossipDelta(updates=Updates(records=batch), is_reply=True) for batch in _batches(records)
+        GossipDelta(updates=Updates(records=batch), is_reply=True)
+        for batch in _split_into_batches(records)
     ]
     min_parts = 0 if parts else 1
     for start in range(0, max(len(claims), len(wants), min_parts), ENTRIES):
@@ -101,15 +105,16 @@ def deltas(
     yield from parts
 
 
-def _batches(records: Iterable[SignedRecord]) -> Iterator[tuple[SignedRecord, ...]]:
+def _split_into_batches(records: Iterable[SignedRecord]) -> Iterator[tuple[SignedRecord, ...]]:
     batch: list[SignedRecord] = []
-    size = 0
+    batch_bytes = 0
     for record in records:
-        more = encoded_size(record)
-        if batch and size + more > UPDATES_BUDGET:
+        record_bytes = encoded_size(record)
+        if batch and batch_bytes + record_bytes > UPDATES_BUDGET:
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            batch_bytes = 0
         batch.append(record)
-        size += more
+        batch_bytes += record_bytes
     if batch:
         yield tuple(batch)

@@ -15,15 +15,19 @@ UPDATES_BUDGET = MAX_MESSAGE - 512
 """Bytes of updates in one message. The rest is for the message's other fields."""
 RETRANSMISSIONS = 4
 """Send each update to this many members, times log10(members)."""
-RECORD_RATE, RECORD_BURST = 2.0, 6.0
-"""How often this node spreads changes of its own record, per second and at once."""
+RECORD_RATE = 2.0
+"""How many changes of its own record a node spreads per second, on average."""
+RECORD_BURST = 6.0
+"""How many such changes a node may spread at once."""
 FLAT_MEMBERS = 32
-"""In a larger cluster each member spreads fewer updates. Full synchronisation brings the rest."""
-_DENIAL_RATE, _DENIAL_BURST = 1.0, 3.0
-"""How often this node contradicts a report that it is gone."""
-_LOAD = frozenset({"running", "waiting", "loads", "links"})
+"""In a larger cluster each member spreads fewer updates. Full synchronization brings the rest."""
+_DENIAL_RATE = 1.0
+"""How many reports that it is gone a node refutes per second, on average."""
+_DENIAL_BURST = 3.0
+"""How many such reports a node may refute at once."""
+_LOAD_FIELDS = frozenset({"running", "waiting", "loads", "links"})
 """Fields that change all the time; they must not delay more important changes."""
-_ECHO = frozenset({"term", "plan"})
+_ECHOED_FIELDS = frozenset({"term", "plan"})
 """Fields that most nodes only copy from their leader."""
 
 ItemT = TypeVar("ItemT", SignedRecord, Claim)
@@ -35,7 +39,7 @@ def encoded_size(item: SignedRecord | Claim) -> int:
     return len(_encoder.encode(item))
 
 
-class _Item(Generic[ItemT]):
+class _QueuedUpdate(Generic[ItemT]):
     def __init__(self, content: ItemT, known_to: tuple[str, ...]) -> None:
         self.content: ItemT = content
         self.size = encoded_size(content)
@@ -51,8 +55,8 @@ class BroadcastQueue:
     """
 
     def __init__(self) -> None:
-        self._records: dict[str, _Item[SignedRecord]] = {}
-        self._claims: dict[str, _Item[Claim]] = {}
+        self._records: dict[str, _QueuedUpdate[SignedRecord]] = {}
+        self._claims: dict[str, _QueuedUpdate[Claim]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._records or self._claims)
@@ -60,14 +64,14 @@ class BroadcastQueue:
     def push_record(self, record: SignedRecord, *known_to: str) -> None:
         """Queue a record. The members `known_to` have it already, such as its sender."""
         self._records.pop(record.node, None)
-        self._records[record.node] = _Item(record, (record.node, *known_to))
+        self._records[record.node] = _QueuedUpdate(record, (record.node, *known_to))
         claim = self._claims.get(record.node)
         if claim is not None and claim.content.incarnation < record.incarnation:
             del self._claims[record.node]
 
     def push_claim(self, claim: Claim, *known_to: str) -> None:
         self._claims.pop(claim.node, None)
-        self._claims[claim.node] = _Item(claim, known_to)
+        self._claims[claim.node] = _QueuedUpdate(claim, known_to)
 
     def discard(self, node: str) -> None:
         self._records.pop(node, None)
@@ -78,7 +82,10 @@ class BroadcastQueue:
         self._claims.clear()
 
     def take(self, peer: str, others: Sequence[str]) -> Updates:
-        """Updates for one message to `peer`. `others` are all members that updates should reach."""
+        """Return the updates for one message to `peer`, and count them as sent.
+
+        `others` are all members that updates should reach.
+        """
         # Claims are small and urgent, so records get what they leave of the budget.
         claims, budget = _take(self._claims, peer, others, UPDATES_BUDGET)
         records, _ = _take(self._records, peer, others, budget)
@@ -86,14 +93,14 @@ class BroadcastQueue:
 
 
 def _take(
-    items: dict[str, _Item[ItemT]], peer: str, others: Sequence[str], budget: int
+    items: dict[str, _QueuedUpdate[ItemT]], peer: str, others: Sequence[str], budget: int
 ) -> tuple[list[ItemT], int]:
     """Choose items for `peer`; also return the budget left. Forgets items sent often enough.
 
     Items sent least often come first, and the latest first among equals.
     """
     taken: list[ItemT] = []
-    limit = RETRANSMISSIONS * math.ceil(math.log10(len(others) + 2))
+    max_sends = RETRANSMISSIONS * math.ceil(math.log10(len(others) + 2))
     latest_first = list(items.items())[::-1]
     for node, item in sorted(latest_first, key=lambda entry: entry[1].sent):
         if peer not in item.known_to and item.size <= budget:
@@ -101,7 +108,7 @@ def _take(
             taken.append(item.content)
             item.sent += 1
             item.known_to.add(peer)
-        if item.sent >= limit or item.known_to.issuperset(others):
+        if item.sent >= max_sends or item.known_to.issuperset(others):
             del items[node]
     return taken, budget
 
@@ -111,48 +118,51 @@ class OwnUpdates:
 
     def __init__(self) -> None:
         self._unpublished: set[str] = set()
-        self._changes = TokenBucket(RECORD_RATE, RECORD_BURST)
-        self._reported = -1
-        self._denials = TokenBucket(_DENIAL_RATE, _DENIAL_BURST)
+        self._change_bucket = TokenBucket(RECORD_RATE, RECORD_BURST)
+        self._accused_incarnation = -1
+        """The greatest incarnation that is reported gone and not yet refuted; -1 if none."""
+        self._denial_bucket = TokenBucket(_DENIAL_RATE, _DENIAL_BURST)
 
-    def changed(self, fields: set[str], own: NodeRecord, members: int) -> None:
-        """Note changes of this node's record, now `own`, that others do not know yet."""
-        planned = own.plan is not None and own.plan.leader == own.id
-        if planned or members <= FLAT_MEMBERS or not fields <= _ECHO:
+    def changed(self, fields: set[str], record: NodeRecord, num_members: int) -> None:
+        """Note changes of this node's record, now `record`, that others do not know yet."""
+        is_plan_author = record.plan is not None and record.plan.leader == record.id
+        if is_plan_author or num_members <= FLAT_MEMBERS or not fields <= _ECHOED_FIELDS:
             self._unpublished |= fields
 
-    def take_due(self, now: float, members: int) -> bool:
-        """Whether to spread the record now. If so, the changes count as published."""
-        self._changes.rate = RECORD_RATE / max(1.0, members / FLAT_MEMBERS)
-        due = bool(self._unpublished) and self._changes.has(now, self._needed)
+    def take_due(self, now: float, num_members: int) -> bool:
+        """Return whether to spread the record now. If so, the changes count as published."""
+        self._change_bucket.rate = RECORD_RATE / max(1.0, num_members / FLAT_MEMBERS)
+        due = bool(self._unpublished) and self._change_bucket.has(now, self._tokens_needed)
         if due:
-            self._changes.take(now)
+            self._change_bucket.take(now)
             self._unpublished.clear()
         return due
 
     def reported_gone(self, incarnation: int) -> None:
         """Note that a member reports this node missing in `incarnation`."""
-        self._reported = max(self._reported, incarnation)
+        self._accused_incarnation = max(self._accused_incarnation, incarnation)
 
-    def denial(self, now: float, own: NodeRecord) -> NodeRecord | None:
-        """A record that contradicts the report, if there is one and it is time to."""
-        if self._reported < own.incarnation or not self._denials.take(now):
+    def denial(self, now: float, record: NodeRecord) -> NodeRecord | None:
+        """Return a record that refutes the pending report; None without one, or if rate-limited."""
+        if self._accused_incarnation < record.incarnation or not self._denial_bucket.take(now):
             return None
-        incarnation = min(self._reported + 1, MAX_COUNT)
+        incarnation = min(self._accused_incarnation + 1, MAX_COUNT)
         # After the last possible incarnation, a later version must do.
-        version = own.version if incarnation > own.incarnation else own.version + 1
-        self._reported = -1
+        version = record.version if incarnation > record.incarnation else record.version + 1
+        self._accused_incarnation = -1
         return msgspec.structs.replace(
-            own, incarnation=incarnation, version=min(version, MAX_COUNT)
+            record, incarnation=incarnation, version=min(version, MAX_COUNT)
         )
 
-    def next_wakeup(self, own: NodeRecord) -> float:
+    def next_wakeup(self, record: NodeRecord) -> float:
         return min(
-            self._changes.ready_at(self._needed) if self._unpublished else math.inf,
-            self._denials.ready_at() if self._reported >= own.incarnation else math.inf,
+            self._change_bucket.ready_at(self._tokens_needed) if self._unpublished else math.inf,
+            self._denial_bucket.ready_at()
+            if self._accused_incarnation >= record.incarnation
+            else math.inf,
         )
 
     @property
-    def _needed(self) -> float:
+    def _tokens_needed(self) -> float:
         """Tokens needed to spread the changes. Mere load leaves half of them for other changes."""
-        return 1 + RECORD_BURST / 2 if self._unpublished <= _LOAD else 1.0
+        return 1 + RECORD_BURST / 2 if self._unpublished <= _LOAD_FIELDS else 1.0

@@ -16,9 +16,12 @@ from pxd.cluster.token_bucket import TokenBucket
 
 IgnoredReason = Literal["forged", "full", "flood"]
 
-PEER_RATE, PEER_BURST = 200.0, 4096.0
-"""How many signatures of one peer this node verifies, and how many records it sends on request."""
+PEER_RATE = 200.0
+"""Work per second for one peer: signatures verified, plus records sent on request."""
+PEER_BURST = 4096.0
+"""How much such work a peer may cause at once."""
 _FORGERY_COSTS = 32
+"""The tokens that a bad signature costs the peer that sent it."""
 _MAX_PEERS = 1024
 
 T = TypeVar("T")
@@ -50,9 +53,9 @@ class GossipFilter:
         self._table = table
         self._signer = signer
         self._peers: dict[str, _Peer] = {}
-        self._changes: dict[str, TokenBucket] = {}
+        self._change_buckets: dict[str, TokenBucket] = {}
         self._ignored: list[IgnoredUpdate] = []
-        self._full = TokenBucket(1 / 60, 1.0)
+        self._full_warning_bucket = TokenBucket(1 / 60, 1.0)
 
     def open(self, now: float, peer: str, signed: SignedRecord) -> NodeRecord | None:
         """Return another node's record if it is accepted and newer than the one in the table."""
@@ -60,11 +63,11 @@ class GossipFilter:
         if member is not None and signed.order <= member.record.order:
             return None
         if member is None and self._table.is_full:
-            if self._full.take(now):
+            if self._full_warning_bucket.take(now):
                 self._ignored.append(IgnoredUpdate("full", peer, signed.node))
             return None
-        changes = self._changes.get(signed.node)
-        if changes is not None and not changes.has(now):
+        bucket = self._change_buckets.get(signed.node)
+        if bucket is not None and not bucket.has(now):
             self._ignore("flood", peer, signed.node)
             return None
         if not self.is_genuine(now, peer, signed):
@@ -73,35 +76,40 @@ class GossipFilter:
         if record is None:
             self._ignore("forged", peer, signed.node)
             return None
-        if changes is None:
+        if bucket is None:
             # Twice what an honest node sends, since its updates may arrive in bursts.
-            changes = TokenBucket(2 * RECORD_RATE, 2 * RECORD_BURST)
-            self._changes[signed.node] = changes
-        changes.take(now)
+            bucket = TokenBucket(2 * RECORD_RATE, 2 * RECORD_BURST)
+            self._change_buckets[signed.node] = bucket
+        bucket.take(now)
         return record
 
     def is_genuine(self, now: float, peer: str, signed: SignedRecord) -> bool:
+        """Verify a record's signature. Also returns False if `peer` is over its rate limit."""
         if not self._may_verify(now, peer, signed.node):
             return False
-        return self._judge(now, peer, signed.node, is_genuine(signed, self._signer))
+        return self._penalize_if_forged(now, peer, signed.node, is_genuine(signed, self._signer))
 
     def is_proven(self, now: float, peer: str, claim: Claim) -> bool:
+        """Verify a claim's proof. Also returns False if `peer` is over its rate limit."""
         if not claim.proof or not self._may_verify(now, peer, claim.node):
             return False
-        return self._judge(now, peer, claim.node, is_proven(claim, self._signer))
+        return self._penalize_if_forged(now, peer, claim.node, is_proven(claim, self._signer))
 
     def within_limit(self, now: float, peer: str, items: list[T]) -> list[T]:
-        """The requested items that the peer's limit allows."""
+        """Return the requested items that the peer's limit allows."""
         return items[: self._peer(peer).allowance.take_up_to(now, len(items))]
 
     def forget(self, node: str) -> None:
         """Forget a node that is no longer in the table."""
-        self._changes.pop(node, None)
+        self._change_buckets.pop(node, None)
 
     def take_ignored(self) -> list[IgnoredUpdate]:
-        """Ignored updates that people should know about: the first per peer and reason, and `full`
-        once a minute."""
-        ignored, self._ignored = self._ignored, []
+        """Return and clear the ignored updates that are worth logging.
+
+        These are the first per peer and reason, and `full` once a minute.
+        """
+        ignored = self._ignored
+        self._ignored = []
         return ignored
 
     def _may_verify(self, now: float, peer: str, node: str) -> bool:
@@ -110,7 +118,8 @@ class GossipFilter:
         self._ignore("flood", peer, node)
         return False
 
-    def _judge(self, now: float, peer: str, node: str, genuine: bool) -> bool:
+    def _penalize_if_forged(self, now: float, peer: str, node: str, genuine: bool) -> bool:
+        """Charge and report `peer` unless the update is `genuine`, and return `genuine`."""
         if not genuine:
             # An honest member passes on only what it has verified itself.
             self._peer(peer).allowance.take_up_to(now, _FORGERY_COSTS)

@@ -24,7 +24,7 @@ from pxd.wire import MAX_COUNT
 SETTLE_ALONE_S = 0.3
 """A node that expects no others takes its seniority this long after its start."""
 SETTLE_S = 1.0
-"""A node takes its seniority this long after it has synchronised with a member."""
+"""A node takes its seniority this long after it has synchronized with a member."""
 SETTLE_LONELY_S = 6.0
 """A node takes its seniority this long after its start even if the expected members stay away."""
 STABLE_S = 1.0
@@ -64,19 +64,26 @@ class Leadership:
     again at `next_wakeup`. `seniority`, `term` and `leads` belong in this node's record."""
 
     def __init__(self, node: str, *, term: int, expects_peers: bool) -> None:
-        """`term` is the greatest one persisted. `expects_peers` means that there is a ticket or
-        that peers are remembered, so that an older cluster may exist."""
+        """Start without a leader or a seniority.
+
+        `term` is the greatest one persisted. `expects_peers` means that there is a ticket or that
+        peers are remembered, so that an older cluster may exist.
+        """
         self.leader: str | None = None
         self.term = term
+        """The greatest term seen."""
         self.leads = 0
+        """The term in which this node is in office; 0 if it is not."""
         self.seniority = 0
+        """This node's position in join order; 0 until it has settled."""
         self.next_wakeup = math.inf
         self._node = node
         self._expects_peers = expects_peers
         self._started = 0.0
         self._synced_at: float | None = None
         self._office_at = math.inf
-        self._changed_at = -math.inf
+        """The earliest time at which this node may begin a new term."""
+        self._leader_changed_at = -math.inf
         self._silent_since: float | None = None
         self._timeout = 0.0
         self._contested = False
@@ -91,7 +98,9 @@ class Leadership:
 
     def begin_anew(self, now: float) -> None:
         """Take a new seniority in another cluster, behind its members."""
-        self.seniority, self._synced_at, self._expects_peers = 0, None, True
+        self.seniority = 0
+        self._synced_at = None
+        self._expects_peers = True
         self.start(now)
 
     def observe(
@@ -107,15 +116,18 @@ class Leadership:
         Ignores terms above `max_term`, see `max_count`: one absurd record must not use up all
         terms, nor make this node count up to them.
         """
-        terms = (term for member in members.values() for term in _terms(member.record))
-        self.term = max((self.term, *(term for term in terms if term <= max_term)))
+        for member in members.values():
+            for term in _terms(member.record):
+                if self.term < term <= max_term:
+                    self.term = term
         self._settle(now, members, synced)
         events = self._derive_leader(now, members)
-        events += self._govern(now, members)
-        self.next_wakeup = self._wakeup(members)
+        events += self._take_or_leave_office(now, members)
+        self.next_wakeup = self._compute_wakeup(members)
         return events
 
     def _settle(self, now: float, members: Mapping[str, Member], synced: bool) -> None:
+        """Take a seniority behind all known members, once the time to settle has passed."""
         if synced and self._synced_at is None:
             self._synced_at = now
         if self.seniority == 0 and now >= self._settle_at:
@@ -135,14 +147,16 @@ class Leadership:
         if leader == self.leader:
             self._silent_since = None
             return []
-        before = members.get(self.leader) if self.leader is not None else None
-        if self._waits_for_leader(now, before, members):
+        previous = members.get(self.leader) if self.leader is not None else None
+        if self._waits_for_leader(now, previous, members):
             return []
         self._silent_since = None
-        if before is not None and before.record.leads:
-            self._changed_at = now
-        is_gone = before and (before.state == "left" or before.record.leaving or before.vanished)
-        alone = not any(m.live for id_, m in members.items() if id_ != self._node)
+        if previous is not None and previous.record.leads:
+            self._leader_changed_at = now
+        is_gone = previous is not None and (
+            previous.state == "left" or previous.record.leaving or previous.vanished
+        )
+        alone = not any(member.live for node, member in members.items() if node != self._node)
         self._office_at = now if is_gone or alone else now + STABLE_S
         self.leader = leader
         return [LeaderChanged(leader, self.term)]
@@ -150,23 +164,36 @@ class Leadership:
     def _waits_for_leader(
         self, now: float, leader: Member | None, members: Mapping[str, Member]
     ) -> bool:
+        """Return whether a leader that went silent still has time to answer."""
         if leader is None or leader.state != "dead" or leader.vanished or not leader.record.leads:
             return False
         if self._silent_since is None:
-            self._silent_since, self._timeout = now, 0.0
+            self._silent_since = now
+            self._timeout = 0.0
         # The longest timeout called for since the silence began counts.
         self._timeout = max(self._timeout, self._timeout_for(now, leader, members))
         return now < self._silent_since + self._timeout
 
     def _timeout_for(self, now: float, leader: Member, members: Mapping[str, Member]) -> float:
-        calm = now - CALM_S
-        others = [m for m in members.values() if m is not leader and m.record.id != self._node]
-        unrest = any(_is_silent(member, calm) for member in others)
-        if unrest and not any(member.state == "alive" for member in others):
+        """Return the seconds to wait for a silent leader, given how stable the network looks."""
+        window_start = now - CALM_S
+        others = [
+            other
+            for other in members.values()
+            if other is not leader and other.record.id != self._node
+        ]
+        is_another_silent = any(_is_silent(member, window_start) for member in others)
+        if is_another_silent and not any(member.state == "alive" for member in others):
             return ISOLATED_TIMEOUT_S
-        return UNSTABLE_TIMEOUT_S if unrest or self._changed_at > calm else LEADER_TIMEOUT_S
+        return (
+            UNSTABLE_TIMEOUT_S
+            if is_another_silent or self._leader_changed_at > window_start
+            else LEADER_TIMEOUT_S
+        )
 
-    def _govern(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
+    def _take_or_leave_office(
+        self, now: float, members: Mapping[str, Member]
+    ) -> list[LeadershipEvent]:
         if self.leader != self._node:
             if not self.in_office:
                 return []
@@ -183,40 +210,42 @@ class Leadership:
         if now < self._office_at:
             return []
         self.term = min(self.term + 1, MAX_COUNT)
-        self.leads, self._contested = self.term, False
+        self.leads = self.term
+        self._contested = False
         # If views differ for long, terms must not race each other.
         self._office_at = now + STABLE_S
         return [TookOffice(self.leader, self.term)]
 
     def _is_contested(self, members: Mapping[str, Member]) -> bool:
-        """Whether another node's plans could beat those of this node's term."""
+        """Return whether another node's plans could beat those of this node's term."""
         if self.term > self.leads:
             return True
-        # Another node may have forged a plan in this node's name.
-        own = members[self._node].record.plan
-        return any(
-            (record.id != self._node and record.leads == self.leads)
-            or (
-                plan is not None
-                and plan.term == self.leads
-                and (plan.leader != self._node or own is None or plan > own)
-            )
-            for record in (member.record for member in members.values())
-            for plan in (record.plan,)
-        )
+        own_plan = members[self._node].record.plan
+        for member in members.values():
+            record = member.record
+            if record.id != self._node and record.leads == self.leads:
+                return True
+            plan = record.plan
+            if plan is None or plan.term != self.leads:
+                continue
+            # Another node may also have forged a plan in this node's name.
+            if plan.leader != self._node or own_plan is None or plan > own_plan:
+                return True
+        return False
 
     def _rating(self, member: Member) -> tuple[tuple[int, ...], str] | None:
-        """The member with the smallest rating leads; None if it is not a candidate."""
+        """Return (sort key, id) of a candidate, or None for others. The smallest rating leads."""
         record = member.record
-        own = record.id == self._node
-        seniority = self.seniority if own else record.seniority
-        leads = self.leads if own else record.leads
+        is_self = record.id == self._node
+        seniority = self.seniority if is_self else record.seniority
+        leads = self.leads if is_self else record.leads
         if not member.live or record.leaving or seniority == 0:
             return None
         incumbency = leads if leads <= self.term else 0
-        return (-record.priority, not record.devices, -incumbency, seniority), record.id
+        is_api_only = not record.devices
+        return (-record.priority, is_api_only, -incumbency, seniority), record.id
 
-    def _wakeup(self, members: Mapping[str, Member]) -> float:
+    def _compute_wakeup(self, members: Mapping[str, Member]) -> float:
         if self.seniority == 0:
             return self._settle_at
         if self._silent_since is not None:
@@ -226,10 +255,11 @@ class Leadership:
 
 
 def _is_silent(member: Member, since: float) -> bool:
-    """Whether a member is suspected, or died after `since` for an unknown reason."""
+    """Return whether a member is suspected, or died after `since` for an unknown reason."""
     gone = member.state == "dead" and not member.vanished and member.since > since
     return member.state == "suspect" or gone
 
 
 def _terms(record: NodeRecord) -> tuple[int, int, int]:
-    return record.term, record.leads, record.plan.term if record.plan is not None else 0
+    plan_term = record.plan.term if record.plan is not None else 0
+    return record.term, record.leads, plan_term

@@ -66,7 +66,7 @@ class Member(msgspec.Struct, frozen=True):
 
 
 def standing(view: Member | DigestEntry | Claim) -> tuple[int, int]:
-    """Order views of one node; the greater one is later."""
+    """Return a sort key for views of one node. The view with the greater key is newer."""
     return view.incarnation, _RANK[view.state]
 
 
@@ -81,10 +81,10 @@ class Tombstone(msgspec.Struct, frozen=True):
 class MemberTable:
     """All members, including this node, and the events since the last `take_events`."""
 
-    def __init__(self, own: NodeRecord, signed: SignedRecord) -> None:
-        self.own_id = own.id
-        self.members = {own.id: Member(own, "alive", 0.0, own.incarnation)}
-        self.signed = {own.id: signed}
+    def __init__(self, own_record: NodeRecord, signed: SignedRecord) -> None:
+        self.own_id = own_record.id
+        self.members = {own_record.id: Member(own_record, "alive", 0.0, own_record.incarnation)}
+        self.signed = {own_record.id: signed}
         """The members' records as they signed them, ready to be passed on."""
         self.live_others: list[str] = []
         """Members not known to be gone, without this node."""
@@ -100,19 +100,21 @@ class MemberTable:
         return self.members[self.own_id].record
 
     def begin(self, now: float) -> None:
-        self._set(self.own_id, since=now)
+        self._update_member(self.own_id, since=now)
 
     def dead(self) -> list[str]:
-        """Members that went silent without a goodbye."""
+        """Return the members that went silent without a goodbye."""
         return [node for node in self._drop_times if self.members[node].state == "dead"]
 
     def lost(self) -> list[str]:
-        """Nodes that went silent without a goodbye, dropped ones included."""
-        stones = self.tombstones.items()
-        return self.dead() + [node for node, stone in stones if stone.claim.state == "dead"]
+        """Return the nodes that went silent without a goodbye, dropped ones included."""
+        dropped = [
+            node for node, tombstone in self.tombstones.items() if tombstone.claim.state == "dead"
+        ]
+        return self.dead() + dropped
 
     def replace_own(self, record: NodeRecord, signed: SignedRecord, kind: EventKind) -> None:
-        self._set(self.own_id, record=record, incarnation=record.incarnation)
+        self._update_member(self.own_id, record=record, incarnation=record.incarnation)
         self.signed[self.own_id] = signed
         self._events.append(MemberEvent(kind, record))
 
@@ -137,7 +139,7 @@ class MemberTable:
         if member is None or record.incarnation > member.incarnation:
             self._begin_incarnation(now, member, record)
         else:
-            self._set(node, record=record)
+            self._update_member(node, record=record)
             if member.live:
                 self._events.append(MemberEvent("updated", record))
         self.signed[node] = signed
@@ -148,12 +150,15 @@ class MemberTable:
     def _begin_incarnation(self, now: float, member: Member | None, record: NodeRecord) -> None:
         """Record an incarnation of the node that nobody has questioned yet."""
         kind: EventKind = "joined"
-        since, rtt = now, None
+        since = now
+        rtt = None
         if member is not None:
             rtt = member.rtt
-            if member.live:
-                kind = "recovered" if member.state == "suspect" else "updated"
-                since = now if member.state == "suspect" else member.since
+            if member.state == "suspect":
+                kind = "recovered"
+            elif member.state == "alive":
+                kind = "updated"
+                since = member.since
         if kind == "joined":
             self._drop_times.pop(record.id, None)
             self.live_others.append(record.id)
@@ -161,14 +166,15 @@ class MemberTable:
         self._events.append(MemberEvent(kind, record))
 
     def is_buried(self, node: str, incarnation: int) -> bool:
-        """Whether an incarnation of a node is known to have ended before the node was dropped."""
+        """Return whether an incarnation of a node is known to have ended before the node was
+        dropped."""
         tombstone = self.tombstones.get(node)
         return tombstone is not None and incarnation <= tombstone.claim.incarnation
 
     def suspect(self, now: float, node: str) -> None:
         """Suspect a member that counted as alive."""
         self._events.append(MemberEvent("suspected", self.members[node].record))
-        self._set(node, state="suspect", since=now)
+        self._update_member(node, state="suspect", since=now)
 
     def bury(
         self,
@@ -180,13 +186,13 @@ class MemberTable:
         *,
         vanished: bool = False,
     ) -> None:
-        """Record a node's end. `proof` is the goodbye if it left; `vanished` as in `Member`."""
+        """Mark a node as dead or left. `proof` and `vanished` are as in `Member`."""
         member = self.members[node]
-        self._set(node, state=state, incarnation=incarnation, proof=proof)
+        self._update_member(node, state=state, incarnation=incarnation, proof=proof)
         if not member.live:
             # It counted as dead and is now known to have left. Report its end only once.
             return
-        self._set(node, since=now, vanished=vanished)
+        self._update_member(node, since=now, vanished=vanished)
         self._events.append(MemberEvent("died" if state == "dead" else "left", member.record))
         if node != self.own_id:
             self.live_others.remove(node)
@@ -200,13 +206,17 @@ class MemberTable:
         self.tombstones.pop(node, None)
 
     def measure(self, node: str, seconds: float) -> None:
-        """Smooth the round trip time. Follow a drop at once, as delays only ever add."""
+        """Add a sample to the smoothed round trip time.
+
+        A lower sample replaces the estimate at once, because noise only ever adds delay.
+        """
         old = self.members[node].rtt
-        longer = seconds if old is None else old + _RTT_GAIN * (seconds - old)
-        self._set(node, rtt=min(seconds, longer))
+        smoothed = seconds if old is None else old + _RTT_GAIN * (seconds - old)
+        self._update_member(node, rtt=min(seconds, smoothed))
 
     def claim_about(self, node: str) -> Claim | None:
-        """The claim about a node that is not alive in this view, or no longer in the table."""
+        """Return the claim about a node that is not alive in this view, or no longer in the
+        table."""
         member = self.members.get(node)
         if member is None:
             return self.tombstones[node].claim if node in self.tombstones else None
@@ -224,22 +234,28 @@ class MemberTable:
         return next(iter(self._drop_times.values()), math.inf)
 
     def take_events(self) -> list[MemberEvent]:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def _drop_replaced(self, now: float) -> None:
         """Drop dead nodes whose address a live node now uses: that machine has a new identity."""
-        if dead := self.dead():
-            taken = set[str]().union(
-                *(listen_addresses(m.record) for m in self.members.values() if m.live)
-            )
-            for node in dead:
-                if taken & listen_addresses(self.members[node].record):
-                    self._drop(now, node)
+        dead_nodes = self.dead()
+        if not dead_nodes:
+            return
+        live_addresses: set[str] = set()
+        for member in self.members.values():
+            if member.live:
+                live_addresses |= listen_addresses(member.record)
+        for node in dead_nodes:
+            if live_addresses & listen_addresses(self.members[node].record):
+                self._drop(now, node)
 
     def _drop(self, now: float, node: str) -> None:
+        """Replace a dead or departed member with a tombstone, and prune old tombstones."""
         del self._drop_times[node]
-        member, signed = self.members.pop(node), self.signed.pop(node)
+        member = self.members.pop(node)
+        signed = self.signed.pop(node)
         if member.state == "left":
             claim = Claim(node, "left", member.incarnation, self.own_id, member.proof)
         else:
@@ -247,19 +263,19 @@ class MemberTable:
         self.tombstones.pop(node, None)
         self.tombstones[node] = Tombstone(claim, now + TOMBSTONE_S)
         # The oldest come first.
-        for old, stone in list(self.tombstones.items()):
-            if stone.until > now and len(self.tombstones) <= MAX_TOMBSTONES:
+        for old_node, tombstone in list(self.tombstones.items()):
+            if tombstone.until > now and len(self.tombstones) <= MAX_TOMBSTONES:
                 break
-            del self.tombstones[old]
+            del self.tombstones[old_node]
         self.dropped.append(node)
         self._events.append(MemberEvent("dropped", member.record))
 
-    def _set(self, node: str, **changes: object) -> None:
+    def _update_member(self, node: str, **changes: object) -> None:
         self.members[node] = msgspec.structs.replace(self.members[node], **changes)
 
 
 def listen_addresses(record: NodeRecord) -> set[str]:
-    """The addresses on which a node itself listens, such as /ip4/10.0.0.1/tcp/4001; no relays."""
-    end = f"/p2p/{record.id}"
+    """Return a node's addresses without relayed ones, in the form /ip4/10.0.0.1/tcp/4001."""
+    suffix = f"/p2p/{record.id}"
     direct = (address for address in record.addresses if "/p2p-circuit/" not in address)
-    return {address.removesuffix(end) for address in direct if address.endswith(end)}
+    return {address.removesuffix(suffix) for address in direct if address.endswith(suffix)}

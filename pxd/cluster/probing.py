@@ -18,8 +18,10 @@ NACK_AFTER_S = 0.3
 LOST_TIMEOUT_S = 0.5
 """How long a node has to answer after its connection was lost. This also grows with that
 multiplier."""
-RECONNECT_ROUND_TRIPS, MAX_RECONNECT_S = 10, 2.0
-"""On a slow link it has as long as a new connection takes."""
+RECONNECT_ROUND_TRIPS = 10
+"""On a slow link, a disconnected node gets this many round trips: enough to reconnect."""
+MAX_RECONNECT_S = 2.0
+"""The upper limit of that time to reconnect."""
 MAX_ILL_HEALTH = 8
 _MAX_WIDTH = 32
 _MAX_RELAYS_PER_PEER = 64
@@ -28,7 +30,7 @@ T = TypeVar("T")
 
 
 def sample(rng: np.random.Generator, items: Sequence[T], count: int) -> list[T]:
-    """Up to `count` different items in random order."""
+    """Return up to `count` different items in random order."""
     indices = rng.choice(len(items), min(count, len(items)), replace=False)
     return [items[index] for index in indices]
 
@@ -99,9 +101,9 @@ class Prober:
         self.health = max(0, self.health - 1)
 
     def next_target(self, members: Sequence[str]) -> str | None:
-        """The next of `members` in this round that is not being probed already."""
+        """Return the next of `members` in this round that is not being probed already."""
         busy = {probe.target for probe in self._probes.values()}
-        for _ in range(2):
+        for _ in range(2):  # The rest of this round, then a new round.
             while self._round:
                 node = self._round.pop()
                 if node in members and node not in busy:
@@ -115,13 +117,15 @@ class Prober:
         return self._add(Probe(target, now, indirect_at, now + self.interval, timed=timed))
 
     def begin_urgent(self, now: float, target: str, rtt: float) -> int | None:
-        """Probe a node whose connection was lost, and had that round trip time in seconds. Returns
-        None if such a probe is already running."""
+        """Begin a probe of a node whose connection was lost. `rtt` is in seconds.
+
+        Returns the sequence number for the ping, or None if such a probe is already running.
+        """
         if any(probe.urgent and probe.target == target for probe in self._probes.values()):
             return None
         reconnect = min(RECONNECT_ROUND_TRIPS * rtt, MAX_RECONNECT_S)
         deadline = now + max(LOST_TIMEOUT_S * (1 + self.health), reconnect)
-        return self._add(Probe(target, now, now, deadline, urgent=True))
+        return self._add(Probe(target, sent=now, indirect_at=now, deadline=deadline, urgent=True))
 
     def acknowledge(self, peer: str, seq: int) -> Probe | None:
         """Return the probe that an ack from `peer` answers, and end all probes of its target."""
@@ -140,10 +144,10 @@ class Prober:
 
     def forget(self, target: str) -> None:
         """End all probes of a node."""
-        self._probes = {seq: each for seq, each in self._probes.items() if each.target != target}
+        self._probes = {seq: probe for seq, probe in self._probes.items() if probe.target != target}
 
     def due_indirect(self, now: float) -> list[tuple[int, Probe]]:
-        """Probes for which other members should be asked now. Returns each one once."""
+        """Return (seq, probe) for the probes that need helpers now, each only once."""
         due = [(seq, probe) for seq, probe in self._probes.items() if probe.indirect_at <= now]
         for _, probe in due:
             probe.indirect_at = math.inf
@@ -156,7 +160,7 @@ class Prober:
 
     def take_failed(self, now: float) -> list[str]:
         """End the probes that ran out of time, and return their targets."""
-        self._relays = {seq: each for seq, each in self._relays.items() if each.deadline > now}
+        self._relays = {seq: relay for seq, relay in self._relays.items() if relay.deadline > now}
         failed = [probe for probe in self._probes.values() if probe.deadline <= now]
         for probe in failed:
             self.worsen(probe.blame)
@@ -167,16 +171,21 @@ class Prober:
         return list(dict.fromkeys(probe.target for probe in failed))
 
     def relay(self, now: float, target: str, requester: str, seq: int) -> int | None:
-        """Begin a ping for another member; None if it has asked for too many."""
-        if sum(r.requester == requester for r in self._relays.values()) >= _MAX_RELAYS_PER_PEER:
+        """Begin a ping for another member, and return its sequence number.
+
+        Returns None if `requester` has too many pings pending.
+        """
+        pending = [relay for relay in self._relays.values() if relay.requester == requester]
+        if len(pending) >= _MAX_RELAYS_PER_PEER:
             return None
         self._seq += 1
-        times = now + NACK_AFTER_S, now + PROBE_EVERY_S
-        self._relays[self._seq] = _Relay(target, requester, seq, *times)
+        self._relays[self._seq] = _Relay(
+            target, requester, seq, nack_at=now + NACK_AFTER_S, deadline=now + PROBE_EVERY_S
+        )
         return self._seq
 
     def relayed(self, peer: str, seq: int) -> tuple[str, int] | None:
-        """For an ack from `peer`: who asked for the ping, and its sequence number."""
+        """End the relayed ping that this ack answers; return its requester and their `seq`."""
         relay = self._relays.get(seq)
         if relay is None or relay.target != peer:
             return None
@@ -184,7 +193,7 @@ class Prober:
         return relay.requester, relay.seq
 
     def due_nacks(self, now: float) -> list[tuple[str, int]]:
-        """Requesters to notify that their target is silent, each with its sequence number."""
+        """Return (requester, seq) for the relayed pings whose target is silent, each only once."""
         due = [relay for relay in self._relays.values() if relay.nack_at <= now]
         for relay in due:
             relay.nack_at = math.inf

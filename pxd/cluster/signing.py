@@ -14,10 +14,12 @@ from pxd.cluster.messages import MAX_RECORD, Claim, SignedRecord
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.wire import DECODE_ERRORS
 
-_RECORD = b"pxd record 1\n"
-_LEFT = b"pxd left 1\n"
-_VERSION_BYTES, _DIGEST_BYTES, _SIGNATURE_BYTES = 8, 32, 64
-_SHORT = 100
+_RECORD_PREFIX = b"pxd record 1\n"
+_LEFT_PREFIX = b"pxd left 1\n"
+_VERSION_BYTES = 8
+_DIGEST_BYTES = 32
+_SIGNATURE_BYTES = 64
+_SHORT_REASON_CHARS = 100
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(NodeRecord)
@@ -30,7 +32,7 @@ class Signer(Protocol):
         """Return this node's 64-byte signature; the same statement always gives the same one."""
 
     def verify(self, node: str, statement: bytes, signature: bytes) -> bool:
-        """Whether `node` signed `statement`. Never raises, whatever the arguments."""
+        """Return whether `node` signed `statement`. Never raises, whatever the arguments."""
 
 
 def seal(record: NodeRecord, signer: Signer) -> SignedRecord:
@@ -38,12 +40,13 @@ def seal(record: NodeRecord, signer: Signer) -> SignedRecord:
     Raises ValueError if it still does not fit."""
     content = _encoder.encode(record)
     if len(content) > MAX_RECORD:
-        content = _fitted(record)
+        content = _encode_shortened(record)
     signature = signer.sign(_record_statement(record.id, record.order, _digest(content)))
     return SignedRecord(record.id, record.incarnation, record.version, content, signature)
 
 
 def is_genuine(signed: SignedRecord, signer: Signer) -> bool:
+    """Return whether the record was signed by the node that it describes."""
     statement = _record_statement(signed.node, signed.order, _digest(signed.content))
     return signer.verify(signed.node, statement, signed.signature)
 
@@ -69,7 +72,7 @@ def evidence(signed: SignedRecord) -> bytes:
 
 
 def is_proven(claim: Claim, signer: Signer) -> bool:
-    """Whether the node itself signed the goodbye, or else the incarnation in the claim."""
+    """Return whether the node itself signed the goodbye, or else the incarnation in the claim."""
     proof = claim.proof
     if claim.state == "left":
         return signer.verify(claim.node, _left_statement(claim.node, claim.incarnation), proof)
@@ -82,11 +85,11 @@ def is_proven(claim: Claim, signer: Signer) -> bool:
 
 
 def _record_statement(node: str, order: tuple[int, int], digest: bytes) -> bytes:
-    return _RECORD + _encoder.encode((node, *order, digest))
+    return _RECORD_PREFIX + _encoder.encode((node, *order, digest))
 
 
 def _left_statement(node: str, incarnation: int) -> bytes:
-    return _LEFT + _encoder.encode((node, incarnation))
+    return _LEFT_PREFIX + _encoder.encode((node, incarnation))
 
 
 def _digest(content: bytes) -> bytes:
@@ -97,16 +100,21 @@ class _CompactStageReport(StageReport, frozen=True, omit_defaults=True):
     """Decodes to the same report. Most of a report's bytes are the names of unset fields."""
 
 
-def _fitted(record: NodeRecord) -> bytes:
-    stages: tuple[StageReport, ...] = tuple(
-        _CompactStageReport(**{**msgspec.structs.asdict(stage), "reason": stage.reason[:_SHORT]})
-        for stage in record.stages
-    )
+def _compact_stage(stage: StageReport) -> StageReport:
+    fields = msgspec.structs.asdict(stage)
+    fields["reason"] = stage.reason[:_SHORT_REASON_CHARS]
+    return _CompactStageReport(**fields)
+
+
+def _encode_shortened(record: NodeRecord) -> bytes:
+    """Encode an oversized record within `MAX_RECORD` bytes, by dropping detail."""
+    stages = tuple(_compact_stage(stage) for stage in record.stages)
     quarantined = tuple(
-        msgspec.structs.replace(each, reason=each.reason[:_SHORT]) for each in record.quarantined
+        msgspec.structs.replace(entry, reason=entry.reason[:_SHORT_REASON_CHARS])
+        for entry in record.quarantined
     )
     record = msgspec.structs.replace(
-        record, stages=stages, quarantined=quarantined, problem=record.problem[:_SHORT]
+        record, stages=stages, quarantined=quarantined, problem=record.problem[:_SHORT_REASON_CHARS]
     )
     while len(content := _encoder.encode(record)) > MAX_RECORD:
         if record.former_members:

@@ -28,12 +28,13 @@ class Suspicion:
         self._accusers.add(accuser)
         return True
 
-    def deadline(self, members: int) -> float:
-        """When to declare the member dead, given the number of live members."""
-        shortest = SHORTEST_S * max(1.0, math.log10(members))
+    def deadline(self, num_members: int) -> float:
+        """Return when to declare the member dead, given the number of live members."""
+        shortest = SHORTEST_S * max(1.0, math.log10(num_members))
         # Neither the accused nor the first accuser can confirm.
-        if members - 2 < CONFIRMATIONS:
+        if num_members - 2 < CONFIRMATIONS:
             return self.started + shortest
-        confirmed = max(0, len(self._accusers) - 1)
-        missing = 1 - math.log(confirmed + 1) / math.log(CONFIRMATIONS + 1)
-        return self.started + shortest * (1 + max(0.0, missing) * (SPREAD - 1))
+        num_confirmations = max(0, len(self._accusers) - 1)
+        # Falls from 1 without confirmations to 0 with all of them.
+        unconfirmed = 1 - math.log(num_confirmations + 1) / math.log(CONFIRMATIONS + 1)
+        return self.started + shortest * (1 + max(0.0, unconfirmed) * (SPREAD - 1))
