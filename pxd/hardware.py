@@ -34,7 +34,8 @@ _GIB = 1 << 30
 _GPU_TIMEOUT = 5.0
 _PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
 _VULKAN_PREFIXES = ("etc", "usr/share", "usr/local/share", "run/opengl-driver/share")
-_CPU_BRAND, _WIRED_LIMIT = "machdep.cpu.brand_string", "iogpu.wired_limit_mb"
+_CPU_BRAND = "machdep.cpu.brand_string"
+_WIRED_LIMIT = "iogpu.wired_limit_mb"
 _FREE_PAGES = ("vm.page_free_count", "vm.page_pageable_external_count", "vm.page_purgeable_count")
 _sysctlbyname = getattr(ctypes.CDLL(None), "sysctlbyname", None)  # macOS has it, Linux does not
 
@@ -42,24 +43,29 @@ ValueT = TypeVar("ValueT")
 
 
 def memory_total() -> int:
-    """Bytes of memory that this process may use: the machine's, or the limit of its cgroup."""
-    groups = [limit for limit, _ in cgroup_memory()]
-    return min((int(psutil.virtual_memory().total), *groups))
+    """Return the bytes that this process may use: the machine's memory, or its cgroup's limit."""
+    cgroup_limits = [limit for limit, _ in cgroup_memory()]
+    return min((int(psutil.virtual_memory().total), *cgroup_limits))
 
 
 def memory_available() -> int:
-    """Bytes that could be allocated now without swapping or exceeding a cgroup's limit."""
-    free = [limit - used for limit, used in cgroup_memory()]
-    return max(0, min((max(int(psutil.virtual_memory().available), _mac_available()), *free)))
+    """Return the bytes that could be allocated now without swapping or exceeding a cgroup's
+    limit."""
+    cgroups_free = [limit - used for limit, used in cgroup_memory()]
+    system_free = max(int(psutil.virtual_memory().available), _mac_available())
+    return max(0, min((system_free, *cgroups_free)))
 
 
 def _mac_available() -> int:
-    """Free memory and the page cache, of which psutil leaves out the active part; 0 elsewhere."""
+    """Return the bytes of free memory and page cache on macOS, and 0 on other systems.
+
+    psutil leaves out the active part of the page cache.
+    """
     return sum(map(_sysctl_number, _FREE_PAGES)) * mmap.PAGESIZE
 
 
 def memory_offer(total: int, available: int, cap_gib: float | None = None) -> int:
-    """Bytes that a node offers to models, given its device's memory.
+    """Return the bytes that a node offers to models, given its device's memory.
 
     The default is `MEMORY_SHARE` of the total, or less if other programs use more than the rest,
     down to `MIN_MEMORY_SHARE`. `cap_gib`, from `--memory`, sets it directly, up to the total.
@@ -79,41 +85,44 @@ def carve_out(gpu_total: int) -> int:
 
 
 def device_name() -> str:
-    """The processor's trade name, such as "Apple M3 Max"; never empty."""
+    """Return the processor's trade name, such as "Apple M3 Max"; never empty."""
     name = _sysctl(_CPU_BRAND).rstrip(b"\0").decode() or _cpuinfo_name(Path("/proc/cpuinfo"))
     return name or platform.processor() or platform.machine() or "unknown processor"
 
 
 def gpu_maker(system: Path = Path("/")) -> str:
-    """NVIDIA or AMD if this machine has a GPU of theirs and its driver; else empty."""
+    """Return "NVIDIA" or "AMD" if this machine has such a GPU and its driver; else ""."""
     return find_gpus(system)[0]
 
 
 def find_gpus(system: Path = Path("/")) -> tuple[str, list[str]]:
-    """The maker of this machine's GPUs, and a word for each GPU that the driver lists."""
+    """Return the maker of this machine's GPUs, and a label for each GPU that the driver lists."""
     nvidia = sorted(path.name for path in system.glob("proc/driver/nvidia/gpus/*"))
-    # Under WSL, only the command knows.
-    if nvidia := nvidia or re.findall(r"^GPU \d+: (.*)", _output("nvidia-smi", "-L"), re.M):
+    if not nvidia:
+        # Under WSL, only nvidia-smi lists the GPUs.
+        nvidia = re.findall(r"^GPU \d+: (.*)", _run_command("nvidia-smi", "-L"), re.M)
+    if nvidia:
         return "NVIDIA", nvidia
     nodes = sorted(system.glob("sys/class/kfd/kfd/topology/nodes/*/properties"))
     amd = re.findall(r"^gfx_target_version ([1-9]\d*)", "\n".join(map(_read, nodes)), re.M)
-    return "AMD" if amd else "", amd
+    maker = "AMD" if amd else ""
+    return maker, amd
 
 
 def nvidia_driver() -> str:
-    """The release of NVIDIA's driver; empty if it does not work, as between an update and the next
-    start of the machine."""
-    found = _output("nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader")
-    return found.partition("\n")[0].strip()
+    """Return the version of NVIDIA's driver; "" if it does not work, as after an update before the
+    reboot."""
+    output = _run_command("nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader")
+    return output.partition("\n")[0].strip()
 
 
 def has_nvidia_card(system: Path = Path("/")) -> bool:
-    """Whether a display controller of NVIDIA's is on the PCI bus, with or without a driver."""
+    """Return whether an NVIDIA GPU is on the PCI bus, with or without a driver."""
     return "NVIDIA" in display_controllers(system).values()
 
 
 def display_controllers(system: Path = Path("/")) -> dict[str, str]:
-    """The maker of each GPU on the PCI bus, with or without a driver, by its address."""
+    """Return the maker of each GPU on the PCI bus, with or without a driver, by its address."""
     makers = {}
     # Unlike `Path.glob`, this finds nothing in a directory that cannot be listed.
     for card in map(system.joinpath, sorted(glob("sys/bus/pci/devices/*", root_dir=system))):
@@ -124,38 +133,39 @@ def display_controllers(system: Path = Path("/")) -> dict[str, str]:
 
 
 def vulkan_drivers(system: Path = Path("/")) -> list[str]:
-    """The names of the installed Vulkan drivers' manifests, such as `radeon_icd.x86_64.json`."""
+    """Return the names of the Vulkan driver manifests, such as `radeon_icd.x86_64.json`."""
     patterns = (f"{prefix}/vulkan/icd.d/*.json" for prefix in _VULKAN_PREFIXES)
     paths = (path for pattern in patterns for path in glob(pattern, root_dir=system))
     return sorted(Path(path).name for path in paths)
 
 
 def is_gpu_access_denied(system: Path = Path("/")) -> bool:
-    """Whether the machine has render nodes, and this process may open none of them."""
+    """Return whether the machine has render nodes, and this process may open none of them."""
     nodes = glob("dev/dri/renderD*", root_dir=system)
     return bool(nodes) and not any(os.access(system / node, os.R_OK | os.W_OK) for node in nodes)
 
 
 def gpu_memory_free(uuid: str, default: int) -> int:
-    """The bytes that are free on an NVIDIA GPU; `default` if its driver does not say."""
+    """Return the bytes that are free on an NVIDIA GPU; `default` if its driver does not say."""
     query = ("--query-gpu=memory.free", "--format=csv,noheader,nounits")
-    mib = _output("nvidia-smi", f"--id={uuid}", *query).strip() if uuid else ""
+    mib = _run_command("nvidia-smi", f"--id={uuid}", *query).strip() if uuid else ""
     return int(mib) << 20 if mib.isdecimal() else default
 
 
-def _output(*command: str) -> str:
+def _run_command(*command: str) -> str:
+    """Return a command's stdout, or "" if the command is missing, fails or times out."""
     try:
-        done = subprocess.run(command, capture_output=True, timeout=_GPU_TIMEOUT, check=True)
+        result = subprocess.run(command, capture_output=True, timeout=_GPU_TIMEOUT, check=True)
     except (OSError, subprocess.SubprocessError):
         return ""
-    return done.stdout.decode(errors="replace")
+    return result.stdout.decode(errors="replace")
 
 
 def machine_key() -> str:
     """Identify the machine and the release. A measurement is valid for one key only."""
     return (
         f"pxd {pxd.__version__}, {device_name()}, {platform.machine()}, "
-        f"{os.cpu_count()} cores, {memory_total()} bytes{_wired_limit()}"
+        f"{os.cpu_count()} cores, {memory_total()} bytes{_describe_wired_limit()}"
     )
 
 
@@ -187,24 +197,29 @@ class _Cache(msgspec.Struct, frozen=True):
 def cgroup_memory(
     root: Path = Path("/sys/fs/cgroup"), membership: Path = Path("/proc/self/cgroup")
 ) -> list[tuple[int, int]]:
-    """(limit, used) in bytes for every memory cgroup around this process, version 1 or 2.
+    """Return (limit, used) in bytes for every memory cgroup around this process, version 1 or 2.
 
     The page cache does not count as used, since the kernel drops it. The list is empty without
     cgroups. A group without a limit has a huge one or is left out.
     """
-    return [
-        (limit, max(0, used - _cache_bytes(group)))
-        for group in _memory_groups(root, membership)
-        for limit_name, used_name in (
-            ("memory.max", "memory.current"),
-            ("memory.limit_in_bytes", "memory.usage_in_bytes"),
-        )
-        if (limit := _number(group / limit_name)) is not None
-        and (used := _number(group / used_name)) is not None
-    ]
+    file_names = (
+        ("memory.max", "memory.current"),  # Version 2
+        ("memory.limit_in_bytes", "memory.usage_in_bytes"),  # Version 1
+    )
+    usages = []
+    for group in _memory_groups(root, membership):
+        for limit_name, used_name in file_names:
+            limit = _read_number(group / limit_name)
+            if limit is None:
+                continue
+            used = _read_number(group / used_name)
+            if used is not None:
+                usages.append((limit, max(0, used - _cache_bytes(group))))
+    return usages
 
 
 def _memory_groups(root: Path, membership: Path) -> Iterator[Path]:
+    """Yield the directories of this process's memory cgroup and of all its ancestors."""
     for line in _read(membership).splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers not in ("", "memory") and "memory" not in controllers.split(","):
@@ -218,7 +233,7 @@ def _memory_groups(root: Path, membership: Path) -> Iterator[Path]:
         yield top
 
 
-def _number(path: Path) -> int | None:
+def _read_number(path: Path) -> int | None:
     text = _read(path).strip()
     return int(text) if text.isdecimal() else None
 
@@ -246,8 +261,8 @@ def _cpuinfo_name(path: Path) -> str:
     return ""
 
 
-def _wired_limit() -> str:
-    """The GPU memory limit that a person has set on macOS."""
+def _describe_wired_limit() -> str:
+    """Return the part of `machine_key` for a GPU memory limit set on macOS; "" without one."""
     limit = _sysctl_number(_WIRED_LIMIT)
     return f", wired limit {limit} MB" if limit else ""
 
@@ -257,11 +272,12 @@ def _sysctl_number(name: str) -> int:
 
 
 def _sysctl(name: str) -> bytes:
-    """A value of the kernel of macOS; empty if it has none of that name, and on other systems."""
+    """Read a macOS kernel value. Returns b"" for an unknown name, and on other systems."""
+    if not _sysctlbyname:
+        return b""
     value = ctypes.create_string_buffer(256)
     size = ctypes.c_size_t(len(value))
-    if not _sysctlbyname or _sysctlbyname(
-        name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0)
-    ):
+    error = _sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0))
+    if error:
         return b""
     return value.raw[: size.value]

@@ -39,7 +39,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     ]
     """Multiaddrs."""
     cluster: ClusterId = b""
-    """As in `Keyring`, so that a former member recognises a later key of its own cluster."""
+    """As in `Keyring`, so that a former member recognizes a later key of its own cluster."""
     generation: Count = 0
     """As in `Keyring`."""
 
@@ -49,13 +49,14 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def parse(cls, text: str) -> "Ticket":
-        """Raises `IdentityError` for anything that `str(ticket)` did not make."""
+        """Decode the result of `str(ticket)`. Raises `IdentityError` for any other text."""
         text = text.strip()
         data = text.removeprefix(TICKET_PREFIX)
         try:
             if data == text:
                 raise ValueError(f"it does not start with {TICKET_PREFIX}")
-            raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
+            padding = "=" * (-len(data) % 4)
+            raw = base64.b64decode(data + padding, altchars=b"-_", validate=True)
             return msgspec.msgpack.decode(raw, type=cls)
         except (ValueError, *DECODE_ERRORS) as error:
             raise IdentityError(
@@ -76,7 +77,7 @@ class InvitationStatus(msgspec.Struct, frozen=True):
     """How much longer the code works."""
     used_by: str = ""
     wrong: tuple[str, ...] = ()
-    """Who showed wrong codes."""
+    """The machines that sent a wrong code."""
     at: tuple[str, ...] = ()
     """With a new code: HOST:PORT of each address of `--announce`."""
 
@@ -113,21 +114,21 @@ class Keyring(msgspec.Struct, frozen=True, kw_only=True):
         return hashlib.sha256(b"pxd cluster key digest 1" + self.key).digest()
 
     def keys(self, now: float) -> tuple[bytes, ...]:
-        """The keys that are valid now, the current one first."""
+        """Return the keys that are valid now, the current one first."""
         if self.previous is not None and self.grace(now) > 0:
             return self.key, self.previous
         return (self.key,)
 
     def retired(self, now: float) -> tuple[bytes, ...]:
-        """Expired keys that are still remembered."""
+        """Return the expired keys that are still remembered."""
         return (self.previous,) if self.previous is not None and self.grace(now) <= 0 else ()
 
     def grace(self, now: float) -> float:
-        """How many seconds the previous key is still valid."""
+        """Return how many seconds the previous key is still valid."""
         return max(0.0, self.previous_until - now) if self.previous is not None else 0.0
 
     def rotated(self, key: bytes, until: float) -> "Keyring":
-        """The next keyring, with `key`. The present key stays valid until `until`."""
+        """Return the next keyring, with `key`. The present key stays valid until `until`."""
         return Keyring(
             key=key,
             generation=self.generation + 1,
@@ -137,7 +138,7 @@ class Keyring(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def accepts(self, other: "Keyring") -> bool:
-        """Whether `other`, another member's keyring, should replace this one."""
+        """Return whether `other`, another member's keyring, should replace this one."""
         return other.order > self.order
 
 
@@ -167,7 +168,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     added: tuple[str, ...] = ()
     """Models that this node keeps in full."""
     quantized: Mapping[str, tuple[str, int]] = {}
-    """The added models that are quantised here: their source model, and the number of bits."""
+    """The added models that are quantized here: their source model, and the number of bits."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
 
@@ -192,7 +193,7 @@ class StateChanges(TypedDict, total=False):
 
 def write_private(path: Path, data: bytes) -> None:
     """Replace a file atomically, with mode 0600. The change is durable on return, if the file
-    system can synchronise directories."""
+    system can synchronize directories."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -223,7 +224,7 @@ def _read_key(path: Path) -> bytes | None:
     except FileNotFoundError:
         return None
     if len(data) != KEY_BYTES:
-        raise _damaged(path, f"{len(data)} bytes instead of {KEY_BYTES}")
+        raise _damaged_file_error(path, f"{len(data)} bytes instead of {KEY_BYTES}")
     if path.stat().st_mode & 0o077:
         path.chmod(0o600)
     return data
@@ -242,10 +243,10 @@ def prepare_data_dir(root: Path) -> None:
     try:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
-        raise _unusable(root, error) from error
+        raise _unusable_dir_error(root, error) from error
 
 
-def _unusable(root: Path, error: OSError) -> IdentityError:
+def _unusable_dir_error(root: Path, error: OSError) -> IdentityError:
     return IdentityError(
         f"cannot use the data directory {root}: {error.strerror or error}; "
         "choose another one with --data-dir"
@@ -277,37 +278,37 @@ def _open_lock(path: Path) -> BinaryIO:
         try:
             return path.open("rb")
         except OSError:
-            raise _unusable(path.parent, error) from error
+            raise _unusable_dir_error(path.parent, error) from error
 
 
 def node_key(path: Path) -> bytes:
-    """The 32-byte seed of this node's Ed25519 key, made at first use."""
+    """Return the 32-byte seed of this node's Ed25519 key, made at first use."""
     return _read_or_make_key(path)
 
 
 def read_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
-    """The cluster's keys: those of the ticket, else the remembered ones, else new ones.
+    """Return the cluster's keys: those of the ticket, else the remembered ones, else new ones.
 
     A ticket with a later key of the same cluster replaces the remembered key; one with an earlier
     key does not. Raises `IdentityError` if the ticket is for another cluster, unless this node has
     always been `alone` in its own.
     """
-    known = _known_keyring(path)
+    stored = _read_stored_keyring(path)
     if ticket is None:
-        ring = known or Keyring.first(secrets.token_bytes(KEY_BYTES))
-    elif known is None:
+        ring = stored or Keyring.first(secrets.token_bytes(KEY_BYTES))
+    elif stored is None:
         ring = _keyring_of(ticket)
-    elif ticket.key in (known.key, known.previous):
-        ring = known
-    elif ticket.cluster and ticket.cluster == known.cluster:
-        ring = _keyring_of(ticket) if ticket.generation >= known.generation else known
-        if ring is known:
+    elif ticket.key in (stored.key, stored.previous):
+        ring = stored
+    elif ticket.cluster and ticket.cluster == stored.cluster:
+        ring = _keyring_of(ticket) if ticket.generation >= stored.generation else stored
+        if ring is stored:
             log.warning(
                 "the ticket has an earlier key of this cluster (number %d) than this node (number "
                 "%d) and does not replace it; if the other members still use the earlier one, "
                 "stop this node, delete %s and start it with the ticket again",
                 ticket.generation + 1,
-                known.generation + 1,
+                stored.generation + 1,
                 path,
             )
     elif alone:
@@ -318,13 +319,13 @@ def read_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> K
             "to move it to the ticket's cluster, delete that file, "
             "or use another --data-dir"
         )
-    if ring != known:
+    if ring != stored:
         write_keyring(path, ring)
     return ring
 
 
 def write_keyring(path: Path, ring: Keyring) -> None:
-    """Store the keys. One that was never replaced is stored bare, as before keyrings."""
+    """Store the keyring: as the raw key if that was never rotated, and otherwise as JSON."""
     bare = ring == Keyring.first(ring.key)
     write_private(path, ring.key if bare else msgspec.json.format(msgspec.json.encode(ring)))
 
@@ -335,7 +336,7 @@ def _keyring_of(ticket: Ticket) -> Keyring:
     return msgspec.structs.replace(first, cluster=cluster, generation=ticket.generation)
 
 
-def _known_keyring(path: Path) -> Keyring | None:
+def _read_stored_keyring(path: Path) -> Keyring | None:
     try:
         data = path.read_bytes()
     except FileNotFoundError:
@@ -347,17 +348,20 @@ def _known_keyring(path: Path) -> Keyring | None:
     try:
         return msgspec.json.decode(data, type=Keyring)
     except DECODE_ERRORS as error:
-        raise _damaged(path, str(error)) from error
+        raise _damaged_file_error(path, str(error)) from error
 
 
-def _damaged(path: Path, what: str) -> IdentityError:
+def _damaged_file_error(path: Path, what: str) -> IdentityError:
     return IdentityError(
         f"{path} is damaged ({what}); restore it from a backup, or delete it to make a new one"
     )
 
 
 def read_state(path: Path) -> NodeState:
-    """Raises `IdentityError` for a damaged file: decreasing counters would be worse."""
+    """Read the stored state, or return the default if there is none.
+
+    Raises `IdentityError` for a damaged file, because silently resetting counters would be worse.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=NodeState)
     except FileNotFoundError:

@@ -8,12 +8,13 @@ _ROOT = Path(__file__).resolve().parent.parent
 
 
 def is_from_installer() -> bool:
-    """Whether `scripts/install` made this environment, so that `pxd update` works."""
+    """Return whether `scripts/install` made this environment, so that `pxd update` works."""
     return (Path(sys.prefix).resolve().parent / "source").exists()
 
 
 def is_from_wheel() -> bool:
-    """Whether a package manager such as pip or uv installed pxd, without the clone's scripts."""
+    """Return whether a package manager such as pip or uv installed pxd, without the clone's
+    scripts."""
     is_single_file = "PXD_FILE" in os.environ
     is_clone = (_ROOT / "scripts/install").exists()
     return not (is_from_installer() or is_single_file or is_clone)

@@ -31,30 +31,34 @@ CHECKED_ON = {
 
 
 class Patch(NamedTuple):
-    """A name of a library, as ``module:attribute``. All methods import that module, and raise
-    `AttributeError` if the name is gone: a patch must not silently do nothing."""
+    """An attribute of a library to replace, written as ``module:attribute``.
+
+    All methods import that module, and raise `AttributeError` if the attribute is gone: a patch
+    must not silently do nothing.
+    """
 
     target: str
 
     def current(self) -> Any:
-        return getattr(*self._place())
+        return getattr(*self._resolve())
 
     def apply(self, value: object) -> None:
-        """Replace it for the life of the process."""
-        self.current()
-        setattr(*self._place(), value)
+        """Replace the attribute for the life of the process."""
+        self.current()  # Raises if the attribute is gone.
+        setattr(*self._resolve(), value)
 
     @contextmanager
     def applied(self, value: object) -> Iterator[None]:
-        """Replace it meanwhile."""
-        before = self.current()
+        """Replace the attribute within a `with` block."""
+        original = self.current()
         self.apply(value)
         try:
             yield
         finally:
-            self.apply(before)
+            self.apply(original)
 
-    def _place(self) -> tuple[Any, str]:
+    def _resolve(self) -> tuple[Any, str]:
+        """Return the object that has the attribute, and the attribute's name."""
         module, _, path = self.target.partition(":")
         *parents, name = path.split(".")
         return reduce(getattr, parents, import_module(module)), name
@@ -67,9 +71,12 @@ _JINJA_SANDBOX = Patch("transformers.utils.chat_template_utils:ImmutableSandboxe
 
 
 def accept_llama_cpp_templates() -> None:
-    """Templates that are written for llama.cpp append to lists, and pass the result of `map` to
+    """Make transformers render chat templates as leniently as llama.cpp does.
+
+    Templates that are written for llama.cpp append to lists, and pass the result of `map` to
     `tojson`. transformers refuses both. It also removes a `content` of None, by which DeepSeek's
-    templates recognise a call."""
+    templates recognize a call.
+    """
     from jinja2 import pass_context
     from jinja2.filters import sync_do_map
     from jinja2.sandbox import ImmutableSandboxedEnvironment
@@ -96,31 +103,33 @@ def accept_llama_cpp_templates() -> None:
 
 
 def download_in_chunks_of(size: int) -> None:
-    """The hub's client would lose 10 MB when a connection breaks."""
+    """Set the hub client's chunk size in bytes. By default, a broken connection loses 10 MB."""
     _CHUNK_SIZE.apply(size)
 
 
 def keep_blobs_unshared() -> None:
-    """In the store that all of the hub's repositories share, a file has no single owner."""
+    """Turn off the blob store that the hub's repositories share, where no file has one owner."""
     _UNSHARED_BLOBS.apply(True)
 
 
 @contextmanager
 def without_torchvision(pillow_module: str) -> Iterator[None]:
-    """Meanwhile, the module of an image processor for Pillow also stands for its twin, which needs
-    torchvision. Some processors import a function from the twin; both have it."""
+    """Let a Pillow image processor's module stand in for its torchvision twin within a block.
+
+    Some processors import a function from the twin that both modules have.
+    """
     twin = pillow_module.replace("_pil_", "_")
-    borrows = twin not in sys.modules
+    is_aliased = twin not in sys.modules
     sys.modules.setdefault(twin, sys.modules[pillow_module])
     try:
         yield
     finally:
-        if borrows:
+        if is_aliased:
             del sys.modules[twin]
 
 
 def postpone_libp2p() -> None:
-    """Each would import the library's transports and its discovery, which takes half a second."""
+    """Defer libp2p's imports of its transports and discovery, which take half a second."""
     postpone("libp2p")
     postpone("libp2p.transport")
 
@@ -152,12 +161,15 @@ def with_torch() -> bool:
 
 
 def postpone(package: str, **names: object) -> None:
-    """Let modules of `package` be imported without all that its `__init__` imports. That runs once
-    somebody needs a name from it other than `names`."""
+    """Defer the `__init__` of `package`, so that its submodules can be imported cheaply.
+
+    The `__init__` runs on the first access to an attribute of the package other than `names`.
+    """
     spec = find_spec(package)
     if package in sys.modules or spec is None or spec.loader is None:
         return
-    loader, module = spec.loader, module_from_spec(spec)
+    loader = spec.loader
+    module = module_from_spec(spec)
 
     def run(name: str) -> Any:
         del module.__getattr__
@@ -178,9 +190,10 @@ def index_transformers() -> None:
     spec = find_spec("transformers")
     if "transformers" in sys.modules or spec is None or spec.origin is None:
         return
-    # Its `__init__` would read the files before anybody could change how.
+    # Use an empty package for now: the real `__init__` would read the files before the patch.
     package: Any = module_from_spec(spec)
-    package.__version__ = release = version("transformers")
+    release = version("transformers")
+    package.__version__ = release
     sys.modules["transformers"] = package
     try:
         read_files = _FIND_MODELS.current()
@@ -188,20 +201,20 @@ def index_transformers() -> None:
     finally:
         del sys.modules["transformers"]
     models = Path(spec.origin).parent / "models"
-    start = models / "__init__.py"
-    index = Path(cache_from_source(str(start))).with_name(f"pxd-index-{release}.json")
+    models_init = models / "__init__.py"
+    index = Path(cache_from_source(str(models_init))).with_name(f"pxd-index-{release}.json")
 
     def define(path: str | Path, prefix: str | None = None) -> Structure:
-        if Path(path) not in (models, start):
+        if Path(path) not in (models, models_init):
             return read_files(path, prefix)  # type: ignore[no-any-return]
-        found = _read(index)
-        if found is None:
-            found = read_files(path)
-            _write(index, found)
-        before = f"{prefix}." if prefix else ""
+        structure = _read_index(index)
+        if structure is None:
+            structure = read_files(path)
+            _write_index(index, structure)
+        module_prefix = f"{prefix}." if prefix else ""
         return {
-            needs: {before + module: names for module, names in modules.items()}
-            for needs, modules in found.items()
+            needs: {module_prefix + module: names for module, names in modules.items()}
+            for needs, modules in structure.items()
         }
 
     import_utils.define_import_structure = define
@@ -210,21 +223,21 @@ def index_transformers() -> None:
 _INDEX = list[tuple[frozenset[str], dict[str, set[str]]]]
 
 
-def _read(index: Path) -> Structure | None:
+def _read_index(index: Path) -> Structure | None:
     try:
         return dict(msgspec.json.decode(index.read_bytes(), type=_INDEX))
     except (OSError, msgspec.MsgspecError):
         return None
 
 
-def _write(index: Path, found: Structure) -> None:
+def _write_index(index: Path, structure: Structure) -> None:
     if sys.dont_write_bytecode:
         return
-    # Whoever may not write there reads the files each time.
+    # Without write permission there is no index, and each import reads the files.
     with suppress(OSError):
         index.parent.mkdir(exist_ok=True)
         descriptor, scratch = tempfile.mkstemp(dir=index.parent)
         with open(descriptor, "wb") as file:
-            file.write(msgspec.json.encode([*found.items()]))
+            file.write(msgspec.json.encode([*structure.items()]))
         os.chmod(scratch, 0o644)
         os.replace(scratch, index)

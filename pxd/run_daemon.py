@@ -41,7 +41,7 @@ async def run(settings: Settings, *, started: Callable[["Started"], None]) -> bo
     try:
         return await _run(settings, started)
     except BaseExceptionGroup as group:
-        error = _for_people(group)
+        error = _find_user_error(group)
         if error is None:
             raise
         raise error from None
@@ -69,33 +69,35 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
             with starting:
                 stored = () if settings.is_endpoint else stored_devices(settings)
                 devices = _with_executors(stored, settings)
-                is_known = bool(devices) or settings.is_endpoint
+                are_devices_known = bool(devices) or settings.is_endpoint
                 await trio.to_thread.run_sync(import_quickly, "pxd.node")
                 from pxd import node as daemon
                 from pxd import startup
 
-                who = startup.identify(settings)
-                unused: list[str] = []
-                if not is_known:
-                    measured = await measure_devices(settings, unused.append)
+                node_identity = startup.identify(settings)
+                unused_gpu_reasons: list[str] = []
+                if not are_devices_known:
+                    measured = await measure_devices(settings, unused_gpu_reasons.append)
                     devices = _with_executors(measured, settings)
                 devices = await with_free_memory(devices)
-                executors = _prepare(devices, settings, nursery)
+                executors = _prepare_executors(devices, settings, nursery)
                 memory.release()
-                nursery.start_soon(_return_memory)
-            # An import in a thread goes on to its end, and nothing may be left to cancel after it.
+                nursery.start_soon(_trim_memory_regularly)
+            # An import in a thread cannot be cancelled, so the block may finish despite a signal.
             if not starting.cancel_called:
                 while node is None or node.is_copy:
-                    who = startup.identify_anew(settings) if node else who
+                    if node:
+                        # Another machine runs with the same key, so start over with a new one.
+                        node_identity = startup.identify_anew(settings)
                     async with trio.open_nursery() as tasks:
-                        node = daemon.Node(settings, who, devices, executors, tasks)
-                        node.cluster.report_problem(UNUSED_GPU, "; ".join(unused))
+                        node = daemon.Node(settings, node_identity, devices, executors, tasks)
+                        node.cluster.report_problem(UNUSED_GPU, "; ".join(unused_gpu_reasons))
                         await node.run(started)
             nursery.cancel_scope.cancel()
     return node is not None and node.will_restart
 
 
-async def _return_memory() -> None:
+async def _trim_memory_regularly() -> None:
     """Give back what sending weights and large requests have freed, which glibc would keep."""
     while True:
         await trio.sleep(TRIM_EVERY_S)
@@ -106,19 +108,23 @@ def _with_executors(devices: tuple[Device, ...], settings: Settings) -> tuple[De
     return tuple(with_preferred(settings.executor, device) for device in devices)
 
 
-def _prepare(
+def _prepare_executors(
     devices: tuple[Device, ...], settings: Settings, nursery: trio.Nursery
 ) -> ReadyExecutors:
-    first = next((device for device in devices if device.runs(gguf=False)), Device())
-    kinds, files = first.executors_of(gguf=False), settings.files
-    # MLX runs more architectures. Beside a GPU it would use the CPU, so it is no advice.
-    both = settings.executor == "auto" and first.kind == "cpu" and kinds == ("torch",)
+    safetensors_device = next((device for device in devices if device.runs(gguf=False)), Device())
+    kinds = safetensors_device.executors_of(gguf=False)
+    files = settings.files
+    # MLX runs more architectures. Beside a GPU it would use the CPU, so do not suggest it there.
+    suggests_mlx = (
+        settings.executor == "auto" and safetensors_device.kind == "cpu" and kinds == ("torch",)
+    )
     environments = [environment_of(device) for device in devices]
 
     def open_new(kind: str, device: int) -> WorkerExecutor:
         if device >= len(devices):
             raise ExecutorError("the plan counts on a device that this node no longer has")
-        environment, other = environments[device], "mlx" if both and kind == "torch" else None
+        environment = environments[device]
+        other = "mlx" if suggests_mlx and kind == "torch" else None
         return open_executor(kind, other=other, scratch_root=files.scratch, environment=environment)
 
     offload_directory = str(files.kv_offload) if settings.kv_offload else ""
@@ -128,11 +134,13 @@ def _prepare(
     )
 
 
-def _for_people(group: BaseExceptionGroup[BaseException]) -> Exception | None:
+def _find_user_error(group: BaseExceptionGroup[BaseException]) -> Exception | None:
     """Return the first exception in `group` whose message is meant for people."""
     for error in group.exceptions:
         if isinstance(error, (StartupError, identity.IdentityError)):
             return error
-        if isinstance(error, BaseExceptionGroup) and (found := _for_people(error)):
-            return found
+        if isinstance(error, BaseExceptionGroup):
+            nested_error = _find_user_error(error)
+            if nested_error:
+                return nested_error
     return None

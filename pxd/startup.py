@@ -25,51 +25,52 @@ from pxd.settings import Settings, StartupError
 log = logging.getLogger("pxd.node")
 
 DAEMON_BYTES = 112 << 20
-"""What the daemon and the page's Markdown renderer take; `scripts/memory_limit.py` shows it."""
+"""Memory of the daemon and the page's Markdown renderer, measured by `scripts/memory_limit.py`."""
 MAX_CPU_BESIDE_GPU = 4 << 30
 GPU_MARGIN = 256 << 20
-"""What a GPU does not offer of its free memory: for kernels that are loaded when they are first
-used, and for a desktop's windows."""
+"""Bytes of free GPU memory held back for lazily loaded kernels and a desktop's windows."""
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
-    """What identifies this node across restarts. `new_seed` means that no earlier incarnation had
-    it. `unsaved` says why `state` could not be stored; empty if it was."""
+    """The keys and state that this node keeps across restarts."""
 
     node_seed: bytes
     new_seed: bool
+    """Whether `node_seed` was generated at this start."""
     ring: identity.Keyring
     bans: BanTable
     api_keys: ApiKeyTable
     model_settings: SettingsTable
     state: identity.NodeState
     join: tuple[str, ...]
+    """The multiaddrs in the ticket, if one was given."""
     unsaved: str = ""
+    """Why `state` could not be stored; empty if it was."""
 
 
 def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, ...]:
-    """Give each device its offer. `--memory` limits their sum. It goes to GPUs first, in proportion
-    to their sizes. CPU devices share the rest, and the host's memory. Beside an integrated GPU
-    that only llama.cpp can use, they keep enough for small models in safetensors.
+    """Return the devices with `offer` set: the bytes that each makes available to models.
 
-    A CPU that gets nothing is left out. Raises `StartupError` if it was asked for.
+    `--memory` limits the sum of the offers. GPUs with their own memory, which must come first in
+    `devices`, get their share first, in proportion to their sizes. The other devices share the rest
+    of the limit, and the host's memory.
+
+    A CPU that gets nothing is left out. Raises `StartupError` if `--devices` asked for that CPU.
     """
     gpus = [device for device in devices if device.has_own_memory]
-    others = devices[len(gpus) :]
+    host_devices = devices[len(gpus) :]
     limit = math.inf if settings.memory is None else settings.memory * (1 << 30)
     sizes = [memory_offer(settings, device) for device in gpus]
-    offers = [int(size * min(1, limit / max(1, sum(sizes)))) for size in sizes]
-    if others and limit > sum(sizes):
-        rest = min(memory_offer(settings, others[0]), limit - sum(sizes))
-        is_gguf_gpu = others[0].kind != "cpu" and not others[0].runs(gguf=False)
-        if len(others) > 1 and (is_gguf_gpu or others[0].carve_out):
-            offers.append(int(max(rest * 3 / 4, rest - MAX_CPU_BESIDE_GPU)))
-            rest, others = rest - offers[-1], others[1:]
-        offers += [int(rest) // len(others)] * len(others)
-    elif others and settings.devices != "auto":
+    gpu_bytes = sum(sizes)
+    scale = min(1, limit / max(1, gpu_bytes))
+    offers = [int(size * scale) for size in sizes]
+    if host_devices and limit > gpu_bytes:
+        host_bytes = min(memory_offer(settings, host_devices[0]), limit - gpu_bytes)
+        offers += _split_host_memory(host_bytes, host_devices)
+    elif host_devices and settings.devices != "auto":
         raise StartupError(
             f"--memory {settings.memory:g} leaves nothing for the CPU, as the GPUs have "
-            f"{sum(sizes) / (1 << 30):.1f} GiB; raise it, or leave cpu out of --devices"
+            f"{gpu_bytes / (1 << 30):.1f} GiB; raise it, or leave cpu out of --devices"
         )
     return tuple(
         msgspec.structs.replace(device, offer=offer, uuid="", free=None)
@@ -77,12 +78,32 @@ def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, 
     )
 
 
+def _split_host_memory(num_bytes: float, devices: Sequence[Device]) -> list[int]:
+    """Return the offers of devices that share the host's memory, by default in equal parts.
+
+    An integrated GPU that has a carve-out, or that only llama.cpp can use, gets most. The CPUs
+    beside it keep enough for small models in safetensors.
+    """
+    first = devices[0]
+    is_gguf_gpu = first.kind != "cpu" and not first.runs(gguf=False)
+    if len(devices) > 1 and (is_gguf_gpu or first.carve_out):
+        gpu_offer = int(max(num_bytes * 3 / 4, num_bytes - MAX_CPU_BESIDE_GPU))
+        num_cpus = len(devices) - 1
+        cpu_offer = int(num_bytes - gpu_offer) // num_cpus
+        return [gpu_offer] + [cpu_offer] * num_cpus
+    return [int(num_bytes) // len(devices)] * len(devices)
+
+
 def memory_offer(settings: Settings, device: Device) -> int:
-    """What a device may offer. A GPU with memory of its own offers what is free, and an integrated
-    one adds its carve-out to the host's offer. `with_offers` applies `--memory` to both."""
+    """Return the bytes that a device may offer to models.
+
+    A GPU with memory of its own offers what is free, and an integrated one adds its carve-out to
+    the host's offer. `with_offers` applies `--memory` to both.
+    """
     if device.has_own_memory:
         return _gpu_offer(device, device.memory)
-    total, available = hardware.memory_total(), hardware.memory_available()
+    total = hardware.memory_total()
+    available = hardware.memory_available()
     offer = hardware.memory_offer(total, available, settings.memory)
     limit = device.memory_limit
     if device.carve_out:
@@ -110,25 +131,25 @@ def identify(settings: Settings) -> StoredIdentity:
     try:
         return _identify(settings)
     except OSError as error:
-        why = error.strerror or error
+        reason = error.strerror or error
         raise identity.IdentityError(
-            f"cannot store this node's identity in {settings.data_dir}: {why}; free some space, "
+            f"cannot store this node's identity in {settings.data_dir}: {reason}; free some space, "
             "or choose another directory with --data-dir DIR"
         ) from error
 
 
 def identify_anew(settings: Settings) -> StoredIdentity:
     """Become another node of the same cluster, with the same settings and choices."""
-    copied = peer_id_of(identity.node_key(settings.files.node_key))
+    old_peer_id = peer_id_of(identity.node_key(settings.files.node_key))
     settings.files.node_key.unlink()
-    who = identify(settings)
+    new_identity = identify(settings)
     log.warning(
         "another machine runs with this node's identity %s, because the data directory of one is a "
         "copy of the other's. From now on this node is %s, in the same cluster",
-        copied,
-        peer_id_of(who.node_seed),
+        old_peer_id,
+        peer_id_of(new_identity.node_seed),
     )
-    return who
+    return new_identity
 
 
 def _identify(settings: Settings) -> StoredIdentity:
@@ -136,36 +157,49 @@ def _identify(settings: Settings) -> StoredIdentity:
     ticket = identity.Ticket.parse(settings.join) if settings.join else None
     alone = not has_met_others(files.peers)
     ring = identity.read_keyring(files.cluster_key, ticket, alone=alone)
-    bans, api_keys = read_bans(files.bans), read_api_keys(files.api_keys)
+    bans = read_bans(files.bans)
+    api_keys = read_api_keys(files.api_keys)
     state = identity.read_state(files.state)
     state = msgspec.structs.replace(state, incarnation=state.incarnation + 1)
-    table = read_model_settings(files.model_settings)
+    model_settings = read_model_settings(files.model_settings)
     if ticket and alone:
-        table = table.as_newcomer()
+        model_settings = model_settings.as_newcomer()
     if ticket and alone and state.models:
         # What was chosen on a machine alone must not replace what the cluster serves.
+        # Stamp 0 marks the choice as the oldest.
         state = msgspec.structs.replace(state, models=(0, *state.models[1:]))
     # Without keys there can be no node. Lost counters can be learned from other members.
     new_seed = not files.node_key.exists()
-    seed, unsaved = identity.node_key(files.node_key), ""
+    seed = identity.node_key(files.node_key)
+    unsaved = ""
     try:
-        if table.all_entries:
-            write_model_settings(files.model_settings, table)
+        if model_settings.all_entries:
+            write_model_settings(files.model_settings, model_settings)
         identity.write_state(files.state, state)
     except OSError as error:
         unsaved = error.strerror or str(error)
         log.error("cannot write to %s: %s", settings.data_dir, unsaved)
     addresses = ticket.addresses if ticket else ()
-    return StoredIdentity(seed, new_seed, ring, bans, api_keys, table, state, addresses, unsaved)
+    return StoredIdentity(
+        node_seed=seed,
+        new_seed=new_seed,
+        ring=ring,
+        bans=bans,
+        api_keys=api_keys,
+        model_settings=model_settings,
+        state=state,
+        join=addresses,
+        unsaved=unsaved,
+    )
 
 
 def tls_context(settings: Settings) -> ssl.SSLContext | None:
-    """What the API needs to speak TLS; None if it should not. Raises `StartupError`."""
+    """Return the API's TLS context, or None without `--tls-cert`. Raises `StartupError`."""
     if settings.tls_cert is None:
         return None
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        # Without a password, it would ask at the terminal for that of an encrypted key.
+        # The empty password keeps OpenSSL from prompting for that of an encrypted key.
         context.load_cert_chain(settings.tls_cert, settings.tls_key, password="")
     except (OSError, ValueError) as error:
         raise StartupError(

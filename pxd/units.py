@@ -7,7 +7,7 @@ MAX_LAYERS = 4096
 
 _NUMBER = r"(?:[0-9]{1,15}(?:\.[0-9]{0,25})?|\.[0-9]{1,25})"
 _PREFIXES = "kmgt"
-_SECONDS = {
+_SECONDS_PER_UNIT = {
     name: seconds
     for seconds, names in (
         (1e-9, "ns"),
@@ -28,15 +28,16 @@ def parse_size(text: str) -> float:
 
     The units are those of GNU coreutils, in any case: G and GiB are 2^30 bytes, GB is 10^9.
     """
-    written = text.strip().lower()
-    if (number := _bare_number(written)) is not None:
+    cleaned = text.strip().lower()
+    if (number := _parse_bare_number(cleaned)) is not None:
         return number
-    found = re.fullmatch(rf"({_NUMBER}) ?(?:([{_PREFIXES}])(b|ib?)?|b)", written)
-    if not found:
+    match = re.fullmatch(rf"({_NUMBER}) ?(?:([{_PREFIXES}])(b|ib?)?|b)", cleaned)
+    if not match:
         raise ValueError(f"{text!r} is not a size such as 8GB, 8GiB or 512M")
-    base: int = 1000 if found[3] == "b" else 1024
-    power = _PREFIXES.index(found[2]) + 1 if found[2] else 0
-    return float(float(found[1]) * base**power / GIB)
+    amount, prefix, suffix = match.groups()
+    base: int = 1000 if suffix == "b" else 1024
+    power = _PREFIXES.index(prefix) + 1 if prefix else 0
+    return float(float(amount) * base**power / GIB)
 
 
 def parse_duration(text: str) -> float:
@@ -44,43 +45,47 @@ def parse_duration(text: str) -> float:
 
     It takes all that Go's `time.ParseDuration` takes, but no sign; also days, weeks and words.
     """
-    written = text.strip().lower()
-    if (number := _bare_number(written)) is not None:
+    cleaned = text.strip().lower()
+    if (number := _parse_bare_number(cleaned)) is not None:
         return number
     part = rf"({_NUMBER}) ?([a-zµ]+) ?"
-    parts = re.findall(part, written) if re.fullmatch(f"(?:{part}){{1,8}}", written) else []
-    if not parts or any(unit not in _SECONDS for _, unit in parts):
+    parts = re.findall(part, cleaned) if re.fullmatch(f"(?:{part}){{1,8}}", cleaned) else []
+    if not parts or any(unit not in _SECONDS_PER_UNIT for _, unit in parts):
         raise ValueError(f"{text!r} is not a duration such as 90s, 30m, 1h30m or 7d")
-    return sum(float(count) * _SECONDS[unit] for count, unit in parts)
+    return sum(float(count) * _SECONDS_PER_UNIT[unit] for count, unit in parts)
 
 
 def parse_signed_duration(text: str) -> float:
     """Like `parse_duration`, but any negative duration is -1, as Ollama's clients mean it."""
-    written = text.strip()
-    seconds = parse_duration(written[1:] if written.startswith(("-", "+")) else written)
-    return -1.0 if written.startswith("-") and seconds else seconds
+    cleaned = text.strip()
+    seconds = parse_duration(cleaned[1:] if cleaned.startswith(("-", "+")) else cleaned)
+    return -1.0 if cleaned.startswith("-") and seconds else seconds
 
 
 def parse_layers(text: str) -> tuple[int, int]:
     """Parse 1-16, 5 or 17- into layers [start, end). End 0 stands for the model's last layer.
     Raises ValueError."""
-    found = re.fullmatch(r"([0-9]{1,4}) ?(?:([-–]) ?([0-9]{1,4})?)?", text.strip())
-    first, last = (int(found[1]), int(found[3] or found[1])) if found else (0, 0)
-    if not found or not 1 <= first <= last < MAX_LAYERS:
-        raise ValueError(
-            f"{text!r} is not a range such as 1-16, or 17- up to the last; the first layer is 1"
-        )
-    return first - 1, 0 if found[2] and not found[3] else last
+    match = re.fullmatch(r"([0-9]{1,4}) ?(?:([-–]) ?([0-9]{1,4})?)?", text.strip())
+    if match:
+        first_text, dash, last_text = match.groups()
+        first = int(first_text)
+        last = int(last_text or first_text)
+        if 1 <= first <= last < MAX_LAYERS:
+            end = 0 if dash and not last_text else last
+            return first - 1, end
+    raise ValueError(
+        f"{text!r} is not a range such as 1-16, or 17- up to the last; the first layer is 1"
+    )
 
 
-def _bare_number(text: str) -> float | None:
-    # With an exponent too, as Python writes small numbers so.
-    found = re.fullmatch(rf"{_NUMBER}(?:e[-+]?[0-9]{{1,2}})?", text)
-    return float(text) if found else None
+def _parse_bare_number(text: str) -> float | None:
+    # Accept an exponent, because Python prints small numbers with one.
+    match = re.fullmatch(rf"{_NUMBER}(?:e[-+]?[0-9]{{1,2}})?", text)
+    return float(text) if match else None
 
 
 def layer_range(start: int, end: int) -> str:
-    """Layers [start, end) as people count them: from 1, and including the last."""
+    """Format layers [start, end) as people count them: from 1, and including the last."""
     return f"{end}" if end == start + 1 else f"{start + 1}–{end}"
 
 

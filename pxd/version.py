@@ -23,7 +23,10 @@ _GIT_TIMEOUT_S = 10
 
 
 def find_version() -> str:
-    """Ask git in a checkout, where an editable install's metadata is stale after a pull."""
+    """Return the version from the commit if that is known, else from the package metadata.
+
+    In a checkout, git comes first: an editable install's metadata is stale after a pull.
+    """
     commit = _checked_out_commit() if _ARCHIVED_COMMIT.startswith("$") else _ARCHIVED_COMMIT
     if commit:
         return _version_of(commit)
@@ -35,16 +38,17 @@ def find_version() -> str:
 
 
 def _checked_out_commit() -> str:
+    """Return HEAD in `_COMMIT_FORMAT`; "" outside a checkout or if git fails."""
     if not (_ROOT / ".git").exists():
         return ""
     # With --git-dir, git also reads a checkout of another user, as a service has to.
     git = ["git", f"--git-dir={_ROOT / '.git'}", "-c", "log.showSignature=false"]
     command = [*git, "log", "-1", f"--format={_COMMIT_FORMAT}"]
     try:
-        done = subprocess.run(command, capture_output=True, check=True, timeout=_GIT_TIMEOUT_S)
+        result = subprocess.run(command, capture_output=True, check=True, timeout=_GIT_TIMEOUT_S)
     except (OSError, subprocess.SubprocessError):
         return ""
-    return done.stdout.decode(errors="replace")
+    return result.stdout.decode(errors="replace")
 
 
 def _version_of(commit: str) -> str:
