@@ -22,24 +22,30 @@ class GroupBroken(Exception):
 class Collective(Protocol):
     """Joins the ranks of one group. All must make the same calls in the same order."""
 
-    def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Return the sum of all ranks' arrays, which are contiguous and of one shape. It is added
-        in rank order, so all get the same bits. May reuse `own`. Raises `GroupBroken`."""
+    def all_reduce(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the sum of all ranks' arrays, which must be contiguous and of one shape.
+
+        They are added in rank order, so all ranks get the same bits. The result may reuse the
+        memory of `values`. Raises `GroupBroken`.
+        """
 
 
 @runtime_checkable
 class ShardedRunner(ModelRunner, Protocol):
     """A runner that was loaded with `LoadSpec.shard`.
 
-    It has the same inputs and hidden states as the whole stage. Only rank 0 returns logits, of
-    which it may gather parts from the others: there, `config.last` is false. Nobody reads their
-    output, so `forward` must have started all its all-reduces when it returns. Their number and
-    order depend only on the batch, never on the device or on validation.
+    It has the same inputs and hidden states as the whole stage. Only rank 0 returns logits, and
+    may gather parts of them from the other ranks, whose `config.last` is false. Nobody reads the
+    output of those ranks, so `forward` must have started all its all-reduces when it returns.
+    Their number and order depend only on the batch, never on the device or on validation.
     """
 
     def set_collective(self, collective: Collective | None) -> None:
-        """Without one, as after loading, each rank computes alone: its results mean nothing, but
-        serve for validation and health checks."""
+        """Set the collective for later all-reduces.
+
+        With None, as after loading, the rank computes alone. Its results then mean nothing, but
+        serve for validation and health checks.
+        """
 
 
 class Messenger(Protocol):
@@ -61,6 +67,6 @@ class NativeCollectiveRunner(ShardedRunner, Protocol):
         """Connect with the other ranks, which are in the same call. `spec` has their addresses, and
         `link` can carry whatever else they need. The result is passed to `set_collective`.
 
-        It is called at most once in a process. This call and the all-reduces may hang for ever:
+        It is called at most once in a process. This call and the all-reduces may hang forever:
         when the group breaks, the daemon kills the process. Raises `ExecutorError`.
         """

@@ -1,6 +1,6 @@
 """Keeps a worker's link to the other ranks, and tells the daemon when the group breaks.
 
-The daemon holds the sockets too. It ends them once it has told rank 0 what has happened here.
+The daemon holds the sockets too. It closes them after it has reported the failure to rank 0.
 """
 
 import logging
@@ -24,17 +24,18 @@ log = logging.getLogger("pxd.executors")
 
 HANDSHAKE_S = 20.0
 SILENCE_S = MAX_S
-"""A first step may compile for that long. The daemons know better when a rank is gone."""
+"""How long a rank may be silent: a first step may compile. The daemons notice dead ranks sooner."""
 IDLE_POLL_S = 0.5
-"""How often rank 0 looks at its link between steps. To wait on it would take its daemon's core."""
+"""How often rank 0 polls its link between steps. Spinning on it would take its daemon's core."""
 FOLLOWING_EVERY_S = 1.0
 
 
 class GroupMembership:
-    """Stands between the worker and its `ShardEngine`. `frames` lead to the daemon."""
+    """Connects a worker's `ShardEngine` to the other ranks. `frames` is the daemon's socket."""
 
     def __init__(self, engine: ShardEngine, frames: FrameSocket[Command]) -> None:
-        self._engine, self._frames = engine, frames
+        self._engine = engine
+        self._frames = frames
         self._link: SocketCollective | None = None
         self._reported_at = -math.inf
 
@@ -43,9 +44,10 @@ class GroupMembership:
         return self._link is not None
 
     def join(self, command: JoinGroup) -> None:
-        """Take the sockets that came with `command`. Raises `ExecutorError`."""
+        """Join a group over the sockets that came with `command`. Raises `ExecutorError`."""
         spec = command.link
-        sockets, link = self._frames.take_sockets(len(spec.peers) + len(spec.ring)), None
+        sockets = self._frames.take_sockets(len(spec.peers) + len(spec.ring))
+        link = None
         self.leave()
         try:
             link = SocketCollective(spec, sockets, HANDSHAKE_S)
@@ -67,14 +69,14 @@ class GroupMembership:
     def step(self, step: Step, body: Buffer) -> StepOutput:
         """Run a step from the daemon. Raises `StepRejected`."""
         if (link := self._link) is not None:
-            with self._breaking():
-                if link.rank:
+            with self._leave_on_error():
+                if link.rank != 0:
                     raise GroupBroken("its session has ended")
                 return self._engine.lead(link, step, body)
         raise StepRejected("session-closed", "its group is not linked")
 
     def wait(self, seconds: float) -> bool:
-        """Whether the daemon or another rank has sent something within so long."""
+        """Wait up to `seconds`; return whether the daemon or another rank has sent something."""
         if (link := self._link) is None:
             return self._frames.wait(seconds)
         if link.rank == 0:
@@ -84,22 +86,27 @@ class GroupMembership:
         return link.wait((self._frames.fileno(),), seconds) is not None or self._frames.wait(0)
 
     def serve(self) -> bool:
-        """Wait until the daemon has a command, or do the next thing that the link asks for. Returns
-        whether that was to run tokens."""
+        """Handle the link's next message, or wait until the daemon has a command.
+
+        Returns:
+            Whether this rank has run a step with tokens.
+        """
         if (link := self._link) is None:
             return False
-        with self._breaking():
-            if link.rank:
+        with self._leave_on_error():
+            if link.rank != 0:
                 return self._follow(link)
             while not self._frames.wait(IDLE_POLL_S):
                 if (sender := link.wait((), 0)) is not None:
-                    link.receive(sender, 0)  # which says why, if it is gone
+                    link.receive(sender, 0)  # If the sender is gone, this raises with the reason.
                     raise GroupBroken(f"{link.names[sender]} is out of step")
         return False
 
     def _follow(self, link: SocketCollective) -> bool:
+        """Handle rank 0's next message, if any. Return whether it was a step with tokens."""
         # The daemon and rank 0 take turns, so that neither can starve the other.
-        if link.wait((self._frames.fileno(),), 0 if self._frames.wait(0) else math.inf) is None:
+        timeout = 0 if self._frames.wait(0) else math.inf
+        if link.wait((self._frames.fileno(),), timeout) is None:
             return False
         # What has come may be the all-reduce of a rank that got the step earlier.
         link.timeout = HANDSHAKE_S
@@ -113,7 +120,7 @@ class GroupMembership:
         return has_tokens
 
     @contextmanager
-    def _breaking(self) -> Iterator[None]:
+    def _leave_on_error(self) -> Iterator[None]:
         """Leave the group after an error, unless the other ranks know of it."""
         try:
             yield

@@ -9,7 +9,7 @@ from pxd.wire import LinkPeer, LinkSpec
 
 
 def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
-    """The context for the socket to `peer`. Raises `ssl.SSLError` for a malformed certificate."""
+    """Return the TLS context for `peer`. Raises `ssl.SSLError` for a malformed certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if peer.dialled else ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -17,17 +17,20 @@ def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
     context.load_verify_locations(cadata=peer.certificate)
     if not peer.dialled:
         context.num_tickets = 0
-    own = ssl.DER_cert_to_PEM_cert(spec.certificate).encode()
-    with as_file(own) as certificate, as_file(spec.key) as key:
+    certificate_pem = ssl.DER_cert_to_PEM_cert(spec.certificate).encode()
+    with as_file(certificate_pem) as certificate, as_file(spec.key) as key:
         context.load_cert_chain(certificate, key)
     return context
 
 
 @contextmanager
 def as_file(data: bytes) -> Iterator[str]:
-    """For libraries that read only files. A pipe needs no place in the sandbox."""
-    reading, writing = os.pipe()
-    with open(reading, "rb"):
-        with open(writing, "wb") as pipe:
+    """Yield a path from which `data` can be read once, for libraries that read only files.
+
+    The path is that of a pipe, so the sandbox needs no writable directory.
+    """
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, "rb"):
+        with open(write_fd, "wb") as pipe:
             pipe.write(data)
-        yield f"/dev/fd/{reading}"
+        yield f"/dev/fd/{read_fd}"

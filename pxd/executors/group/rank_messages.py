@@ -39,7 +39,7 @@ _decoder: msgspec.msgpack.Decoder[RankMessage] = msgspec.msgpack.Decoder(RankMes
 
 
 def send_message(link: SocketCollective, message: RankMessage, body: Buffer = b"") -> None:
-    """Send to all other ranks. Raises `GroupBroken`, and `WireError` if it is too large."""
+    """Send a message to all other ranks. Raises `GroupBroken`, or `WireError` for its size."""
     limits = IMAGE_LIMITS if isinstance(message, StepEmbeddings) else STEP_LIMITS
     link.send(encode(message, len(body), limits), body)
 
@@ -47,12 +47,13 @@ def send_message(link: SocketCollective, message: RankMessage, body: Buffer = b"
 def receive_message(
     link: SocketCollective, limits: Limits = STEP_LIMITS
 ) -> tuple[RankMessage, Buffer]:
-    """Receive from rank 0. Raises `GroupBroken`."""
+    """Return the next message from rank 0, and its body. Raises `GroupBroken`."""
     data = link.receive(0, PREFIX_SIZE + limits.header + limits.body)
     try:
         if len(data) < PREFIX_SIZE:
             raise WireError("it is too short")
-        end = PREFIX_SIZE + decode_prefix(data[:PREFIX_SIZE], limits)[0]
-        return decode_header(data[PREFIX_SIZE:end], len(data) - end, _decoder), data[end:]
+        body_start = PREFIX_SIZE + decode_prefix(data[:PREFIX_SIZE], limits)[0]
+        message = decode_header(data[PREFIX_SIZE:body_start], len(data) - body_start, _decoder)
+        return message, data[body_start:]
     except WireError as error:
         raise GroupBroken(f"rank 0 sent an unreadable message: {error}") from error

@@ -3,7 +3,7 @@
 Rank 0 checks each step, sends it to the others, and only then runs it. They send nothing back but
 their all-reduces and logits. What happens to one rank alone must not go unnoticed by the rest:
 
-- If rank 0 rejects a step, the others get only what it has applied of that.
+- If rank 0 rejects a step, the others get only the part of it that rank 0 has applied.
 - If its result is not finite, it tells them to drop the same requests.
 - Any other error, on any rank, breaks the group.
 - Health checks run without the collective. Each rank resizes its KV cache and offloads its blocks
@@ -53,11 +53,13 @@ class ShardEngine(Engine):
 
     _link: SocketCollective | None = None
     _collective: Collective | None = None
-    _latest: Step | None = None
+    _last_step: Step | None = None
 
     def join(self, link: SocketCollective, spec: LinkSpec, kind: CollectiveKind) -> None:
-        """Begin with an empty KV cache. Raises `ExecutorError`, and whatever the backend's
-        collective does."""
+        """Join a group, with an empty KV cache.
+
+        Raises `ExecutorError`, and passes on the errors of the backend's collective.
+        """
         runner = self._sharded()
         collective: Collective = link
         if kind != "tls":
@@ -66,30 +68,35 @@ class ShardEngine(Engine):
             collective = runner.open_collective(kind, spec, link)
         self.leave()
         runner.set_collective(collective)
-        self._link, self._collective = link, collective
+        self._link = link
+        self._collective = collective
 
     def leave(self) -> None:
         """Forget all requests and prefixes, and keep the weights."""
         runner = self._sharded()
         runner.set_collective(None)
-        self._link = self._collective = self._latest = self._cache_limits = None
+        self._link = self._collective = self._last_step = self._cache_limits = None
         self._end_session(runner)
 
     def lead(self, link: SocketCollective, step: Step, body: Buffer) -> StepOutput:
-        """On rank 0, run a step on all ranks. Raises `StepRejected` if the group can go on, and
-        else `GroupBroken`."""
+        """Run a step on all ranks. Only rank 0 calls this.
+
+        Raises:
+            StepRejected: The step has failed, but the group can go on.
+            GroupBroken: The ranks may no longer have the same state.
+        """
         try:
             self.admit(step, body)
         except StepRejected as error:
-            if step.moves:  # which may have been applied or not
+            if step.moves:  # It is unknown whether they were applied.
                 raise RankFailed(error) from error
-            send_message(link, _applied_of(step))
+            send_message(link, _applied_part(step))
             raise
         send_message(link, step, body)
         try:
             return self.run(step, body)
         except StepRejected as error:
-            # Only results are checked for that, so all all-reduces are over.
+            # "not-finite" is found only in the result, when all all-reduces are over.
             if error.code != "not-finite":
                 raise RankFailed(error) from error
             send_message(link, Discard())
@@ -97,10 +104,10 @@ class ShardEngine(Engine):
 
     def follow(self, message: RankMessage, body: Buffer) -> None:
         """On another rank, do what rank 0 has sent. Raises `GroupBroken`."""
-        if isinstance(message, Discard) and self._latest is not None:
-            self._discard(self._loaded(), self._latest)
+        if isinstance(message, Discard) and self._last_step is not None:
+            self._discard(self._loaded(), self._last_step)
         elif isinstance(message, Step):
-            self._latest = message
+            self._last_step = message
             self._expect_images(message)
             try:
                 self.step(message, body)
@@ -110,7 +117,8 @@ class ShardEngine(Engine):
             raise GroupBroken("rank 0 is out of step")
 
     def probe(self) -> StepOutput:
-        link, self._link = self._link, None
+        link = self._link
+        self._link = None
         self._sharded().set_collective(None)
         try:
             return super().probe()
@@ -124,12 +132,13 @@ class ShardEngine(Engine):
         return self.runner
 
     def _open_async(self, _runner: ModelRunner, _sampler: Sampler) -> None:
-        """The other ranks could not know the token that rank 0 decodes early."""
+        """Leave async decoding off: other ranks could not know the token that rank 0 sampled."""
 
     def _expect_images(self, step: Step) -> None:
-        """Only rank 0 has the encodings. Here they are empty, and `_batch` receives its part."""
+        """Register empty encodings of the step's images; `_batch` gets the values from rank 0."""
         running = (self._requests.get(row.request) for row in step.rows)
-        images = [each.images for each in running if each] + [n.images for n in step.new_requests]
+        images = [request.images for request in running if request]
+        images += [request.images for request in step.new_requests]
         self.encoded_images = {
             span.digest: np.empty((1, span.count, 0), np.float32)
             for spans in images
@@ -144,16 +153,19 @@ class ShardEngine(Engine):
         body: Buffer,
         pooled: Collection[int] = (),
     ) -> ForwardBatch:
-        batch, link = super()._batch(runner, rows, inputs, body, pooled), self._link
-        if link is None or batch.images is None or (own := batch.images.embeddings) is None:
+        """Build the batch, and broadcast its image embeddings from rank 0."""
+        batch = super()._batch(runner, rows, inputs, body, pooled)
+        link = self._link
+        if link is None or batch.images is None or batch.images.embeddings is None:
             return batch
+        local = batch.images.embeddings
         if link.rank == 0:
             send_message(
-                link, StepEmbeddings(Tensor("f32", own.shape)), own.astype("<f4").tobytes()
+                link, StepEmbeddings(Tensor("f32", local.shape)), local.astype("<f4").tobytes()
             )
             return batch
         message, data = receive_message(link, IMAGE_LIMITS)
-        if not isinstance(message, StepEmbeddings) or message.tensor.shape[1] != own.shape[1]:
+        if not isinstance(message, StepEmbeddings) or message.tensor.shape[1] != local.shape[1]:
             raise GroupBroken("rank 0 did not send the embeddings of the step's images")
         embeddings = np.frombuffer(data, "<f4").reshape(message.tensor.shape)
         images = dataclasses.replace(batch.images, embeddings=embeddings)
@@ -165,13 +177,13 @@ class ShardEngine(Engine):
         return super()._rejection(runner, step, error)
 
     def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
-        if self._link is not None and self._link.rank:
+        if self._link is not None and self._link.rank != 0:
             return ()
         return super()._result(runner, step, output)
 
 
-def _applied_of(step: Step) -> Step:
-    """The part of a rejected step that `Engine.admit` has applied."""
+def _applied_part(step: Step) -> Step:
+    """Return the part of a rejected step that `Engine.admit` has applied."""
     return Step(
         pipeline=step.pipeline,
         session=step.session,

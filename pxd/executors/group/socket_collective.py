@@ -1,7 +1,7 @@
 """Runs all-reduces over a full mesh of sockets, and carries the ranks' messages.
 
 In an all-reduce every rank sends its whole array to every other one. That takes one trip, where a
-ring takes 2(N-1), and for a token's few kilobytes only trips count.
+ring takes 2(N-1). A token's array has only a few kilobytes, so latency matters, not bandwidth.
 """
 
 import math
@@ -32,7 +32,8 @@ KEPT_BYTES = 1 << 20
 
 _HEADER = struct.Struct("<IIQ")
 """The kind of a frame, how many all-reduces came before it (modulo 2^32), and its bytes."""
-_ALL_REDUCE, _MESSAGE = 1, 2
+_ALL_REDUCE = 1
+_MESSAGE = 2
 _NOTHING = memoryview(b"")
 _NOT_READY = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
 
@@ -43,8 +44,10 @@ class _Peer:
     __slots__ = ("into", "out", "rank", "socket", "unchecked")
 
     def __init__(self, rank: int, connection: socket.socket) -> None:
-        self.rank, self.socket = rank, connection
-        self.out = self.into = _NOTHING
+        self.rank = rank
+        self.socket = connection
+        self.out = _NOTHING  # the bytes that are still to be sent
+        self.into = _NOTHING  # the part of the receive buffer that is still empty
         self.unchecked: memoryview | None = None
         """The whole frame that `into` is the end of, until its header has been checked."""
 
@@ -53,11 +56,11 @@ class _Peer:
 
 
 class _Frames:
-    """An all-reduce frame of `count` numbers for each rank."""
+    """One all-reduce frame for each rank, with a header and `count` float32 values."""
 
-    def __init__(self, ranks: int, count: int) -> None:
+    def __init__(self, num_ranks: int, count: int) -> None:
         self.count = count
-        frames = np.empty((ranks, _HEADER.size + 4 * count), np.uint8)
+        frames = np.empty((num_ranks, _HEADER.size + 4 * count), np.uint8)
         self.views = [frame.data for frame in frames]
         self.arrays = [frame[_HEADER.size :].view(np.float32) for frame in frames]
 
@@ -73,16 +76,17 @@ class SocketCollective:
     def __init__(self, spec: LinkSpec, sockets: Sequence[socket.socket], timeout: float) -> None:
         """Take over `sockets`, as in an `OpenLink`. Call `handshake` next."""
         self.ring = sockets[len(spec.peers) :]
-        self.rank, self.size = spec.rank, len(spec.peers) + 1
+        self.rank = spec.rank
+        self.size = len(spec.peers) + 1
         self.names = {peer.rank: peer.name for peer in spec.peers}
         """What errors call the other ranks."""
         self.timeout = timeout
         """Seconds for which a rank may be silent while this one waits for it."""
         self.spin_s = SPIN_S
         self._peers: list[_Peer] = []
-        self._number = 0
+        self._number = 0  # the all-reduces so far, as in `_HEADER`
         self._frames = _Frames(self.size, 0)
-        self._broken = ""
+        self._broken = ""  # why the link is broken; empty while it works
         self._closing = threading.Lock()
         try:
             for peer, connection in zip(spec.peers, sockets[: self.size - 1], strict=True):
@@ -123,17 +127,19 @@ class SocketCollective:
         # In TLS 1.3, a client learns only from its first read that it was refused.
         self.all_reduce(np.zeros(1, np.float32))
 
-    def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
-        """See `Collective`. The result is a new array."""
+    def all_reduce(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the sum of all ranks' `values` as a new array; see `Collective`."""
         frames = self._frames
-        if frames.count != own.size:
-            frames = _Frames(self.size, own.size)
-            if own.nbytes <= KEPT_BYTES:
+        if frames.count != values.size:
+            frames = _Frames(self.size, values.size)
+            if values.nbytes <= KEPT_BYTES:
                 self._frames = frames
-        views, arrays = frames.views, frames.arrays
-        out, header = views[self.rank], (_ALL_REDUCE, self._number, 4 * own.size)
+        views = frames.views
+        arrays = frames.arrays
+        out = views[self.rank]
+        header = (_ALL_REDUCE, self._number, 4 * values.size)
         _HEADER.pack_into(out, 0, *header)
-        arrays[self.rank][:] = own.ravel()
+        arrays[self.rank][:] = values.ravel()
         for peer in self._peers:
             peer.out = out
             peer.into = peer.unchecked = views[peer.rank]
@@ -142,11 +148,14 @@ class SocketCollective:
         total = arrays[0] + arrays[1]
         for array in arrays[2:]:
             total += array
-        return total.reshape(own.shape)
+        return total.reshape(values.shape)
 
     def send(self, *parts: Buffer, to: int | None = None) -> None:
-        """Send `parts` as one message to a rank, or to all others. Waits while a socket is full, so
-        two ranks must not send each other large messages at once."""
+        """Send `parts` as one message to rank `to`, or to all others.
+
+        This blocks while a socket is full, so two ranks must not send each other large messages
+        at the same time.
+        """
         size = sum(memoryview(part).nbytes for part in parts)
         frame = memoryview(b"".join((_HEADER.pack(_MESSAGE, self._number, size), *parts)))
         peers = self._peers if to is None else [self._by_rank[to]]
@@ -168,17 +177,19 @@ class SocketCollective:
         return self._read(peer, size)
 
     def wait(self, descriptors: Iterable[int] = (), seconds: float = math.inf) -> int | None:
-        """Return a rank from which something has come, or which is gone; `receive` tells which.
-        Return None if one of `descriptors` is readable first, or after `seconds`."""
+        """Wait for a rank that has sent data or is gone, and return it; `receive` tells which.
+
+        Return None if one of `descriptors` is readable first, or after `seconds`.
+        """
         if self._broken:
             raise GroupBroken(self._broken)
         ranks = {peer.socket.fileno(): peer.rank for peer in self._peers}
         for peer in self._peers:
             if peer.has_decrypted_data():
                 return peer.rank
-        wanted = ((each, select.POLLIN) for each in (*ranks, *descriptors))
+        wanted = ((fd, select.POLLIN) for fd in (*ranks, *descriptors))
         ready = _poll(wanted, seconds, self.spin_s)
-        return next((ranks[each] for each, _ in ready if each in ranks), None)
+        return next((ranks[fd] for fd, _ in ready if fd in ranks), None)
 
     def abort(self, reason: str = "the link was closed") -> None:
         """Make all calls of all ranks raise `GroupBroken`, including those that wait now."""
@@ -197,8 +208,8 @@ class SocketCollective:
         """Close the sockets. While a daemon holds them too, the other ranks notice nothing."""
         with self._closing:
             self._broken = self._broken or "the link was closed"
-            for each in (*self.ring, *(peer.socket for peer in self._peers)):
-                each.close()
+            for connection in (*self.ring, *(peer.socket for peer in self._peers)):
+                connection.close()
 
     def _read(self, peer: _Peer, size: int) -> bytearray:
         data = bytearray(size)
@@ -207,27 +218,31 @@ class SocketCollective:
         return data
 
     def _transfer(self, peers: Sequence[_Peer], header: tuple[int, ...] = ()) -> None:
-        """Send every `out` and fill every `into`, in turns: ranks that all sent large arrays first
-        would wait for each other for ever."""
+        """Send each peer's `out` and fill its `into`. All-reduce frames must have `header`.
+
+        Sending and receiving alternate: ranks that all sent large arrays first would deadlock.
+        """
         while not self._broken:
-            moved = left = False
+            made_progress = is_unfinished = False
             for peer in peers:
                 if peer.out:
-                    moved |= self._send_some(peer)
+                    made_progress |= self._send_some(peer)
             for peer in peers:
                 if peer.into:
-                    moved |= self._receive_some(peer, header)
+                    made_progress |= self._receive_some(peer, header)
                 if peer.into or peer.out:
-                    left = True
-            if not left:
+                    is_unfinished = True
+            if not is_unfinished:
                 return
-            if not moved:
+            if not made_progress:
                 self._wait_for_any([peer for peer in peers if peer.into or peer.out])
         raise GroupBroken(self._broken)
 
     def _send_some(self, peer: _Peer) -> bool:
+        """Send what the socket takes without blocking. Return whether it took anything."""
         try:
-            peer.out = peer.out[peer.socket.send(peer.out) :]
+            num_sent = peer.socket.send(peer.out)
+            peer.out = peer.out[num_sent:]
         except _NOT_READY:
             return False
         except OSError as error:
@@ -235,6 +250,7 @@ class SocketCollective:
         return True
 
     def _receive_some(self, peer: _Peer, header: tuple[int, ...]) -> bool:
+        """Receive what has arrived, and check its header. Return whether there was anything."""
         try:
             count = peer.socket.recv_into(peer.into)
         except _NOT_READY:
@@ -245,7 +261,10 @@ class SocketCollective:
             raise self._gone(peer)
         peer.into = peer.into[count:]
         frame = peer.unchecked
-        if frame is not None and (arrived := len(frame) - len(peer.into)) >= _HEADER.size:
+        if frame is None:
+            return True
+        arrived = len(frame) - len(peer.into)
+        if arrived >= _HEADER.size:
             peer.unchecked = None
             if _HEADER.unpack_from(frame) != header:
                 raise self._unexpected(peer, frame[:arrived], header)
@@ -262,10 +281,13 @@ class SocketCollective:
         if not _poll(wanted, self.timeout, self.spin_s):
             raise self._silent(peers[0])
 
-    def _unexpected(self, peer: _Peer, begun: memoryview, header: Sequence[int]) -> GroupBroken:
-        """`begun` is what has arrived of a frame that should have had `header`."""
-        sent, due = _describe(*_HEADER.unpack_from(begun)), _describe(*header)
-        return self._break(f"{self.names[peer.rank]} is out of step: it sent {sent}, not {due}")
+    def _unexpected(self, peer: _Peer, received: memoryview, header: Sequence[int]) -> GroupBroken:
+        """Break the link, because the frame that starts with `received` lacks `header`."""
+        sent = _describe(*_HEADER.unpack_from(received))
+        expected = _describe(*header)
+        return self._break(
+            f"{self.names[peer.rank]} is out of step: it sent {sent}, not {expected}"
+        )
 
     def _gone(self, peer: _Peer) -> GroupBroken:
         return self._break(f"lost the link to {self.names[peer.rank]}")
@@ -274,6 +296,7 @@ class SocketCollective:
         return self._break(f"{self.names[peer.rank]} was silent for {self.timeout:.3g} s")
 
     def _break(self, reason: str) -> GroupBroken:
+        """Shut the link down, and return the error for the caller to raise."""
         self.abort(reason)
         return GroupBroken(self._broken)
 
@@ -287,7 +310,7 @@ def _describe(kind: int, number: int, size: int) -> str:
 def _poll(
     wanted: Iterable[tuple[int, int]], seconds: float, spin_s: float
 ) -> list[tuple[int, int]]:
-    """Wait for events on descriptors, at first without sleeping. Empty if none came in time."""
+    """Return the (descriptor, events) that are ready within `seconds`. Spins for `spin_s` first."""
     poller = select.poll()
     for descriptor, events in wanted:
         poller.register(descriptor, events)
