@@ -39,7 +39,7 @@ log = logging.getLogger("pxd.executors")
 MIN_GPU_BATCH = 128
 """A smaller batch would cost a GPU most of its prefill speed, for a few tokens of context."""
 MAX_EXTRA_KV_RAM = 1 << 30
-"""In the owner's RAM, the pool exceeds the context by half, but at most by so many bytes."""
+"""In host RAM, the pool exceeds the context by half, but by at most this many bytes."""
 MAX_STATE_BYTES = 2 << 30
 """More than four requests, or snapshots for more than MTP's draft tokens, must fit into this."""
 MAX_CHECKPOINT_BYTES = 4 << 30
@@ -103,14 +103,14 @@ class ContextAllocator:
         """
         target = self._with_defaults(target)
         # A GPU's kernels allocate temporary buffers that no simulation shows.
-        free = free_memory() - RESERVE - self._compute_bytes // 3
+        free_bytes = free_memory() - RESERVE - self._compute_bytes // 3
         while True:
-            layout = self._choose(target, free)
+            layout = self._choose(target, free_bytes)
             try:
                 context = LlamaContext(self._model, self._context_size(layout), self._options)
             except NoContext as error:
                 log.warning("llama.cpp cannot allocate %s: %s", layout, error)
-                free = self._device_bytes(layout) * 9 // 10
+                free_bytes = self._device_bytes(layout) * 9 // 10
                 continue
             log.info("llama.cpp has allocated %s", layout)
             cache_class = SharedPrefixCache if self._sizes.is_paged else WholeSequenceCache
@@ -125,12 +125,12 @@ class ContextAllocator:
         context = target.context or sizes.num_blocks(kv_bytes) * BLOCK_TOKENS
         return replace(target, kv_bytes=kv_bytes, context=whole_blocks(context))
 
-    def _choose(self, target: CacheTarget, free: int) -> CacheLayout:
-        """Return the best layout within the plan and `free` bytes. Raises `NoMemory`."""
+    def _choose(self, target: CacheTarget, free_bytes: int) -> CacheLayout:
+        """Return the best layout within the plan and `free_bytes`. Raises `NoMemory`."""
 
         def fits(layout: CacheLayout) -> bool:
             is_planned = self._kv_bytes(layout, target) <= target.kv_bytes
-            return is_planned and self._device_bytes(layout) <= free
+            return is_planned and self._device_bytes(layout) <= free_bytes
 
         smallest = CacheLayout(target.context, self._min_batch)
         if find_gpus() and not target.min_context:
@@ -142,10 +142,10 @@ class ContextAllocator:
         if fits(best):
             return best
 
-        def is_free(tokens: int) -> bool:
-            return self._device_bytes(smallest._replace(tokens=tokens)) <= free
+        def fits_free_memory(tokens: int) -> bool:
+            return self._device_bytes(smallest._replace(tokens=tokens)) <= free_bytes
 
-        tokens = longest(BLOCK_TOKENS, target.context, is_free)
+        tokens = longest(BLOCK_TOKENS, target.context, fits_free_memory)
         if not tokens:
             raise NoMemory(f"the weights leave no memory for KV caches; {ADVICE}")
         if tokens < target.min_context:
@@ -217,12 +217,12 @@ class ContextAllocator:
         return layout.checkpoints * (self._state_bytes + kv_bytes)
 
     def _device_bytes(self, layout: CacheLayout) -> int:
-        """What a layout takes of the memory that holds the layers."""
+        """Return the bytes that a layout takes of the memory that holds the layers."""
         nbytes = self._context_bytes(self._context_size(layout))
         return nbytes if has_own_memory() else nbytes + self._checkpoint_bytes(layout)
 
     def _kv_bytes(self, layout: CacheLayout, target: CacheTarget) -> int:
-        """What a layout takes of `target.kv_bytes`."""
+        """Return how much of `target.kv_bytes` a layout takes."""
         nbytes = self._device_bytes(layout) - self._overhead
         if has_own_memory():
             nbytes += max(0, self._checkpoint_bytes(layout) - target.host_bytes)
@@ -230,7 +230,7 @@ class ContextAllocator:
         return max(nbytes, layout.tokens * sum(self._sizes.token))
 
     def _window_cells(self, layout: CacheLayout) -> int:
-        """The cells that the sliding windows of all requests take."""
+        """Return the cells that the sliding windows of all requests take."""
         return layout.requests * min(self._model.window, layout.tokens)
 
     def _context_size(self, layout: CacheLayout) -> ContextSize:

@@ -12,6 +12,7 @@ from pxd.executors.llama_cpp.library import count_cores, llama, logged
 
 
 def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
+    """Load a model, and return `_score` for it. Raises `RuntimeError`."""
     with logged() as messages:
         model = llama.llama_model_load_from_file(bytes(path), llama.llama_model_default_params())
     if not model:
@@ -20,16 +21,19 @@ def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.nda
 
 
 def _score(model: int, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator[np.ndarray]:
+    """Yield the logits ``(vocab,)`` that predict each of `tokens`, which follow `prompt`."""
     params = llama.llama_context_default_params()
-    params.n_ctx, params.swa_full = len(prompt) + len(tokens), False
+    params.n_ctx = len(prompt) + len(tokens)
+    params.swa_full = False
     threads = min(count_cores(), int(os.environ.get("OMP_NUM_THREADS") or count_cores()))
     params.n_threads = params.n_threads_batch = threads
     if not (context := llama.llama_init_from_model(model, params)):
         raise MemoryError(f"there is no room for a context of {params.n_ctx} tokens")
     vocab_size = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(model))
-    for new in (prompt, *([token] for token in tokens[:-1])):
-        for start in range(0, len(new), params.n_batch):
-            chunk = new[start : start + params.n_batch]
+    steps = [prompt] + [[token] for token in tokens[:-1]]
+    for step_tokens in steps:
+        for start in range(0, len(step_tokens), params.n_batch):
+            chunk = step_tokens[start : start + params.n_batch]
             ids = (ctypes.c_int32 * len(chunk))(*chunk)
             if status := llama.llama_decode(context, llama.llama_batch_get_one(ids, len(ids))):
                 raise RuntimeError(f"llama_decode returned {status}")

@@ -89,27 +89,7 @@ class LlamaContext:
             on_graph = self._hidden_io.connect
         self._threads = 0
         self._is_causal: bool | None = None
-        params = llama.llama_context_default_params()
-        params.n_ctx = size.cells
-        params.n_seq_max = size.sequences
-        params.n_rs_seq = size.snapshots
-        params.n_batch = params.n_ubatch = size.batch
-        params.n_outputs_max = max(size.outputs, size.sequences)
-        # In a unified cache, MiniMax M3's attention would be dense. It runs one sequence.
-        params.kv_unified = size.sequences > 1
-        params.swa_full = False
-        params.pooling_type, params.embeddings = options.pooling, bool(options.pooling)
-        params.op_offload = options.op_offload
-        if not options.flash_attention:
-            params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
-        if options.is_mtp:
-            params.ctx_type = llama.LLAMA_CONTEXT_TYPE_MTP
-        if options.kv_bits == 8:
-            params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
-        if options.yarn is not None:
-            params.rope_scaling_type = llama.LLAMA_ROPE_SCALING_TYPE_YARN
-            params.rope_freq_scale = 1 / options.yarn.factor
-            params.yarn_orig_ctx = options.yarn.original
+        params = _context_params(size, options)
         if on_graph is not None:
             self._hook = GraphHook(on_graph)
             params.samplers = self._hook.samplers
@@ -186,7 +166,10 @@ class LlamaContext:
         return logits.copy() if copy else logits
 
     def decode_normed(self, batch: Batch) -> tuple[Floats, Floats]:
-        """The wanted logits, and the input of `lm_head` for all tokens, which count as outputs."""
+        """Return the wanted logits, and the input of `lm_head` ``(tokens, hidden)``.
+
+        All tokens of the batch count against `ContextSize.outputs`.
+        """
         llama.llama_set_embeddings(self.pointer, True)
         try:
             logits = self.decode(batch._replace(outputs=np.ones_like(batch.outputs)))
@@ -197,17 +180,18 @@ class LlamaContext:
         return logits[batch.outputs], normed
 
     def mtp_hidden(self, tokens: int) -> Floats:
-        """What an MTP head takes, ``(tokens, hidden)``, after a batch. Needs `feeds_mtp`."""
+        """Return the MTP head's input ``(tokens, hidden)`` after a batch. Needs `feeds_mtp`."""
         return self._output(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size).copy()
 
     def pool(self, batch: Batch, width: int) -> list[Floats]:
-        """An encoder's result ``(width,)`` for each sequence. They are numbered from 0."""
+        """Run an encoder; return a vector ``(width,)`` for each sequence, numbered from 0."""
         llama.llama_memory_clear(self.memory, False)
         self._run(batch)
-        results = (
-            llama.llama_get_embeddings_seq(self.pointer, n) for n in range(batch.sequences[-1] + 1)
-        )
-        return [np.ctypeslib.as_array(each, (width,)).copy() for each in results]
+        pooled = []
+        for sequence in range(batch.sequences[-1] + 1):
+            values = llama.llama_get_embeddings_seq(self.pointer, sequence)
+            pooled.append(np.ctypeslib.as_array(values, (width,)).copy())
+        return pooled
 
     def _output(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
         """Wait for the batch, and return a view of one of llama.cpp's output buffers."""
@@ -277,13 +261,42 @@ class LlamaContext:
         return data
 
     def load(self, sequence: int, data: Buffer, *, state_only: bool = False) -> None:
-        """Replace a sequence, or its state, with what `save` returned. `data` is writable, and may
-        be padded."""
+        """Replace a sequence, or its state, with what `save` returned.
+
+        `data` must be writable, and may be padded.
+        """
         flags = _PARTIAL if state_only else 0
         if not llama.llama_state_seq_set_data_ext(
             self.pointer, _c_bytes(data), len(data), sequence, flags
         ):
             raise RuntimeError("llama.cpp cannot restore a sequence")
+
+
+def _context_params(size: ContextSize, options: ContextOptions) -> Any:
+    """Return the `llama_context_params` for this size and these options."""
+    params = llama.llama_context_default_params()
+    params.n_ctx = size.cells
+    params.n_seq_max = size.sequences
+    params.n_rs_seq = size.snapshots
+    params.n_batch = params.n_ubatch = size.batch
+    params.n_outputs_max = max(size.outputs, size.sequences)
+    # In a unified cache, MiniMax M3's attention would be dense. It runs one sequence.
+    params.kv_unified = size.sequences > 1
+    params.swa_full = False
+    params.pooling_type = options.pooling
+    params.embeddings = bool(options.pooling)
+    params.op_offload = options.op_offload
+    if not options.flash_attention:
+        params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
+    if options.is_mtp:
+        params.ctx_type = llama.LLAMA_CONTEXT_TYPE_MTP
+    if options.kv_bits == 8:
+        params.type_k = params.type_v = llama.GGML_TYPE_Q8_0
+    if options.yarn is not None:
+        params.rope_scaling_type = llama.LLAMA_ROPE_SCALING_TYPE_YARN
+        params.rope_freq_scale = 1 / options.yarn.factor
+        params.yarn_orig_ctx = options.yarn.original
+    return params
 
 
 class _BatchBuffers:

@@ -29,8 +29,9 @@ from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 @as_executor_error()
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
-    """Raises `ExecutorError` for a model that llama.cpp cannot run."""
-    files, header = open_files(path, variant), read_model(path)
+    """Describe a model for planning. Raises `ExecutorError` if llama.cpp cannot run it."""
+    files = open_files(path, variant)
+    header = read_model(path)
     model = simulate(header)
     if model.layers != files.layers:
         raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")

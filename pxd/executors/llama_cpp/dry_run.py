@@ -89,20 +89,20 @@ class DryRun:
                 return address
         raise LookupError(f"its graph has no tensor {name.decode()}")
 
-    def digests(self, given: Mapping[int, int]) -> dict[int, int]:
+    def digests(self, overrides: Mapping[int, int]) -> dict[int, int]:
         """Return a Merkle digest of each tensor: those with equal digests have equal values.
 
         Args:
-            given: The digests of tensors that get their values from elsewhere.
+            overrides: The digests of tensors that get their values from elsewhere.
         """
         digests = {address: self._leaf_digest(address) for address in self._leaves}
-        digests.update(given)
+        digests.update(overrides)
         shapes = {address: bytes(tensor_at(address))[_SHAPE] for address in self._leaves}
         for address in self._nodes:
             tensor = tensor_at(address)
             raw = bytes(tensor)
             shapes[address] = raw[_SHAPE]
-            if address in given:
+            if address in overrides:
                 continue
             if is_identity(tensor):
                 digests[address] = digests[tensor.src[0]]

@@ -20,17 +20,19 @@ from pxd.models.pooling import read_embedding
 from pxd.wire import MAX_VECTORS
 
 CALL_TOKENS = 256
-"""Shorter texts share a call. It computes the attention between all its tokens, and masks that."""
+"""Short texts share a call of this size. Its attention covers all tokens, and is then masked."""
 _POOLINGS = {"mean": 1, "cls": 2, "lasttoken": 3, "rerank": 4}
 
 
 class LlamaEncoder:
-    """An `EncoderModel`. Each text's hidden states are a single one, the pooled."""
+    """An `EncoderModel` that returns one hidden state for each text: the pooled one."""
 
     def __init__(self, model: LlamaModel, pooling: str) -> None:
-        self._model, flash = model, use_fast_path("flash-attention")
+        self._model = model
+        flash = use_fast_path("flash-attention")
         self._options = ContextOptions(pooling=_POOLINGS[pooling], flash_attention=flash)
-        self._reranks, self._threads = pooling == "rerank", ThreadCount(count_cores()).half()
+        self._reranks = pooling == "rerank"
+        self._threads = ThreadCount(count_cores()).half()
         self._context = self._new_context(CALL_TOKENS)
 
     def _new_context(self, tokens: int) -> LlamaContext:
@@ -38,44 +40,50 @@ class LlamaEncoder:
         return LlamaContext(self._model, size, self._options)
 
     def forward(self, tokens: Integers, mask: Integers, _types: Integers) -> Floats:
-        length, results = tokens.shape[1], []
+        """Encode ``(texts, length)`` to ``(texts, 1, hidden)``, or to scores ``(texts, 1)``."""
+        length = tokens.shape[1]
+        results = []
         if length > self._context.size.batch or not self._context.pointer:
             self._context.close()
             self._context = self._new_context(pad_cells(length))
-        texts = max(1, CALL_TOKENS // length)
+        width = 1 if self._reranks else self._model.hidden_size
+        texts_per_call = max(1, CALL_TOKENS // length)
         with adapted(self._threads, self._context.set_threads):
-            for first in range(0, len(tokens), texts):
-                rows, positions = np.nonzero(mask[first : first + texts])
-                arrays = tokens[first + rows, positions], positions, rows
-                ids, places, numbers = (each.astype(np.int32) for each in arrays)
-                batch = Batch(ids, places, numbers, np.ones(len(ids), bool))
-                results += self._context.pool(
-                    batch, 1 if self._reranks else self._model.hidden_size
+            for first in range(0, len(tokens), texts_per_call):
+                rows, positions = np.nonzero(mask[first : first + texts_per_call])
+                batch = Batch(
+                    inputs=tokens[first + rows, positions].astype(np.int32),
+                    positions=positions.astype(np.int32),
+                    sequences=rows.astype(np.int32),
+                    outputs=np.ones(len(rows), bool),
                 )
+                results += self._context.pool(batch, width)
         return np.array(results) if self._reranks else np.array(results)[:, None]
 
 
 @as_executor_error()
 def check_encoder(path: Path) -> None:
-    """Raises `ExecutorError` unless llama.cpp computes what the encoder's makers do."""
+    """Raise `ExecutorError` unless llama.cpp computes the same as the original encoder."""
     header = read_model(path)
-    model, types = simulate(header), header.tensors.get("token_types.weight")
-    pointer, flaw = model.pointer, ""
+    model = simulate(header)
+    token_types = header.tensors.get("token_types.weight")
+    pointer = model.pointer
+    reason = ""
     if llama.llama_model_is_diffusion(pointer):
-        flaw = "it is a diffusion model"
+        reason = "it is a diffusion model"
     elif read_embedding(path).encoder != "rerank":
         if llama.llama_model_n_embd_out(pointer) != model.hidden_size:
-            flaw = "its embeddings are not as wide as its hidden states"
+            reason = "its embeddings are not as wide as its hidden states"
     elif (labels := llama.llama_model_n_cls_out(pointer)) != 1:
-        flaw = f"it is a classifier with {labels} labels, and a reranker has one"
-    elif model.architecture == "bert" and types and types.shape[1:] > (1,):
-        flaw = "llama.cpp leaves out the pooler and the token types of a BERT reranker"
-    if flaw:
-        raise ModelRefused(f"this GGUF file cannot be served: {flaw}; use the original model")
+        reason = f"it is a classifier with {labels} labels, and a reranker has one"
+    elif model.architecture == "bert" and token_types and token_types.shape[1:] > (1,):
+        reason = "llama.cpp leaves out the pooler and the token types of a BERT reranker"
+    if reason:
+        raise ModelRefused(f"this GGUF file cannot be served: {reason}; use the original model")
 
 
 def load_encoder(spec: LoadSpec, _model_files: ModelFiles, size: int) -> EncoderModel:
-    """See `LoadEncoder`."""
+    """Load an encoder that takes `size` bytes. Implements `LoadEncoder`."""
     path = Path(spec.path)
     check_encoder(path)
     check_fits(size, free_memory(), ADVICE)

@@ -133,12 +133,16 @@ class SharedPrefixCache(LlamaKVCache):
         sequence = self._running[request]
         sequence.length = end
         sequence.has_snapshots = self._keeps_draft_states
-        first = start // BLOCK_TOKENS
-        if full := self.block_table(request)[first : end // BLOCK_TOKENS]:
-            self._cells.add(sequence.id, full, first)
+        first_block = start // BLOCK_TOKENS
+        full_blocks = self.block_table(request)[first_block : end // BLOCK_TOKENS]
+        if full_blocks:
+            self._cells.add(sequence.id, full_blocks, first_block)
 
     def keep_draft_states(self, count: int, *, is_one_call: bool) -> bool:
-        """See `RunnerConfig.keep_draft_states`."""
+        """Return whether llama.cpp can roll back `count` draft tokens of the next batch.
+
+        Implements `RunnerConfig.keep_draft_states`.
+        """
         model = self.context.model
         # What a window has passed stays until a later call overwrites it.
         keeps_windows = is_one_call or not model.window

@@ -24,7 +24,10 @@ log = logging.getLogger("pxd.executors")
 llama: Any = llama_cpp
 ggml: Any = SimpleNamespace()
 
-_P, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_P = ctypes.c_void_p
+_SIZE = ctypes.c_size_t
+_DISCRETE_GPU = 1  # GGML_BACKEND_DEVICE_TYPE_GPU
+_INTEGRATED_GPU = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
 _ERROR = 4  # GGML_LOG_LEVEL_ERROR
 
 
@@ -100,7 +103,7 @@ graph_reserve = declare(
 
 
 def viewed_tensors(context: int) -> set[int]:
-    """The tensors that a step has views of. Those of the KV cache and the state are among them.
+    """Return the tensors that a step has views of, which include all KV and recurrent state.
 
     This allocates a small buffer on the device, even in a simulation. Raises `NoMemory`.
     """
@@ -112,21 +115,24 @@ def viewed_tensors(context: int) -> set[int]:
 
 
 def find_gpus() -> list[int]:
-    """The GPUs that this process sees, discrete or integrated, as `ggml_backend_dev_t`."""
+    """Return the GPUs that this process sees, discrete or integrated, as `ggml_backend_dev_t`."""
     devices = map(ggml.ggml_backend_dev_get, range(ggml.ggml_backend_dev_count()))
-    return [device for device in devices if ggml.ggml_backend_dev_type(device) in (1, 2)]
+    gpu_types = (_DISCRETE_GPU, _INTEGRATED_GPU)
+    return [device for device in devices if ggml.ggml_backend_dev_type(device) in gpu_types]
 
 
 def device_memory(device: int) -> tuple[int, int]:
-    """The free bytes of a device, and all of them."""
-    free, total = _SIZE(), _SIZE()
+    """Return the free and the total bytes of a device."""
+    free = _SIZE()
+    total = _SIZE()
     ggml.ggml_backend_dev_memory(device, free, total)
     return free.value, total.value
 
 
 def has_own_memory() -> bool:
     """Whether the layers are on a GPU that does not share the host's memory."""
-    return sys.platform != "darwin" and 1 in map(ggml.ggml_backend_dev_type, find_gpus())
+    is_mac = sys.platform == "darwin"
+    return not is_mac and _DISCRETE_GPU in map(ggml.ggml_backend_dev_type, find_gpus())
 
 
 def free_memory() -> int:
@@ -142,7 +148,7 @@ def free_memory() -> int:
 
 
 def count_cores() -> int:
-    """The physical cores, as llama.cpp's programs take them, within the process's affinity."""
+    """Count the physical cores, as llama.cpp's programs do, within the process's affinity."""
     cores = psutil.cpu_count(logical=False) or 1
     return min(cores, len(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else cores
 
@@ -157,7 +163,9 @@ class Messages:
     @property
     def reason(self) -> str:
         """The first error, without the name of the function that logged it."""
-        name, _, text = (self.errors or ["llama.cpp does not say why"])[0].partition(": ")
+        if not self.errors:
+            return "llama.cpp does not say why"
+        name, _, text = self.errors[0].partition(": ")
         return text or name
 
 
@@ -166,7 +174,7 @@ _listeners: list[Messages] = []
 
 @contextmanager
 def logged() -> Iterator[Messages]:
-    """Collect llama.cpp's messages meanwhile. At other times, only errors are logged."""
+    """Collect llama.cpp's messages within the block. Outside of it, only errors are logged."""
     _listeners.append(Messages())
     try:
         yield _listeners[-1]
@@ -178,7 +186,11 @@ def logged() -> Iterator[Messages]:
 def on_log(level: int, data: bytes, _: object) -> None:
     text = data.decode(errors="replace").strip()
     if _listeners:
-        (_listeners[-1].errors if level == _ERROR else _listeners[-1].lines).append(text)
+        messages = _listeners[-1]
+        if level == _ERROR:
+            messages.errors.append(text)
+        else:
+            messages.lines.append(text)
     elif level == _ERROR:
         log.error("llama.cpp: %s", text)
 
@@ -193,7 +205,7 @@ def abort_reason(message: bytes) -> str:
 
 @AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
-    """The process ends after this, and its last output says why. ggml would start a debugger."""
+    """Log why llama.cpp is about to end the process. ggml's own handler would start a debugger."""
     if _listeners and _listeners[-1].errors:
         # CUDA logs the cause, and then aborts with a mere "CUDA error".
         log.error("llama.cpp: %s", _listeners[-1].errors[0])

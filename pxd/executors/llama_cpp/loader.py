@@ -45,7 +45,7 @@ from pxd.weights.gguf import GgufHeader
 
 
 def _with_fast_paths(options: ContextOptions) -> ContextOptions:
-    """Raises `ExecutorError`."""
+    """Return `options` with the fast paths that `--disable` allows. Raises `ExecutorError`."""
     if options.kv_bits == 8 and not is_allowed("flash-attention"):
         raise ExecutorError("--kv-bits 8 needs flash-attention, which --disable turns off")
     if b"CUDA" in llama.llama_print_system_info() and not use_fast_path("cuda-graphs"):
@@ -59,19 +59,17 @@ def _with_fast_paths(options: ContextOptions) -> ContextOptions:
 @explained()
 @as_executor_error()
 def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
-    """Raises `ExecutorError`."""
+    """Load the layers of `spec`, and allocate their KV cache. Raises `ExecutorError`."""
     if not find_gpus():
         refuse_cpu("this build of llama.cpp found no GPU")
-    path, files = Path(spec.path), read_files(spec)
-    header, layers, last = read_model(path), range(spec.start, spec.end), spec.end == files.layers
-    projector = Projector(path) if vision_to_run(path, spec.variant) else None
-    encoder = None
-    if projector and spec.start == 0:
-        try:
-            encoder = VisionEncoder(path)
-        except ModelRefused as refusal:
-            record_fast_path(VISION_ENCODER, str(refusal))
-            projector = None
+    path = Path(spec.path)
+    files = read_files(spec)
+    header = read_model(path)
+    layers = range(spec.start, spec.end)
+    is_last = spec.end == files.layers
+    projector, encoder = _load_vision(spec)
+
+    # A partial model gets a header of its own. So does one that needs M-RoPE for images.
     grids = projector is not None and projector.mrope
     is_whole = len(layers) == files.layers and not grids
     stage = header
@@ -83,42 +81,49 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
             header, spec.start, spec.end, reads_tokens=ports.reads_tokens, grids=grids
         )
     stage = with_long_rope(stage)
+
+    # Simulate first, to refuse what does not fit before any weight is read.
     options = ContextOptions(spec.variant.kv_bits, files.yarn, ports)
     options = _with_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
-    measured = measure_layers(simulated, options)
-    on_device = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
-    check_fits(on_device, free_memory(), ADVICE)
+    layer_sizes = measure_layers(simulated, options)
+    device_bytes = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
+    check_fits(device_bytes, free_memory(), ADVICE)
     has_mtp = False
-    if last and (head_bytes := mtp_bytes(header, measured)):
+    head_bytes = mtp_bytes(header, layer_sizes) if is_last else 0
+    if head_bytes:
         with_head = stage
         if not is_whole:
             with_head = stage_header(header, spec.start, spec.end, grids=grids, mtp=True)
 
         def check_head() -> None:
-            check_fits(on_device + head_bytes + spec.working_bytes, free_memory(), ADVICE)
+            check_fits(device_bytes + head_bytes + spec.working_bytes, free_memory(), ADVICE)
             LlamaMtpHead(simulate(with_head, mtp=True), options)
 
-        if has_mtp := try_fast_path("mtp", check_head):
+        has_mtp = try_fast_path("mtp", check_head)
+        if has_mtp:
             stage = with_head
+
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     model = LlamaModel(source, host_layers=spec.host_layers, progress=progress, mtp=has_mtp)
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
+
     # The rest of the working memory is for frames and sampling.
     compute_bytes = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
     if mtp_head is not None:
         compute_bytes -= mtp_head.compute_bytes
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
-    has_table_on_host = has_own_memory() and spec.start == 0 and not (files.tied and last)
+    has_table_on_host = has_own_memory() and spec.start == 0 and not (files.tied and is_last)
+    can_snapshot = layer_sizes.is_paged and layer_sizes.can_snapshot
     allocator = ContextAllocator(
         model,
         simulated,
         options._replace(feeds_mtp=mtp_head is not None),
-        measured,
+        layer_sizes,
         compute_bytes=max(0, compute_bytes),
         spare_bytes=files.embedding_bytes if has_table_on_host else 0,
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
-        snapshots=measured.is_paged and measured.can_snapshot and use_fast_path("state-snapshots"),
+        snapshots=can_snapshot and use_fast_path("state-snapshots"),
     )
     has_vocabulary = is_whole or ports.reads_tokens
     embedding = Embedding(header) if spec.start == 0 and not has_vocabulary else None
@@ -126,7 +131,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         allocator,
         spec.cache_target,
         layers,
-        last=last,
+        last=is_last,
         embedding=embedding,
         projector=projector,
         encode_image=encoder,
@@ -134,10 +139,25 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     )
 
 
+def _load_vision(spec: LoadSpec) -> tuple[Projector | None, VisionEncoder | None]:
+    """Return the projector if the stage takes images, and the encoder if it is also the first."""
+    path = Path(spec.path)
+    if not vision_to_run(path, spec.variant):
+        return None, None
+    projector = Projector(path)
+    if spec.start != 0:
+        return projector, None
+    try:
+        return projector, VisionEncoder(path)
+    except ModelRefused as refusal:
+        record_fast_path(VISION_ENCODER, str(refusal))
+        return None, None
+
+
 def _open_mtp_head(
     model: LlamaModel, options: ContextOptions, header: GgufHeader, stage: GgufHeader
 ) -> LlamaMtpHead | None:
-    """None if it fails its first pass. `header` is that of the whole file."""
+    """Return the MTP head, or None if its first pass fails. `header` is the whole file's."""
     head = None
     has_embeddings = (
         stage.tensors[EMBEDDING].path is not None
@@ -147,7 +167,8 @@ def _open_mtp_head(
     def run() -> None:
         nonlocal head
         head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
-        if not np.isfinite(head([0], np.zeros((1, model.hidden_size), np.float32), 0)[0]).all():
+        logits, _ = head([0], np.zeros((1, model.hidden_size), np.float32), 0)
+        if not np.isfinite(logits).all():
             raise ArithmeticError("its logits are not finite")
 
     return head if try_fast_path("mtp", run) else None

@@ -14,10 +14,15 @@ from pxd.executors.protocol import ExecutorError
 from pxd.executors.unusable_gpu import refuse_cpu
 
 _KINDS = {"CUDA": "cuda", "ROCm": "rocm", "Vulkan": "vulkan", "MTL": "metal"}
-"""By what ggml calls a device before its number."""
-_CPU, _INTEGRATED = 0, 2  # of `ggml_backend_dev_type`
-_F32, _F16 = 0, 1  # of `ggml_type`
-_P, _INT, _SIZE, _TEXT = ctypes.c_void_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_char_p
+"""pxd's kind of device, by ggml's name for the device without its number."""
+_CPU = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
+_INTEGRATED = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
+_F32 = 0  # GGML_TYPE_F32
+_F16 = 1  # GGML_TYPE_F16
+_P = ctypes.c_void_p
+_INT = ctypes.c_int
+_SIZE = ctypes.c_size_t
+_TEXT = ctypes.c_char_p
 
 
 class _Properties(ctypes.Structure):
@@ -61,7 +66,7 @@ def _properties(device: int) -> _Properties:
 
 
 def _real_gpus() -> list[int]:
-    """Raises `GpuUnusable` if there is none, though the daemon counts on one."""
+    """Return the hardware GPUs. Raises `GpuUnusable` if the daemon expects one and none exists."""
     # Mesa emulates a Vulkan device on the CPU.
     gpus = [gpu for gpu in find_gpus() if b"llvmpipe" not in _properties(gpu).description]
     if not gpus:
@@ -78,15 +83,16 @@ def measure() -> Device:
     """Measure the first GPU that this process sees, or else the CPU, for one to two seconds."""
     gpus = _real_gpus()
     device = gpus[0] if gpus else ggml.ggml_backend_dev_by_type(_CPU)
-    before, host = _properties(device), int(psutil.virtual_memory().total)
-    kind = _KINDS.get(before.name.decode().rstrip("0123456789")) if gpus else "cpu"
+    initial = _properties(device)
+    host_bytes = int(psutil.virtual_memory().total)
+    kind = _KINDS.get(initial.name.decode().rstrip("0123456789")) if gpus else "cpu"
     if kind is None:
-        raise ExecutorError(f"pxd does not know its device {before.name.decode()}")
-    integrated = before.type == _INTEGRATED and kind != "metal"
+        raise ExecutorError(f"pxd does not know its device {initial.name.decode()}")
+    integrated = initial.type == _INTEGRATED and kind != "metal"
     has_own_memory = kind not in ("cpu", "metal") and not integrated
     backend = ggml.ggml_backend_dev_init(device, None)
     if not backend:
-        raise ExecutorError(f"it cannot start {before.name.decode()}")
+        raise ExecutorError(f"it cannot start {initial.name.decode()}")
     if not gpus:
         ggml.ggml_backend_cpu_set_n_threads(backend, psutil.cpu_count(logical=False) or 1)
     with ExitStack() as buffers:
@@ -95,24 +101,28 @@ def measure() -> Device:
             buffers.close()
             return _product(backend, buffers, rows, inputs, outputs, dtype)
 
-        tflops, bandwidth = measure_speed(product, before.total, on_cpu=not gpus)
+        tflops, bandwidth = measure_speed(product, initial.total, on_cpu=not gpus)
     return Device(
         kind=kind,
-        name=(before.description.decode() if gpus else hardware.device_name())[:128],
-        memory=before.total if has_own_memory else host,
-        memory_limit=before.total if gpus and not has_own_memory else 0,
+        name=(initial.description.decode() if gpus else hardware.device_name())[:128],
+        memory=initial.total if has_own_memory else host_bytes,
+        memory_limit=initial.total if gpus and not has_own_memory else 0,
         tflops=tflops,
         bandwidth=bandwidth,
         executors=(LLAMA_CPP,),
-        overhead=context_bytes(before.free - _properties(device).free) if has_own_memory else 0,
+        overhead=context_bytes(initial.free - _properties(device).free) if has_own_memory else 0,
         integrated=integrated,
-        uuid=(before.pci_id or b"").decode()[:64],
+        uuid=(initial.pci_id or b"").decode()[:64],
     )
 
 
 def _product(
     backend: int, buffers: ExitStack, rows: int, inputs: int, outputs: int, dtype: str
 ) -> Callable[[], None]:
+    """Return a function that multiplies ``(rows, inputs)`` by a weight ``(inputs, outputs)``.
+
+    Closing `buffers` frees its tensors.
+    """
     context = ggml.ggml_init(_InitParams(1 << 20, None, True))
     buffers.callback(ggml.ggml_free, context)
     weight = ggml.ggml_new_tensor_2d(context, _F32 if dtype == "float32" else _F16, inputs, outputs)

@@ -31,23 +31,30 @@ class LlamaModel:
         simulate: bool = False,
         mtp: bool = False,
     ) -> None:
-        """`source` is the header of a stage, or the parts of a whole file. The first `host_layers`
-        keep their routed experts on the host. `mtp` loads the MTP head, too. Raises
-        `ExecutorError`, and `OSError`."""
+        """Load the model. Raises `ExecutorError` or `OSError`.
+
+        Args:
+            source: The header of a stage, or the parts of a whole file.
+            host_layers: How many of the first layers keep their routed experts on the host.
+            simulate: Read and allocate no weights.
+            mtp: Load the MTP head, too.
+        """
         params = llama.llama_model_default_params()
-        params.no_alloc, params.load_mtp = simulate, mtp
+        params.no_alloc = simulate
+        params.load_mtp = mtp
         # A CPU repacks weights, which a mapped file would then hold a second time.
         if isinstance(source, GgufHeader) or not find_gpus():
             params.load_mode = llama.LLAMA_LOAD_MODE_NONE
         if isinstance(source, GgufHeader):
             params.lazy_mode = llama.LLAMA_LAZY_MODE_OFF  # A stream cannot be mapped.
 
-        def goes_on(done: float, _: object) -> bool:
+        def on_progress(done: float, _: object) -> bool:
             progress(done)
-            return True
+            return True  # False would cancel the loading.
 
-        params.progress_callback = llama.llama_progress_callback(goes_on)
-        self._pattern = ctypes.create_string_buffer(_experts_of(host_layers).encode())
+        params.progress_callback = llama.llama_progress_callback(on_progress)
+        # A C array of (pattern, buffer type), which ends with a pair of nulls.
+        self._pattern = ctypes.create_string_buffer(_experts_pattern(host_layers).encode())
         override = ctypes.addressof(self._pattern), ggml.ggml_backend_cpu_buffer_type()
         self._overrides = (ctypes.c_void_p * 4)(*override)
         if host_layers:
@@ -63,12 +70,11 @@ class LlamaModel:
         self.layers: int = llama.llama_model_n_layer(self.pointer)
         self.hidden_size: int = llama.llama_model_n_embd(self.pointer)
         self.input_size: int = llama.llama_model_n_embd_inp(self.pointer)
-        """The values of an embedding that it takes: with DeepStack, more than `hidden_size`."""
+        """The width of an input embedding. With DeepStack, it exceeds `hidden_size`."""
         self.vocab_size: int = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(self.pointer))
         self.window: int = llama.llama_model_n_swa(self.pointer)
-        self.is_recurrent: bool = llama.llama_model_is_recurrent(
-            self.pointer
-        ) or llama.llama_model_is_hybrid(self.pointer)
+        is_hybrid = llama.llama_model_is_hybrid(self.pointer)
+        self.is_recurrent: bool = llama.llama_model_is_recurrent(self.pointer) or is_hybrid
         self.has_mrope = llama.llama_model_rope_type(self.pointer) in _MROPE
 
     def __del__(self) -> None:
@@ -87,27 +93,41 @@ def _load(source: GgufHeader | Sequence[Path], params: Any) -> int | None:
     return pointer
 
 
-def _experts_of(layers: int) -> str:
-    """Matches the routed experts of the first layers, as llama.cpp's `--n-cpu-moe` does."""
-    return rf"^blk\.({'|'.join(map(str, range(layers)))})\.ffn_(up|down|gate|gate_up)_(ch)?exps"
+def _layers_pattern(num_layers: int) -> str:
+    """Return a regex for the prefix of the tensors of the first `num_layers` layers."""
+    indices = "|".join(map(str, range(num_layers)))
+    return rf"blk\.({indices})\."
+
+
+def _experts_pattern(num_layers: int) -> str:
+    """Return a regex for the routed experts of the first layers, like llama.cpp's `--n-cpu-moe`."""
+    return f"^{_layers_pattern(num_layers)}ffn_(up|down|gate|gate_up)_(ch)?exps"
 
 
 def weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
-    """What the device holds at least. A GPU leaves embeddings and such experts to the host."""
-    on_host = re.compile(f"{_experts_of(host_layers)}|token_embd" if on_gpu else "$^")
-    layers = re.compile(rf"blk\.({'|'.join(map(str, range(count_layers(header))))})\.|(?!blk)")
-    tensors = header.tensors.items()
-    return sum(t.nbytes for name, t in tensors if layers.match(name) and not on_host.search(name))
+    """Return a lower bound of the bytes of weights on the device, without an MTP head.
+
+    A GPU leaves the embeddings, and the routed experts of `host_layers` layers, to the host.
+    """
+    on_host = re.compile(f"{_experts_pattern(host_layers)}|token_embd" if on_gpu else "$^")
+    loaded = re.compile(f"{_layers_pattern(count_layers(header))}|(?!blk)")
+    return sum(
+        tensor.nbytes
+        for name, tensor in header.tensors.items()
+        if loaded.match(name) and not on_host.search(name)
+    )
 
 
 def simulate(header: GgufHeader, host_layers: int = 0, *, mtp: bool = False) -> LlamaModel:
-    """Check a header, and load neither its weights nor its tokenizer. Contexts of the result
-    allocate nothing, and can say what they would take. Raises `ModelRefused`."""
+    """Check a header, and return its model without weights or tokenizer. Raises `ModelRefused`.
+
+    Contexts of that model allocate nothing, but report what they would take.
+    """
     return LlamaModel(without_tokenizer(header), host_layers=host_layers, simulate=True, mtp=mtp)
 
 
 def without_tokenizer(header: GgufHeader) -> GgufHeader:
-    """The header of one file that has only the size of the vocabulary."""
+    """Return `header` as that of a single file, with the vocabulary replaced by its size."""
     metadata = header.metadata
     encoded = {key: value for key, value in metadata.encoded.items() if "split." not in key}
     if size := metadata.array_length("tokenizer.ggml.tokens"):
@@ -118,17 +138,19 @@ def without_tokenizer(header: GgufHeader) -> GgufHeader:
 
 
 def with_long_rope(header: GgufHeader) -> GgufHeader:
-    """Have LongRoPE always use its long factors, as llama.cpp does with the model's full context.
-    It chooses by a context's size, which differs between stages and changes with the plan. Returns
-    `header` itself for other models."""
-    long = {
+    """Make LongRoPE always use its long factors, as llama.cpp does with the model's full context.
+
+    llama.cpp chooses by the context's size, which differs between stages and changes with the
+    plan. For models without LongRoPE, this returns `header` itself.
+    """
+    replacements = {
         name.replace("_long", "_short"): tensor
         for name, tensor in header.tensors.items()
         if "rope_factors_long" in name
     }
-    return (
-        without_tokenizer(header._replace(tensors={**header.tensors, **long})) if long else header
-    )
+    if not replacements:
+        return header
+    return without_tokenizer(header._replace(tensors={**header.tensors, **replacements}))
 
 
 def _is_vocabulary(key: str, metadata: Metadata) -> bool:
@@ -145,13 +167,15 @@ class Embedding:
         self._file = tensor.path.open("rb", 0)
 
     def __call__(self, tokens: NDArray[np.int32]) -> NDArray[np.float32]:
-        """Embeddings ``(tokens, hidden)`` of token ids ``(tokens,)``. Raises `OSError`."""
-        tensor, descriptor = self._tensor, self._file.fileno()
-        size = tensor.nbytes // self.vocab_size
+        """Return the embeddings ``(tokens, hidden)`` of ids ``(tokens,)``. Raises `OSError`."""
+        tensor = self._tensor
+        descriptor = self._file.fileno()
+        row_bytes = tensor.nbytes // self.vocab_size
         data = b"".join(
-            os.pread(descriptor, size, tensor.offset + t * size) for t in tokens.tolist()
+            os.pread(descriptor, row_bytes, tensor.offset + token * row_bytes)
+            for token in tokens.tolist()
         )
-        if len(data) != len(tokens) * size:
+        if len(data) != len(tokens) * row_bytes:
             raise OSError(f"{tensor.path} is truncated")
         if to_float := ggml.ggml_get_type_traits(tensor.type)[0].to_float:
             values = np.empty(len(tokens) * self.width, np.float32)

@@ -24,11 +24,11 @@ ARCHITECTURES = (
     "deepseek2",
     "deepseek32",
 )
-"""Those whose head is tested. Of the others, some chain several heads or cannot roll back."""
+"""The architectures whose MTP head is tested. Some others chain heads, or cannot roll back."""
 
 
 def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
-    """The memory for the weights and KV of a file's head; 0 if it has none that pxd can run."""
+    """Return the bytes of the MTP head's weights and KV; 0 if there is none that pxd can run."""
     block = f"blk.{count_layers(header)}."
     if (
         header.architecture not in ARCHITECTURES
@@ -36,8 +36,10 @@ def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
         or f"{block}nextn.eh_proj.weight" not in header.tensors
     ):
         return 0
-    weights = sum(each.nbytes for name, each in header.tensors.items() if name.startswith(block))
-    return weights + MTP_CONTEXT * max(sizes.token)
+    weight_bytes = sum(
+        tensor.nbytes for name, tensor in header.tensors.items() if name.startswith(block)
+    )
+    return weight_bytes + MTP_CONTEXT * max(sizes.token)
 
 
 class LlamaMtpHead(LlamaContext):
@@ -46,10 +48,15 @@ class LlamaMtpHead(LlamaContext):
     def __init__(
         self, model: LlamaModel, options: ContextOptions, embedding: Embedding | None = None
     ) -> None:
-        """`embedding` is needed if the model was loaded without its own. Raises `NoContext`."""
+        """Allocate the head's context. Raises `NoContext`.
+
+        Args:
+            embedding: Needed if the model was loaded without its embeddings.
+        """
         size = ContextSize(MTP_CONTEXT, 1, batch=MAX_PASS, outputs=1)
         super().__init__(model, size, options._replace(is_mtp=True, ports=StagePorts()))
-        # The other graphs have a hidden state for every token. Masked, they would return the first.
+        # Only Qwen3-Next's graph keeps just the outputs' hidden states. The others have one for
+        # every token, and would return the first token's if they were masked.
         self._is_masked = model.architecture == "qwen3next"
         llama.llama_set_embeddings_nextn(self.pointer, True, self._is_masked)
         self._embedding = embedding

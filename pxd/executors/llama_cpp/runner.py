@@ -31,8 +31,10 @@ _DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}
 
 
 class LlamaRunner:
-    """Implements `pxd.executors.runner.ModelRunner`. Hidden states and logits are float32 on the
-    host, so a split model gives the tokens of the whole file."""
+    """Implements `pxd.executors.runner.ModelRunner`.
+
+    Hidden states and logits are float32 on the host, so splitting a model changes no token.
+    """
 
     def __init__(
         self,
@@ -55,10 +57,13 @@ class LlamaRunner:
         self._allocator = allocator
         self.kv_cache = allocator.allocate(target)
         self.ops = NumpyOps()
-        self._layers, self._embedding, self._mtp_head = layers, embedding, mtp_head
+        self._layers = layers
+        self._embedding = embedding
+        self._mtp_head = mtp_head
         model = self._context.model
         self._threads = ThreadCount(count_cores()).half()
-        self._has_grids, first = projector is not None and projector.mrope, layers.start == 0
+        self._has_grids = projector is not None and projector.mrope
+        first = layers.start == 0
         ports = self._context.ports
         self._input_width = ports.input.width if ports.input else model.hidden_size
         output_width = ports.output.width if ports.output else self._input_width
@@ -88,20 +93,24 @@ class LlamaRunner:
 
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Return float32 hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)``."""
-        cache, context = self.kv_cache, self._context
+        cache = self.kv_cache
+        context = self._context
         inputs = from_wire(batch.inputs, batch.body)
         positions = batch.positions.astype(np.int32)
-        numbers = np.array([cache.sequence_of(row.request) for row in batch.rows], np.int32)
-        sequences, outputs = numbers[batch.row_indices], np.zeros(len(inputs), bool)
+        row_sequences = np.array([cache.sequence_of(row.request) for row in batch.rows], np.int32)
+        sequences = row_sequences[batch.row_indices]
+        outputs = np.zeros(len(inputs), bool)
         outputs[batch.logits_indices] = True
         results: list[Floats] = []
         normed: dict[int, list[Floats]] = {}
-        hidden: list[Floats] = []
+        mtp_hidden: list[Floats] = []
         calls = list(self._calls(batch))
         with adapted(self._threads, self._set_threads):
             for part, pooled_row in calls:
-                given = inputs[part] if self._embedding is None else self._embedding(inputs[part])
-                call = Batch(given, positions[part], sequences[part], outputs[part])
+                call_inputs = inputs[part]
+                if self._embedding is not None:
+                    call_inputs = self._embedding(call_inputs)
+                call = Batch(call_inputs, positions[part], sequences[part], outputs[part])
                 if self._has_grids:
                     call = call._replace(rope=np.tile(call.positions, (3, 1)))
                 if batch.images is not None:
@@ -113,10 +122,10 @@ class LlamaRunner:
                     results.append(logits)
                     normed.setdefault(pooled_row, []).append(states)
                 if batch.for_mtp:
-                    hidden.append(context.mtp_hidden(len(call.inputs)))
+                    mtp_hidden.append(context.mtp_hidden(len(call.inputs)))
         values = results[0] if len(results) == 1 else np.concatenate(results)
         pooled = {row: np.concatenate(parts) for row, parts in normed.items()}
-        return ForwardOutput(values, pooled, np.concatenate(hidden) if hidden else None)
+        return ForwardOutput(values, pooled, np.concatenate(mtp_hidden) if mtp_hidden else None)
 
     def _set_threads(self, count: int) -> None:
         for context in filter(None, (self._context, self._mtp_head)):
@@ -124,37 +133,50 @@ class LlamaRunner:
 
     def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
         assert isinstance(self.kv_cache, SharedPrefixCache), "only that one takes draft tokens"
-        return self.kv_cache.keep_draft_states(count, is_one_call=len([*self._calls(batch)]) == 1)
+        num_calls = len(list(self._calls(batch)))
+        return self.kv_cache.keep_draft_states(count, is_one_call=num_calls == 1)
 
     def _calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:
-        """Divide a step's tokens among calls, each with the row that it pools, if any.
+        """Divide a step among calls. Yield each call's tokens, and the row that it pools, if any.
 
-        Rows share a call if they fit. With state, only decodes do: llama.cpp would reorder others.
-        An image's tokens have calls of their own.
+        Rows share a call if they fit. With recurrent state only decodes do, because llama.cpp
+        would reorder longer rows. Images and pooled rows have calls of their own.
         """
-        size, last = self._context.size, self.config.last
+        size = self._context.size
+        is_last = self.config.last
+        # The call that is being filled has the tokens [start, end).
         start = end = num_outputs = 0
         requests: set[int] = set()
-        is_open = False
-        for index, row, is_image in _runs(batch):
-            is_pooled = last and row.request in batch.pooled
-            outputs = row.count if is_pooled else row.num_samples * last
-            limit = size.outputs if outputs > size.outputs else size.batch
-            alone = is_pooled or is_image
-            shares = not alone and (row.count == 1 or not self._context.model.is_recurrent)
-            fits = end - start + row.count <= size.batch and num_outputs + outputs <= size.outputs
-            if not (is_open and shares and fits and row.request not in requests):
+        takes_more_rows = False
+        for index, row, is_image in _split_at_images(batch):
+            is_pooled = is_last and row.request in batch.pooled
+            row_outputs = 0
+            if is_last:
+                row_outputs = row.count if is_pooled else row.num_samples
+            runs_alone = is_pooled or is_image
+            can_share = not runs_alone and (row.count == 1 or not self._context.model.is_recurrent)
+            fits = (
+                end - start + row.count <= size.batch and num_outputs + row_outputs <= size.outputs
+            )
+            joins_call = takes_more_rows and can_share and fits and row.request not in requests
+            if not joins_call:
                 if end > start:
                     yield slice(start, end), None
-                start, num_outputs, requests = end, 0, set()
-            end, num_outputs, is_open = end + row.count, num_outputs + outputs, shares
+                start = end
+                num_outputs = 0
+                requests = set()
+            end += row.count
+            num_outputs += row_outputs
+            takes_more_rows = can_share
             requests.add(row.request)
-            if is_pooled or row.count > limit:
+
+            max_tokens = size.outputs if row_outputs > size.outputs else size.batch
+            if is_pooled or row.count > max_tokens:
                 while start < end:
-                    count = without_short_rest(min(limit, end - start), end - start)
+                    count = without_short_rest(min(max_tokens, end - start), end - start)
                     yield slice(start, start + count), index if is_pooled else None
                     start += count
-                is_open = False
+                takes_more_rows = False
         if end > start:
             yield slice(start, end), None
 
@@ -168,31 +190,33 @@ class LlamaRunner:
         return self._threads.fixed()
 
 
-def _runs(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:
-    """The rows, cut where images begin and end: each with its index, and whether it is an image."""
+def _split_at_images(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:
+    """Cut the rows where images begin and end. Yield (row index, piece, whether it is an image)."""
     if batch.images is None:
         yield from ((index, row, False) for index, row in enumerate(batch.rows))
         return
     in_image = np.isin(np.arange(len(batch.positions)), batch.images.indices)
     for index, row in enumerate(batch.rows):
         start, end = batch.query_start_loc[index : index + 2]
-        left = row.count
+        num_left = row.count
         for is_image, run in groupby(in_image[start:end].tolist()):
             count = len(list(run))
-            position, left = row.position + row.count - left, left - count
-            samples = min(count, max(0, row.num_samples - left))
-            yield index, Row(row.request, position, count, samples), is_image
+            position = row.position + row.count - num_left
+            num_left -= count
+            num_samples = min(count, max(0, row.num_samples - num_left))
+            yield index, Row(row.request, position, count, num_samples), is_image
 
 
 def _with_images(call: Batch, part: slice, images: BatchImages) -> Batch:
-    """Change the call of the tokens `part`, of which all or none belong to an image."""
+    """Apply `images` to the call of the tokens `part`, which are all text or all image."""
     low, high = np.searchsorted(images.indices, (part.start, part.stop))
     if images.rope_positions is not None:
         call = call._replace(rope=images.rope_positions[:, part].astype(np.int32))
-    if high > low and images.embeddings is not None:
+    is_image = high > low
+    if is_image and images.embeddings is not None:
         embeddings = np.concatenate(images.embeddings[:, low:high], axis=1)
         call = call._replace(inputs=embeddings, is_image=True)
-    if high > low and images.attention_ends is not None:
+    if is_image and images.attention_ends is not None:
         if images.attention_ends[part.start] != call.positions[-1]:
             raise RuntimeError("the tokens of an image do not fit into one call of llama.cpp")
         call = call._replace(causal=False)
@@ -200,6 +224,6 @@ def _with_images(call: Batch, part: slice, images: BatchImages) -> Batch:
 
 
 def from_wire(tensor: Tensor, body: Buffer) -> NDArray[Any]:
-    """Token ids as int32, and hidden states as float32."""
+    """Decode token ids as int32, or hidden states as float32."""
     values = np.frombuffer(body, _DTYPES[tensor.dtype]).reshape(tensor.shape)
     return values if tensor.dtype in ("i32", "f32") else to_float32(values)

@@ -1,4 +1,4 @@
-"""Asks llama.cpp what a context takes, by simulating some."""
+"""Measures the memory that a model's contexts take, by having llama.cpp simulate them."""
 
 import re
 from collections import Counter
@@ -15,9 +15,12 @@ from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, viewed_tenso
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.model_files import refuse_kv_bits
 from pxd.executors.protocol import ModelRefused
+from pxd.units import cdiv
 
-CPU_BATCH, GPU_BATCH, MIN_BATCH = 512, 2048, 32
-"""The tokens of a call. llama.cpp's default is 512; experts on a GPU gain from more."""
+# The tokens of one call. llama.cpp's default is 512; experts on a GPU gain from more.
+CPU_BATCH = 512
+GPU_BATCH = 2048
+MIN_BATCH = 32
 _CACHE_TENSOR = re.compile(rb"(?:cache|dsv4)_\w+_l(\d+)")
 
 
@@ -32,7 +35,7 @@ class LayerSizes(NamedTuple):
 
     @property
     def planned_token(self) -> tuple[int, ...]:
-        """What plans count for each position. Unless it is paged, a checkpoint has it, too."""
+        """The bytes that plans count per position. Unpaged KV is also in a checkpoint."""
         return self.token if self.is_paged else tuple(2 * size for size in self.token)
 
     @property
@@ -51,8 +54,19 @@ class LayerSizes(NamedTuple):
         )
 
 
+class _CacheTensor(NamedTuple):
+    layer: int
+    name: bytes
+    num_rows: int
+    nbytes: int
+
+
 def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
-    """`model` is simulated. Raises `ExecutorError` if it cannot generate with these options."""
+    """Measure the caches of a simulated model's layers, by comparing contexts of two lengths.
+
+    Raises:
+        ExecutorError: The model cannot generate with these options.
+    """
     pointer = model.pointer
     if llama.llama_model_has_encoder(pointer) or llama.llama_model_is_diffusion(pointer):
         raise ModelRefused("pxd runs neither encoder-decoder models nor diffusion models")
@@ -62,15 +76,18 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
     longer = _simulate_context(model, ContextSize(2 * cells, 1, batch=MIN_BATCH), options)
     small = _cache_tensors(context)
     large = _cache_tensors(longer)
-    token, state, window_token = Counter[int](), Counter[int](), Counter[int]()
-    for (layer, rows, size), (_, _, larger) in zip(small, large, strict=True):
-        if larger > size:
-            token[layer] += -((size - larger) // cells)
-        elif model.window and rows == window_cells:
-            window_token[layer] += size // rows
-            state[layer] += size // rows * model.window
+    token = Counter[int]()
+    state = Counter[int]()
+    window_token = Counter[int]()
+    for tensor, doubled in zip(small, large, strict=True):
+        if doubled.nbytes > tensor.nbytes:
+            token[tensor.layer] += cdiv(doubled.nbytes - tensor.nbytes, cells)
+        elif model.window and tensor.num_rows == window_cells:
+            row_bytes = tensor.nbytes // tensor.num_rows
+            window_token[tensor.layer] += row_bytes
+            state[tensor.layer] += row_bytes * model.window
         else:
-            state[layer] += size
+            state[tensor.layer] += tensor.nbytes
     can_snapshot = False
     if model.is_recurrent:
         with_snapshot = ContextSize(CELL_PADDING, 1, snapshots=1)
@@ -86,7 +103,7 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
 
 
 def context_bytes(model: LlamaModel, size: ContextSize, options: ContextOptions) -> int:
-    """What a context takes for its cache and for the buffer of a step. `model` is simulated."""
+    """Return the bytes of a context's cache and compute buffer. `model` is simulated."""
     context = _simulate_context(model, size, options)
     return context.compute_bytes + context.cache_bytes
 
@@ -105,14 +122,17 @@ def _simulate_context(
     return context
 
 
-def _cache_tensors(context: LlamaContext) -> list[tuple[int, int, int]]:
-    """The layer, the rows and the bytes of each tensor of a context's cache."""
-    tensors = sorted(
-        (int(name[1]), name[0], ggml.ggml_nrows(tensor), ggml.ggml_nbytes(tensor))
-        for tensor in viewed_tensors(context.pointer)
-        if (name := _CACHE_TENSOR.fullmatch(ggml.ggml_get_name(tensor)))
-    )
-    return [(layer, rows, size) for layer, _, rows, size in tensors]
+def _cache_tensors(context: LlamaContext) -> list[_CacheTensor]:
+    """Return the tensors of a context's cache, ordered by layer and name."""
+    tensors = []
+    for address in viewed_tensors(context.pointer):
+        name = ggml.ggml_get_name(address)
+        if match := _CACHE_TENSOR.fullmatch(name):
+            layer = int(match[1])
+            tensors.append(
+                _CacheTensor(layer, name, ggml.ggml_nrows(address), ggml.ggml_nbytes(address))
+            )
+    return sorted(tensors)
 
 
 def max_batch() -> int:
@@ -120,4 +140,4 @@ def max_batch() -> int:
 
 
 def pad_cells(cells: int) -> int:
-    return -(-cells // CELL_PADDING) * CELL_PADDING
+    return cdiv(cells, CELL_PADDING) * CELL_PADDING

@@ -206,16 +206,16 @@ def _check_stage(
     outgoing = whole.boundaries[layers.stop]
     run = DryRun(stage, layers.start)
 
-    given = {}
+    overrides = {}
     input_port = None
     if not reads_tokens:
         input_port = InputPort(whole.entry_rank if layers.start else 0, incoming.width)
         entry = input_port.find(run.graph)
         if _width(entry) != incoming.width or tensor_at(entry).view_src:
             raise JobFailed("its first layer takes another input than later ones")
-        given = {entry: incoming.digest, run.find_tensor(TOKEN_IDS): _PLACEHOLDER_DIGEST}
+        overrides = {entry: incoming.digest, run.find_tensor(TOKEN_IDS): _PLACEHOLDER_DIGEST}
 
-    digests = run.digests(given)
+    digests = run.digests(overrides)
     path = run.find_path(lambda address: digests[address] == outgoing.digest)
     is_last = layers.stop == len(whole.cache_accesses)
     if path is None or (is_last and path) or run.model.window != whole.window:

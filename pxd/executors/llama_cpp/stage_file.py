@@ -1,6 +1,6 @@
 """Presents a header and tensors of other files to llama.cpp as one GGUF file, without a copy.
 
-llama.cpp cannot load a part of a file, but it can read from a C stream. This one has callbacks.
+llama.cpp cannot load a part of a file, but it can read from a C stream that calls back into Python.
 """
 
 import ctypes
@@ -19,7 +19,8 @@ BUFFER_BYTES = 1 << 20
 _IOFBF = 0
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_P, _OFFSET = ctypes.c_void_p, ctypes.c_int64
+_P = ctypes.c_void_p
+_OFFSET = ctypes.c_int64
 
 
 class _Content:
@@ -33,11 +34,12 @@ class _Content:
         self._position = 0
 
     def seek(self, offset: int, whence: int) -> int:
-        self._position = offset + (0, self._position, self._offsets[-1])[whence]
+        origins = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._offsets[-1]}
+        self._position = origins[whence] + offset
         return self._position
 
     def read(self, address: int, size: int) -> int:
-        """Returns the number of bytes, or -1: C cannot take an exception."""
+        """Read up to `size` bytes to `address`. Return their number, or -1 on error, as C does."""
         try:
             count = self._read(address, size)
         except OSError as error:
@@ -55,21 +57,23 @@ class _Content:
             return len(data)
         if index == len(self._tensors):
             return 0
-        tensor, inside = self._tensors[index], position - self._offsets[index]
-        if tensor.path is None or inside >= tensor.nbytes:
+        tensor = self._tensors[index]
+        inner_offset = position - self._offsets[index]
+        if tensor.path is None or inner_offset >= tensor.nbytes:  # a placeholder, or padding
             count = min(size, self._offsets[index + 1] - position)
             ctypes.memset(address, 0, count)
             return count
-        target = (ctypes.c_char * min(size, tensor.nbytes - inside)).from_address(address)
-        return os.preadv(self._files[tensor.path].fileno(), [target], tensor.offset + inside)
+        target = (ctypes.c_char * min(size, tensor.nbytes - inner_offset)).from_address(address)
+        return os.preadv(self._files[tensor.path].fileno(), [target], tensor.offset + inner_offset)
 
 
 @contextmanager
 def open_stream(header: GgufHeader) -> Iterator[int]:
-    """A `FILE *` from which the GGUF file with that header can be read. Raises `OSError`."""
+    """Yield a `FILE *` that reads the GGUF file with this header. Raises `OSError`."""
     with ExitStack() as stack:
         content = _Content(header, stack)
-        stream, callbacks = (_funopen if sys.platform == "darwin" else _fopencookie)(content)
+        open_with_callbacks = _funopen if sys.platform == "darwin" else _fopencookie
+        stream, callbacks = open_with_callbacks(content)
         if not stream:
             raise OSError(ctypes.get_errno(), "no stream can be opened")
         buffer = ctypes.create_string_buffer(BUFFER_BYTES)
@@ -82,6 +86,7 @@ def open_stream(header: GgufHeader) -> Iterator[int]:
 
 
 def _fopencookie(content: _Content) -> tuple[int, object]:
+    """Open a stream on Linux. Return it and its callbacks, which must outlive it."""
     read_type = ctypes.CFUNCTYPE(ctypes.c_ssize_t, _P, _P, ctypes.c_size_t)
     seek_type = ctypes.CFUNCTYPE(ctypes.c_int, _P, ctypes.POINTER(_OFFSET), ctypes.c_int)
 
@@ -99,6 +104,7 @@ def _fopencookie(content: _Content) -> tuple[int, object]:
 
 
 def _funopen(content: _Content) -> tuple[int, object]:
+    """Open a stream on macOS. Return it and its callbacks, which must outlive it."""
     read_type = ctypes.CFUNCTYPE(ctypes.c_int, _P, _P, ctypes.c_int)
     seek_type = ctypes.CFUNCTYPE(_OFFSET, _P, _OFFSET, ctypes.c_int)
     read = read_type(lambda _cookie, address, size: content.read(address, size))

@@ -45,18 +45,24 @@ def why_no_images(directory: Path) -> str:
 
 
 def _params(directory: Path) -> Any:
-    params, projector = mtmd.mtmd_context_params_default(), Projector(directory)
-    params.use_gpu, params.n_threads, params.print_timings = bool(find_gpus()), count_cores(), False
+    params = mtmd.mtmd_context_params_default()
+    projector = Projector(directory)
+    params.use_gpu = bool(find_gpus())
+    params.n_threads = count_cores()
+    params.print_timings = False
     if not is_allowed("flash-attention"):
         params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
     if not projector.tiled:  # Images come scaled, and must stay as they are.
-        params.image_min_tokens, params.image_max_tokens = 1, projector.max_tokens
+        params.image_min_tokens = 1
+        params.image_max_tokens = projector.max_tokens
     return params
 
 
 def _read_row_break(directory: Path) -> np.ndarray | None:
-    """Pixtral's embedding between rows, float32 ``(1, hidden)``. llama.cpp adds it to uninitialised
-    memory times zero, which is NaN at times."""
+    """Read Pixtral's embedding between image rows, float32 ``(1, hidden)``; None for others.
+
+    llama.cpp adds it to uninitialized memory times zero, which is sometimes NaN.
+    """
     header = read_header(directory / MMPROJ)
     if (tensor := header.tensors.get("v.token_embd.img_break")) is None:
         return None
@@ -65,17 +71,21 @@ def _read_row_break(directory: Path) -> np.ndarray | None:
 
 
 class VisionEncoder:
-    """An `EncodeImage`."""
+    """Turns an image into the embeddings of its tokens. Implements `EncodeImage`."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises `ModelRefused` and `ModelError`."""
+        """Load the mmproj file in `directory`. Raises `ModelRefused` or `ModelError`."""
         header = read_model(directory)
         # mtmd wants the vocabulary, which a stage lacks, and checks the width of the embeddings.
-        self._text, self._embedding = LlamaModel(header, simulate=True), Embedding(header)
-        self._side, self._row_break = Projector(directory).side, _read_row_break(directory)
+        self._text_model = LlamaModel(header, simulate=True)
+        self._embedding = Embedding(header)
+        self._side = Projector(directory).side
+        self._row_break = _read_row_break(directory)
         with logged() as messages:
             path = bytes(directory / MMPROJ)
-            self._pointer = mtmd.mtmd_init_from_file(path, self._text.pointer, _params(directory))
+            self._pointer = mtmd.mtmd_init_from_file(
+                path, self._text_model.pointer, _params(directory)
+            )
         if not self._pointer:
             raise ModelRefused(_CANNOT_LOAD + messages.reason)
 
@@ -84,9 +94,12 @@ class VisionEncoder:
             mtmd.mtmd_free(self._pointer)
 
     def __call__(self, inputs: ImageInputs) -> ImageEmbeddings:
-        tokens, hidden = np.array(inputs.tokens, np.int32), self._text.hidden_size
+        """Return float32 ``(1 + DeepStack layers, tokens, hidden)``. Raises `ExecutorError`."""
+        tokens = np.array(inputs.tokens, np.int32)
+        hidden = self._text_model.hidden_size
         pixels = inputs.arrays["pixels"].numpy()
-        encoded, is_image = self._encode(pixels), tokens == tokens[0]
+        encoded = self._encode(pixels)
+        is_image = tokens == tokens[0]
         if self._row_break is not None:
             columns = pixels.shape[1] // self._side
             encoded[columns :: columns + 1] = self._row_break
@@ -95,16 +108,19 @@ class VisionEncoder:
                 f"llama.cpp makes {len(encoded)} tokens of this image instead of {is_image.sum()}; "
                 "try another size"
             )
-        embeddings = np.zeros((self._text.input_size // hidden, len(tokens), hidden), np.float32)
+        embeddings = np.zeros(
+            (self._text_model.input_size // hidden, len(tokens), hidden), np.float32
+        )
         embeddings[:, is_image] = encoded.reshape(len(encoded), -1, hidden).swapaxes(0, 1)
         embeddings[0, ~is_image] = self._embedding(tokens[~is_image])  # between the tiles
         return embeddings
 
     def _encode(self, pixels: np.ndarray) -> np.ndarray:
-        """Float32 ``(tokens, input size)`` of all tiles of uint8 ``(height, width, 3)``."""
+        """Encode all tiles of uint8 ``(height, width, 3)`` to float32 ``(tokens, input_size)``."""
         height, width, _ = pixels.shape
         data = pixels.ctypes.data_as(ctypes.POINTER(ctypes.c_uint8))
-        bitmap, chunks = mtmd.mtmd_bitmap_init(width, height, data), mtmd.mtmd_input_chunks_init()
+        bitmap = mtmd.mtmd_bitmap_init(width, height, data)
+        chunks = mtmd.mtmd_input_chunks_init()
         try:
             marker = mtmd.mtmd_default_marker()
             text = mtmd.mtmd_input_text(marker, len(marker), False, True)
@@ -117,7 +133,7 @@ class VisionEncoder:
                     continue
                 if mtmd.mtmd_encode_chunk(self._pointer, chunk):
                     raise ExecutorError("the vision encoder failed; send a smaller image")
-                shape = mtmd.mtmd_input_chunk_get_n_tokens(chunk), self._text.input_size
+                shape = mtmd.mtmd_input_chunk_get_n_tokens(chunk), self._text_model.input_size
                 output = mtmd.mtmd_get_output_embd(self._pointer)
                 parts.append(np.ctypeslib.as_array(output, shape).copy())
             return np.concatenate(parts)
