@@ -8,10 +8,10 @@ from pxd.executors.mlx.cut_values import (
     CarriedValue,
     arguments_of,
     arrays_in,
-    at,
     columns,
+    get_at_path,
     pack,
-    replaced,
+    replace_at_path,
     unpack,
 )
 from pxd.executors.protocol import StepRejected
@@ -85,13 +85,13 @@ def test_arrays_are_found_and_replaced_wherever_they_are() -> None:
     arguments = arguments_of([a, None, (b, 7)], {"blocks": bundle, "mask": "causal", "extra": c})
     found = arrays_in(arguments)
     assert list(found) == [(0,), (2, 0), ("blocks", "raw"), ("extra",)]
-    assert all(at(path, arguments) is array for path, array in found.items())
+    assert all(get_at_path(path, arguments) is array for path, array in found.items())
     for key, *steps in found:
         new = mx.array([9.0])
-        whole = replaced(arguments[key], steps, new)
-        assert at((key, *steps), {key: whole}) is new
-    assert replaced(arguments[2], [0], c)[1] == 7
-    assert replaced(bundle, ["raw"], c).eps == bundle.eps
+        whole = replace_at_path(arguments[key], steps, new)
+        assert get_at_path((key, *steps), {key: whole}) is new
+    assert replace_at_path(arguments[2], [0], c)[1] == 7
+    assert replace_at_path(bundle, ["raw"], c).eps == bundle.eps
     np.testing.assert_array_equal(np.array(bundle.raw), [1.0])
 
 

@@ -1,4 +1,7 @@
-"""The MLX backend, on mlx-lm."""
+"""Runs safetensors models on MLX, with the model code of mlx-lm and mlx-vlm.
+
+`loader.py` builds a stage, and `runner.py` runs its batches.
+"""
 
 from pxd.executors.mlx.patches import import_mlx_lm
 

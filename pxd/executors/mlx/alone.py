@@ -13,19 +13,22 @@ from mlx_lm.utils import load_config, load_model
 
 
 def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
-    # mlx-lm knows Qwen3.5's language model only by the name of the whole.
-    kind = re.sub(r"(qwen3_5.*)_text", r"\1", load_config(path)["model_type"])
-    return partial(_score, load_model(path, model_config={"model_type": kind})[0])
+    """Load a model, and return `_score` for it."""
+    # mlx-lm knows Qwen3.5's language model only by the name of the multimodal model.
+    model_type = re.sub(r"(qwen3_5.*)_text", r"\1", load_config(path)["model_type"])
+    model, _ = load_model(path, model_config={"model_type": model_type})
+    return partial(_score, model)
 
 
 def _score(model: Any, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator[np.ndarray]:
+    """Yield the logprobs ``(vocab,)`` that predict each of `tokens`, which follow `prompt`."""
     forced = iter(tokens)
     for _, logprobs in generate_step(
         mx.array(list(prompt)),
         model,
         max_tokens=len(tokens),
         sampler=lambda _: mx.array([next(forced, 0)]),
-        # In 16 bits, the subtraction that normalises them would round once more.
+        # In 16 bits, the subtraction that normalizes them would round once more.
         logits_processors=[lambda _, logits: logits.astype(mx.float32)],
     ):
         yield np.array(logprobs)

@@ -8,7 +8,7 @@ _SCORE_BYTES = 12
 """What attention takes for each pair of positions and each head, where MLX has no fused kernel."""
 _FUSED_HEADS = (64, 80, 128)
 _MAX_FUSED_SCORES = 1 << 29
-"""Metal's fused kernel keeps no scores. These are 0.2 TFLOP, for which other work has to wait."""
+"""Limits time, as Metal's fused kernel stores no scores: other work waits for these 0.2 TFLOP."""
 
 
 def attend_in_pieces(
@@ -19,27 +19,32 @@ def attend_in_pieces(
     scale: float,
     mask: mx.array | None = None,
 ) -> mx.array:
-    """Attention whose scores take at most `max_bytes`. Queries, keys, values and the result are
-    float ``(batch, heads, length, head)``; `mask` is ``(batch, 1, 1 or length, length)``."""
-    batch, heads, length, size = queries.shape
+    """Compute attention with at most `max_bytes` of scores at a time.
+
+    Queries, keys, values and the result are float ``(batch, heads, length, head_dim)``. `mask` is
+    ``(batch, 1, 1 or length, length)``.
+    """
+    batch, heads, length, head_dim = queries.shape
     max_scores = max_bytes // _SCORE_BYTES
-    if fused := _fused_size(size):
+    if fused_dim := _fused_size(head_dim):
         max_scores = _MAX_FUSED_SCORES
-        if fused > size:
-            padding = [(0, 0)] * 3 + [(0, fused - size)]
-            queries, keys, values = (mx.pad(each, padding) for each in (queries, keys, values))
+        if fused_dim > head_dim:
+            padding = [(0, 0)] * 3 + [(0, fused_dim - head_dim)]
+            queries, keys, values = (mx.pad(array, padding) for array in (queries, keys, values))
     attend = partial(mx.fast.scaled_dot_product_attention, scale=scale)
     if batch * heads * length * length <= max_scores:
-        return attend(queries, keys, values, mask=mask)[..., :size]
-    step, pieces = max(1, max_scores // (batch * heads * length)), []
-    for start in range(0, length, step):
-        own = mask if mask is None or mask.shape[2] == 1 else mask[:, :, start : start + step]
-        pieces.append(attend(queries[:, :, start : start + step], keys, values, mask=own))
+        return attend(queries, keys, values, mask=mask)[..., :head_dim]
+    piece_length = max(1, max_scores // (batch * heads * length))
+    pieces = []
+    for start in range(0, length, piece_length):
+        rows = slice(start, start + piece_length)
+        piece_mask = mask if mask is None or mask.shape[2] == 1 else mask[:, :, rows]
+        pieces.append(attend(queries[:, :, rows], keys, values, mask=piece_mask))
         mx.eval(pieces[-1])
-    return mx.concatenate(pieces, axis=2)[..., :size]
+    return mx.concatenate(pieces, axis=2)[..., :head_dim]
 
 
-def _fused_size(size: int) -> int:
-    """The smallest size of heads from `size` on that has a fused kernel; 0 if there is none."""
+def _fused_size(head_dim: int) -> int:
+    """Return the smallest head size of at least `head_dim` with a fused kernel, or else 0."""
     on_metal = mx.default_device() == mx.gpu and mx.metal.is_available()
-    return next((fused for fused in _FUSED_HEADS if on_metal and fused >= size), 0)
+    return next((fused_dim for fused_dim in _FUSED_HEADS if on_metal and fused_dim >= head_dim), 0)

@@ -17,7 +17,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.rope_scaling import Yarn
 
-_ELSEWHERE = "hf_quant_config.json"
+_QUANT_CONFIG_FILE = "hf_quant_config.json"
 _NEVER_ASSUMED = frozenset(
     {
         "num_hidden_layers",
@@ -33,36 +33,37 @@ _UNCHANGED = frozenset({"architectures", "eos_token_id", "quantization", "quanti
 
 
 def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> Config:
-    """The configuration of the model in `path` for mlx-lm's classes. Raises `ExecutorError`.
+    """Read the config of the model in `path`, for mlx-lm's classes. Raises `ExecutorError`.
 
-    `tied` False says that the files have a separate `lm_head`, whatever the setting says.
+    Args:
+        tied: False if the files have a separate `lm_head`, whatever the config says.
     """
     config = load_config(path)
     if config.get("model_file") is not None:
         raise ExecutorError(f"{path} needs its own code, which pxd never runs")
     quantization = config.get("quantization_config") or text_of(config).get("quantization_config")
-    if quantization is None and (path / _ELSEWHERE).is_file():
-        quantization = json.loads((path / _ELSEWHERE).read_text())
+    if quantization is None and (path / _QUANT_CONFIG_FILE).is_file():
+        quantization = json.loads((path / _QUANT_CONFIG_FILE).read_text())
     if config.get("model_type") == "muse_glimmer" and "text_config" not in config:
         # MLX's copies have these settings at the top, where transformers would not look.
-        own = {name: value for name, value in config.items() if name not in _UNCHANGED}
-        config["text_config"] = own | {"model_type": "muse_glimmer_text"}
+        text_settings = {name: value for name, value in config.items() if name not in _UNCHANGED}
+        config["text_config"] = text_settings | {"model_type": "muse_glimmer_text"}
     if config.get("model_type") == "qwen4_exp_text":
         # Its n-grams end at this token, which mlx-lm has replaced with generation_config.json's.
         config["eos_token_id"] = json.loads((path / "config.json").read_text()).get("eos_token_id")
-    known = _as_transformers_reads(config)
-    config = _merged(config, known) if known else config
+    resolved = _as_transformers_reads(config)
+    config = _merged(config, resolved) if resolved else config
     if yarn is not None:
         if "rope_parameters" not in text_of(config):
             raise ExecutorError(f"mlx cannot scale the rope of {config.get('model_type')} models")
         text_of(config).update(yarn.settings(text_of(config)["rope_parameters"]))
-    config = _spelled_out(config)
+    config = _with_mlx_lm_names(config)
     text = text_of(config)
     if config.get("model_type") in ("gemma3", "gemma4") and "vocab_size" in text:
         config["vocab_size"] = text["vocab_size"]  # mlx-lm overrides the one with the other.
     if not tied:
         text["tie_word_embeddings"] = False
-    elif known and "tie_word_embeddings" in config:
+    elif resolved and "tie_word_embeddings" in config:
         # For a multimodal model, the outer setting counts.
         text["tie_word_embeddings"] = config["tie_word_embeddings"]
     if quantization is not None:
@@ -72,7 +73,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
 
 
 def _check_quantization(config: Config) -> None:
-    """Raises `ExecutorError` for quantised weights that neither mlx-lm nor pxd can read."""
+    """Raise `ExecutorError` for quantized weights that neither mlx-lm nor pxd can read."""
     quantization = config["quantization_config"]
     if isinstance(config.get("quantization"), dict) or format_of(config) is not None:
         return
@@ -99,34 +100,36 @@ def text_of(config: Config) -> Config:
 
 def _as_transformers_reads(config: Config) -> Config | None:
     """Fill in what the file leaves out; None for a model that transformers does not know."""
-    kind = config.get("model_type")
-    if kind not in CONFIG_MAPPING:
+    model_type = config.get("model_type")
+    if model_type not in CONFIG_MAPPING:
         return None
     try:
-        found = CONFIG_MAPPING[kind].from_dict(config)
-        return _with_aliases(found)
+        hf_config = CONFIG_MAPPING[model_type].from_dict(config)
+        return _with_aliases(hf_config)
     except UNREADABLE as error:
         reason = (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
-        raise ExecutorError(f"config.json describes no {kind} model: {reason[:300]}") from error
+        raise ExecutorError(
+            f"config.json describes no {model_type} model: {reason[:300]}"
+        ) from error
 
 
-def _with_aliases(found: Any) -> Config:
-    """All settings, under every name that transformers has for them."""
-    known: Config = found.to_dict()
-    for name in _WINDOWS - type(found)().to_dict().keys():
-        known.pop(name, None)
-    for alias, name in type(found).attribute_map.items():
-        known.setdefault(alias, known.get(name))
-    text = getattr(found, "text_config", None)
-    if text is not None and text is not found and hasattr(text, "to_dict"):
-        known["text_config"] = _with_aliases(text)
-    return known
+def _with_aliases(hf_config: Any) -> Config:
+    """Return all settings, under every name that transformers has for them."""
+    resolved: Config = hf_config.to_dict()
+    for name in _WINDOWS - type(hf_config)().to_dict().keys():
+        resolved.pop(name, None)
+    for alias, name in type(hf_config).attribute_map.items():
+        resolved.setdefault(alias, resolved.get(name))
+    text = getattr(hf_config, "text_config", None)
+    if text is not None and text is not hf_config and hasattr(text, "to_dict"):
+        resolved["text_config"] = _with_aliases(text)
+    return resolved
 
 
-def _merged(config: Config, known: Config) -> Config:
-    """The file's settings as transformers reads them, plus the defaults that it fills in."""
-    merged = {key: value for key, value in config.items() if key in known or key not in _WINDOWS}
-    for name, value in known.items():
+def _merged(config: Config, resolved: Config) -> Config:
+    """Return the file's settings as transformers reads them, plus the defaults that it fills in."""
+    merged = {key: value for key, value in config.items() if key in resolved or key not in _WINDOWS}
+    for name, value in resolved.items():
         if name == "text_config" and isinstance(config.get(name), dict):
             merged[name] = _merged(config[name], value)
         elif name in config and name not in _UNCHANGED:
@@ -136,43 +139,48 @@ def _merged(config: Config, known: Config) -> Config:
     return merged
 
 
-def _spelled_out(config: Config) -> Config:
-    """Rename settings for mlx-lm, and put rotary settings wherever its models look for them."""
+def _with_mlx_lm_names(config: Config) -> Config:
+    """Return a copy of `config` that has its settings under the names that mlx-lm reads."""
     config = dict(config)
-    kinds = config.get("layer_types") or ()
-    if {"linear_attention", "full_attention"} == set(kinds):
-        config["full_attention_interval"] = kinds.index("full_attention") + 1
-    if {"sliding_attention", "full_attention"} == set(kinds):
-        config["sliding_window_pattern"] = kinds.index("full_attention") + 1
-    if config.get("model_type") == "exaone4" and kinds:
+    layer_types = config.get("layer_types") or ()
+    if {"linear_attention", "full_attention"} == set(layer_types):
+        config["full_attention_interval"] = layer_types.index("full_attention") + 1
+    if {"sliding_attention", "full_attention"} == set(layer_types):
+        config["sliding_window_pattern"] = layer_types.index("full_attention") + 1
+    if config.get("model_type") == "exaone4" and layer_types:
         letters = {"sliding_attention": "L", "full_attention": "G"}
-        config["sliding_window_pattern"] = "".join(letters[kind] for kind in kinds)
+        config["sliding_window_pattern"] = "".join(letters[kind] for kind in layer_types)
     if config.get("model_type") == "gemma4_text" and "per_layer_config" in config:
         # It lists what differs in layers of full attention. Other layouts fail by their shapes.
         full = config | next(iter((config["per_layer_config"] or {}).values()), {})
         config["global_head_dim"] = full["head_dim"]
         config["num_global_key_value_heads"] = full["num_key_value_heads"]
     if config.get("model_type") == "granitemoehybrid":
-        config["layer_types"] = [_GRANITE_TYPES.get(kind, kind) for kind in kinds]
+        config["layer_types"] = [_GRANITE_TYPES.get(kind, kind) for kind in layer_types]
         config["position_embedding_type"] = config.get("position_embedding_type") or "nope"
     if isinstance(config.get("text_config"), dict):
-        config["text_config"] = _spelled_out(config["text_config"])
+        config["text_config"] = _with_mlx_lm_names(config["text_config"])
+    _add_rope_aliases(config)
+    return config
+
+
+def _add_rope_aliases(config: Config) -> None:
+    """Copy `rope_parameters` to all the places where mlx-lm's models look for them."""
     rotary = config.get("rope_parameters")
     if not isinstance(rotary, dict) or not rotary:
-        return config
+        return
     if not any(isinstance(value, dict) for value in rotary.values()):
         # Some models look under the layer type even if all layers are alike.
         config["rope_parameters"] = rotary | dict.fromkeys(config.get("layer_types") or (), rotary)
-    usual = rotary_of(config, "full_attention") or rotary
-    kind = usual.get("rope_type") or usual.get("type") or "default"
-    config["rope_scaling"] = None if kind == "default" else {**usual, "type": kind}
+    global_rope = rotary_of(config, "full_attention") or rotary
+    rope_type = global_rope.get("rope_type") or global_rope.get("type") or "default"
+    config["rope_scaling"] = None if rope_type == "default" else {**global_rope, "type": rope_type}
     for names, setting in _ROPE_ALIASES.items():
-        if usual.get(setting) is not None:
-            config |= dict.fromkeys(names, usual[setting])
-    local = rotary_of(config, "sliding_attention") or {}
-    if "rope_theta" in local:
-        config["rope_local_base_freq"] = local["rope_theta"]
-    return config
+        if global_rope.get(setting) is not None:
+            config |= dict.fromkeys(names, global_rope[setting])
+    local_rope = rotary_of(config, "sliding_attention") or {}
+    if "rope_theta" in local_rope:
+        config["rope_local_base_freq"] = local_rope["rope_theta"]
 
 
 _GRANITE_TYPES = {"linear_attention": "mamba", "full_attention": "attention"}
@@ -184,11 +192,11 @@ _ROPE_ALIASES = {
 
 
 def rotary_of(config: Config, layer_type: str) -> Config | None:
-    """The rotary settings for layers of this type; None if they have none."""
+    """Return the rotary settings for layers of this type; None if they have none."""
     rotary = config.get("rope_parameters")
     if not isinstance(rotary, dict):
         return None
     if any(isinstance(value, dict) for value in rotary.values()):
-        found = rotary.get(layer_type)
-        return found if isinstance(found, dict) else None
+        settings = rotary.get(layer_type)
+        return settings if isinstance(settings, dict) else None
     return rotary

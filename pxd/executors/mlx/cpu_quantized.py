@@ -1,4 +1,4 @@
-"""Computes MLX's quantised matrix products in float32 on a CPU.
+"""Computes MLX's quantized matrix products in float32 on a CPU.
 
 In 16 bits, MLX 0.32 rounds after every addition there. A product in bfloat16 is then 3 % off and
 takes ten times as long; in float16 it takes forty times as long.
@@ -16,27 +16,27 @@ _LINEAR = (nn.QuantizedLinear, nn.QuantizedAllToShardedLinear, nn.QuantizedShard
 
 
 def multiply_in_float32(model: nn.Module, dtype: mx.Dtype) -> None:
-    """Patch the quantised layers of a model that computes in `dtype`. Logits stay in float32."""
+    """Patch the quantized layers of a model that computes in `dtype`. Logits stay in float32."""
     for name, module in model.named_modules():
         if isinstance(module, nn.QuantizedEmbedding):
-            module.__class__ = _embedding(module.__class__, dtype)
+            module.__class__ = _float32_embedding_class(module.__class__, dtype)
         elif isinstance(module, _LINEAR) or type(module).__name__ in _STACKED:
-            module.__class__ = _linear(module.__class__, name.endswith("lm_head"))
+            module.__class__ = _float32_linear_class(module.__class__, name.endswith("lm_head"))
 
 
 @cache
-def _linear(kind: Any, logits: bool) -> type:
-    class InFloat32(kind):
+def _float32_linear_class(base: Any, is_lm_head: bool) -> type:
+    class InFloat32(base):
         def __call__(self, x: mx.array, *args: Any, **kwargs: Any) -> mx.array:
-            found = super().__call__(x.astype(mx.float32), *args, **kwargs)
-            return found if logits else found.astype(x.dtype)
+            output = super().__call__(x.astype(mx.float32), *args, **kwargs)
+            return output if is_lm_head else output.astype(x.dtype)
 
     return InFloat32
 
 
 @cache
-def _embedding(kind: Any, dtype: mx.Dtype) -> type:
-    class InFloat32(kind):
+def _float32_embedding_class(base: Any, dtype: mx.Dtype) -> type:
+    class InFloat32(base):
         def __call__(self, tokens: mx.array) -> mx.array:
             return super().__call__(tokens).astype(dtype)  # Its scales may have another type.
 

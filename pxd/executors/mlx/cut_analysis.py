@@ -1,4 +1,13 @@
-"""Finds the values that later layers need from earlier ones, for every possible cut of a model."""
+"""Finds the values that later layers need from earlier ones, for every possible cut of a model.
+
+It reads the lazy graph of a dry run (`split.py`), in which these arrays get names:
+
+- ``given_i``: the hidden state that layer i receives; ``given_0`` is the token ids.
+- ``made_i``: the hidden state that layer i returns; after the last layer, the logits.
+- ``value_n``: any other array in a layer's arguments, such as a mask. n is its value id.
+
+A cut is possible if the later stage can compute all that its layers read, or can receive it.
+"""
 
 import io
 import re
@@ -31,9 +40,9 @@ class CutAnalysis:
     """Finds the values, besides the hidden state, that cross each cut of a model."""
 
     def __init__(self, calls: Sequence[LayerCall], tokens: mx.array, logits: mx.array) -> None:
-        """`tokens`, int32 ``(1, n)``, and `logits`, float ``(1, n, vocab)``, are the dry run's."""
-        self._count = len(calls)
-        named = {"given_0": tokens, f"made_{self._count}": logits}
+        """Analyze a dry run from int32 `tokens` ``(1, n)`` to `logits` ``(1, n, vocab)``."""
+        self._num_layers = len(calls)
+        named = {"given_0": tokens, f"made_{self._num_layers}": logits}
         for call in calls:
             named[f"made_{call.layer}"] = call.hidden
             named[f"given_{call.layer + 1}"] = call.handed_on
@@ -49,66 +58,83 @@ class CutAnalysis:
                     named[f"value_{len(self.uses)}"] = array
                     self.uses.append([])
                 self.uses[value_ids[id(array)]].append((call.layer, path))
-        self._producers: dict[int, int] = {}
-        self._returned: defaultdict[int, set[int]] = defaultdict(set)
+        self._producers: dict[int, int] = {}  # by value: the layer that has made it
+        self._returned_by: defaultdict[int, set[int]] = defaultdict(set)  # layers, by value
         for call in calls:
-            given = {id(array) for array in call.arrays.values()}
-            for array in call.returned:
-                if id(array) in value_ids:
-                    self._returned[value_ids[id(array)]].add(call.layer)
-            for array in (*call.returned, *call.made):
-                if id(array) in value_ids and id(array) not in given:
-                    self._producers.setdefault(value_ids[id(array)], call.layer)
+            self._record_outputs(call, value_ids)
         self._sources = sources_of(named)
-        self._levels: dict[int, frozenset[int]] = {}
+        self._dependencies: dict[int, frozenset[int]] = {}  # the cache of `_dependencies_of`
+
+    def _record_outputs(self, call: LayerCall, value_ids: Mapping[int, int]) -> None:
+        """Note which values a layer returns or produces. `value_ids` is keyed by `id(array)`."""
+        input_ids = {id(array) for array in call.arrays.values()}
+        for array in call.returned:
+            if id(array) in value_ids:
+                self._returned_by[value_ids[id(array)]].add(call.layer)
+        for array in (*call.returned, *call.made):
+            if id(array) in value_ids and id(array) not in input_ids:
+                self._producers.setdefault(value_ids[id(array)], call.layer)
 
     def carried(self, cut: int) -> frozenset[int] | None:
-        """The values that cross a cut before layer `cut`; None if something else crosses it that no
-        later layer receives as an argument."""
-        for value, uses in enumerate(self.uses):
-            passed_on = cut - 1 in self._returned[value] and cut in {layer for layer, _ in uses}
-            if passed_on and not self._levels_of(value):
-                return None  # It would not be carried, but the next layer needs it.
-        found: set[int] = set()
-        for layer in range(cut, self._count + 1):
-            for source in self._sources[f"made_{layer}"]:
-                if not self._is_known(source, layer, cut, found):
-                    return None
-        return frozenset(found)
+        """Return the ids of the values that must be sent across a cut before layer `cut`.
 
-    def _is_known(self, source: str, user: int, cut: int, found: set[int]) -> bool:
-        """Whether a stage that begins at `cut` can know `source` when `user` needs it."""
+        Return None if something crosses the cut that cannot be passed as a layer's argument.
+        """
+        for value_id, uses in enumerate(self.uses):
+            consumers = {layer for layer, _ in uses}
+            passed_on = cut - 1 in self._returned_by[value_id] and cut in consumers
+            if passed_on and not self._dependencies_of(value_id):
+                return None  # It would not be carried, but the next layer needs it.
+        carried: set[int] = set()
+        for layer in range(cut, self._num_layers + 1):
+            for source in self._sources[f"made_{layer}"]:
+                if not self._is_known(source, layer, cut, carried):
+                    return None
+        return frozenset(carried)
+
+    def _is_known(self, source: str, consumer: int, cut: int, carried: set[int]) -> bool:
+        """Whether a stage that begins at `cut` can have `source` when layer `consumer` needs it.
+
+        Values that the stage must receive for this are added to `carried`.
+        """
         kind, number = source.split("_")
         if kind != "value":
             return int(number) >= cut
-        value = int(number)
-        levels = self._levels_of(value)
-        if not levels or min(levels) >= cut:
+        value_id = int(number)
+        dependencies = self._dependencies_of(value_id)
+        if not dependencies or min(dependencies) >= cut:
             return True
-        if max(levels) < cut and self._is_argument(value, user, cut):
-            found.add(value)
+        if max(dependencies) < cut and self._is_argument(value_id, consumer, cut):
+            carried.add(value_id)
             return True
         # Code between layers can compute a value only from inputs that this stage knows.
-        producer = self._producers.get(value, -1)
-        return cut <= producer <= user and all(
-            self._is_known(inner, producer, cut, found) for inner in self._sources[source]
+        producer = self._producers.get(value_id, -1)
+        return cut <= producer <= consumer and all(
+            self._is_known(inner, producer, cut, carried) for inner in self._sources[source]
         )
 
-    def _is_argument(self, value: int, user: int, cut: int) -> bool:
-        """Whether `user` gets it as an argument, or from a layer that returned its own argument."""
-        layers = {layer for layer, _ in self.uses[value] if layer >= cut}
-        return user in layers or any(layer < user for layer in layers & self._returned[value])
+    def _is_argument(self, value_id: int, consumer: int, cut: int) -> bool:
+        """Whether `consumer` gets the value as an argument, or from a layer that passes it on."""
+        layers = {layer for layer, _ in self.uses[value_id] if layer >= cut}
+        return consumer in layers or any(
+            layer < consumer for layer in layers & self._returned_by[value_id]
+        )
 
-    def _levels_of(self, value: int) -> frozenset[int]:
-        """The layers whose input or output a value depends on, 0 for the tokens. Empty if it
-        depends only on lengths, as masks do."""
-        if value not in self._levels:
-            levels: set[int] = set()
-            for source in self._sources[f"value_{value}"]:
+    def _dependencies_of(self, value_id: int) -> frozenset[int]:
+        """Return the layers on whose input or output a value depends, with 0 for the tokens.
+
+        The set is empty if the value depends only on lengths, as masks do.
+        """
+        if value_id not in self._dependencies:
+            dependencies: set[int] = set()
+            for source in self._sources[f"value_{value_id}"]:
                 kind, number = source.split("_")
-                levels |= self._levels_of(int(number)) if kind == "value" else {int(number)}
-            self._levels[value] = frozenset(levels)
-        return self._levels[value]
+                if kind == "value":
+                    dependencies |= self._dependencies_of(int(number))
+                else:
+                    dependencies.add(int(number))
+            self._dependencies[value_id] = frozenset(dependencies)
+        return self._dependencies[value_id]
 
 
 _EDGE = re.compile(
@@ -117,7 +143,7 @@ _EDGE = re.compile(
 
 
 def sources_of(arrays: Mapping[str, mx.array]) -> dict[str, set[str]]:
-    """The arrays that each array is computed from, as far back as the nearest named ones.
+    """Return for each named array the nearest named arrays from which it is computed.
 
     They may have any shape and dtype; nothing is evaluated. MLX shows its graphs only as DOT text,
     so this parses that.
@@ -129,15 +155,17 @@ def sources_of(arrays: Mapping[str, mx.array]) -> dict[str, set[str]]:
         parents[edge["result"] or edge["user"]].append(edge["source"] or edge["op"])
 
     def search(name: str) -> set[str]:
-        found, seen, open_nodes = set(), {name}, list(parents[name])
+        sources = set()
+        seen = {name}
+        open_nodes = list(parents[name])
         while open_nodes:
             node = open_nodes.pop()
             if node not in seen:
                 seen.add(node)
                 if node in arrays:
-                    found.add(node)
+                    sources.add(node)
                 else:
                     open_nodes += parents[node]
-        return found
+        return sources
 
     return {name: search(name) for name in arrays}

@@ -20,7 +20,7 @@ Path = tuple[Any, ...]
 """Where an array is in a call: a position or keyword, then items or attributes inside it."""
 
 PARTS = 3
-"""How many 16-bit floats add up to a float32: its 24 significant bits are 3 times 8."""
+"""A float32 is sent as a sum of this many 16-bit floats: its 24 significant bits are 3 times 8."""
 
 
 @dataclass(frozen=True)
@@ -38,43 +38,50 @@ class CarriedValue:
         return math.prod(self.rest)
 
     def parts(self, hidden: mx.Dtype) -> int:
-        """How many elements of the hidden state's dtype encode each element of the value."""
+        """Return how many elements of the hidden state's dtype encode each element of the value."""
         return 1 if self.dtype is None or hidden == mx.float32 else PARTS
 
 
 def columns(carried: Sequence[CarriedValue], hidden: mx.Dtype) -> int:
-    """How many columns these values add to a hidden state of this type."""
-    return sum(one.size * one.parts(hidden) for one in carried)
+    """Return how many columns these values add to a hidden state of this type."""
+    return sum(spec.size * spec.parts(hidden) for spec in carried)
 
 
 def pack(hidden: mx.array, carried: Sequence[CarriedValue], values: Sequence[mx.array]) -> mx.array:
-    """Append values to float hidden states ``(batch, n, hidden)``. Returns ``(batch, n, hidden +
-    columns)`` of the same dtype."""
-    found = [hidden]
-    for one, value in zip(carried, values, strict=True):
-        rest = value.transpose(one.order).reshape(*hidden.shape[:2], -1)
-        for _ in range(one.parts(hidden.dtype)):
-            found.append(rest.astype(hidden.dtype))
-            rest = rest.astype(mx.float32) - found[-1].astype(mx.float32)
-    return mx.concatenate(found, axis=-1) if len(found) > 1 else hidden
+    """Append carried values to float hidden states ``(batch, n, hidden)``.
+
+    Returns ``(batch, n, hidden + columns)`` of the same dtype.
+    """
+    parts = [hidden]
+    for spec, value in zip(carried, values, strict=True):
+        remainder = value.transpose(spec.order).reshape(*hidden.shape[:2], -1)
+        # Each part holds what the earlier ones have lost by rounding.
+        for _ in range(spec.parts(hidden.dtype)):
+            parts.append(remainder.astype(hidden.dtype))
+            remainder = remainder.astype(mx.float32) - parts[-1].astype(mx.float32)
+    return mx.concatenate(parts, axis=-1) if len(parts) > 1 else hidden
 
 
 def unpack(
     packed: mx.array, carried: Sequence[CarriedValue], hidden_size: int
 ) -> tuple[mx.array, list[mx.array]]:
-    """Undo `pack` for float ``(batch, n, hidden + columns)``: return the hidden states ``(batch, n,
-    hidden)``, and the values in their original shapes and dtypes."""
-    values, begin = [], hidden_size
-    for one in carried:
-        end = begin + one.size * one.parts(packed.dtype)
-        parts = list(mx.split(packed[..., begin:end], one.parts(packed.dtype), axis=-1))
-        begin, whole = end, parts.pop()
+    """Undo `pack` for float ``(batch, n, hidden + columns)``.
+
+    Returns the hidden states ``(batch, n, hidden)``, and the values in their shapes and dtypes.
+    """
+    values = []
+    start = hidden_size
+    for spec in carried:
+        end = start + spec.size * spec.parts(packed.dtype)
+        parts = list(mx.split(packed[..., start:end], spec.parts(packed.dtype), axis=-1))
+        start = end
+        value = parts.pop()
         while parts:
-            whole = parts.pop().astype(mx.float32) + whole.astype(mx.float32)
-        if one.dtype is not None:
-            whole = whole.astype(one.dtype)
-        whole = whole.reshape(*whole.shape[:2], *one.rest)
-        values.append(whole.transpose([one.order.index(axis) for axis in range(whole.ndim)]))
+            value = parts.pop().astype(mx.float32) + value.astype(mx.float32)
+        if spec.dtype is not None:
+            value = value.astype(spec.dtype)
+        value = value.reshape(*value.shape[:2], *spec.rest)
+        values.append(value.transpose([spec.order.index(axis) for axis in range(value.ndim)]))
     return packed[..., :hidden_size], values
 
 
@@ -82,14 +89,17 @@ def arguments_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
     return {**dict(enumerate(args)), **kwargs}
 
 
-def copied(arguments: Arguments) -> Arguments:
+def copy_arguments(arguments: Arguments) -> Arguments:
     """Copy a call's arguments, so that the layer cannot change them."""
     return {k: copy.copy(v) if _is_bundle(v) else v for k, v in arguments.items()}
 
 
 def arrays_in(arguments: Arguments) -> dict[Path, mx.array]:
-    """All arrays in a call's arguments, of any shape and dtype, except those in caches."""
-    return dict(found for key, value in arguments.items() for found in _walk(value, (key,)))
+    """Return all arrays in a call's arguments, of any shape and dtype, except those in caches."""
+    arrays: dict[Path, mx.array] = {}
+    for key, value in arguments.items():
+        arrays.update(_walk(value, (key,)))
+    return arrays
 
 
 def _walk(value: Any, path: Path) -> Iterator[tuple[Path, mx.array]]:
@@ -105,13 +115,13 @@ def _walk(value: Any, path: Path) -> Iterator[tuple[Path, mx.array]]:
 
 
 def _is_bundle(value: Any) -> bool:
-    """Whether it is a plain object from the model's own code, such as one that groups arrays."""
-    own = type(value).__module__.startswith("mlx_lm.models.")
+    """Whether `value` is a plain object of the model's code, such as one that groups arrays."""
+    is_from_model = type(value).__module__.startswith("mlx_lm.models.")
     is_cache = hasattr(value, "update_and_fetch") or hasattr(value, "make_mask")
-    return own and not is_cache and not isinstance(value, nn.Module)
+    return is_from_model and not is_cache and not isinstance(value, nn.Module)
 
 
-def at(path: Path, arguments: Arguments) -> Any:
+def get_at_path(path: Path, arguments: Arguments) -> Any:
     """Return what is at `path` in a call. Raises LookupError, AttributeError or TypeError."""
     key, *steps = path
     value = arguments[key]
@@ -120,15 +130,15 @@ def at(path: Path, arguments: Arguments) -> Any:
     return value
 
 
-def replaced(holder: Any, steps: Sequence[Any], value: mx.array) -> Any:
+def replace_at_path(holder: Any, steps: Sequence[Any], value: mx.array) -> Any:
     """Copy an argument, with `value`, of any shape and dtype, replacing the array at `steps`."""
     if not steps:
         return value
     step, *rest = steps
     if isinstance(step, str):
-        whole = copy.copy(holder)
-        setattr(whole, step, replaced(getattr(holder, step), rest, value))
-        return whole
+        clone = copy.copy(holder)
+        setattr(clone, step, replace_at_path(getattr(holder, step), rest, value))
+        return clone
     items = list(holder)
-    items[step] = replaced(items[step], rest, value)
+    items[step] = replace_at_path(items[step], rest, value)
     return items if isinstance(holder, list) else tuple(items)

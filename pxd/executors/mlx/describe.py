@@ -60,21 +60,17 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     stage = MlxStage(model, plan.hidden_size, plan.vocab_size)
     if variant.kv_bits == 8:
         quantize_kv(stage, dtype)
-    caches = example_caches(stage, dtype)
-    by_layer: list[Caches] = [[] for _ in range(plan.layers)]
-    for index, cache in enumerate(caches):
-        # A cache that several layers share counts for the first of them.
-        users = [layer for layer, used in plan.cache_of.items() if used == index]
-        by_layer[min(users, default=0)].append(cache)
-    kv_bytes, state_bytes = zip(*map(sizes_of, by_layer), strict=True)
+    kv_bytes, state_bytes = zip(*map(sizes_of, _caches_by_layer(stage, plan, dtype)), strict=True)
     vision = vision_to_run(path, variant)
     why_no_images = _why_no_images(path, model_files, model, vision) if vision else ""
+    extra_columns = max((columns(carried, dtype) for carried in plan.carried.values()), default=0)
+    context = model_files.context
+    if not context:
+        context = context_of(*(getattr(module, "args", None) for module in model.modules()))
     description = describe_with(
         model_files,
-        hidden_size=plan.hidden_size
-        + max((columns(carried, dtype) for carried in plan.carried.values()), default=0),
-        context=model_files.context
-        or context_of(*(getattr(module, "args", None) for module in model.modules())),
+        hidden_size=plan.hidden_size + extra_columns,
+        context=context,
         kv_bytes_per_token=kv_bytes,
         state_bytes=state_bytes,
         splits=splits_with_images(plan.splits, None if why_no_images else vision),
@@ -89,7 +85,17 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     )
 
 
+def _caches_by_layer(stage: MlxStage, plan: MlxSplitPlan, dtype: mx.Dtype) -> list[Caches]:
+    """Return example caches for each layer. A shared cache counts for the first of its layers."""
+    by_layer: list[Caches] = [[] for _ in range(plan.layers)]
+    for index, cache in enumerate(example_caches(stage, dtype)):
+        layers = [layer for layer, cache_index in plan.cache_of.items() if cache_index == index]
+        by_layer[min(layers, default=0)].append(cache)
+    return by_layer
+
+
 def _why_no_images(path: Path, model_files: ModelFiles, model: nn.Module, vision: Vision) -> str:
+    """Return why MLX cannot run the model's vision encoder; empty if it can."""
     config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     try:
         effects = ImageEffects(model, range(model_files.layers), vision, config, mx.float32)

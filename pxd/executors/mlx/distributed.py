@@ -1,7 +1,7 @@
 """Sets up MLX's own distributed backends on a trusted link: JACCL for RDMA, and the ring for TCP.
 
 Their all-reduces are part of the graph, so the host does not wait for each. They start once in a
-process, and may spin for ever on a dead rank. Neither gets a port on the network.
+process, and may spin forever on a dead rank. Neither gets a port on the network.
 """
 
 import json
@@ -30,57 +30,57 @@ _CONNECT = """
 import signal, socket, sys, time
 signal.alarm(30)  # The executor may be killed meanwhile.
 while True:
-    with socket.socket() as each:
-        if not each.connect_ex((sys.argv[1], int(sys.argv[2]))):
+    with socket.socket() as client:
+        if not client.connect_ex((sys.argv[1], int(sys.argv[2]))):
             break
     time.sleep(0.01)
 """
-"""It needs a process of its own, since MLX holds the GIL while it waits for a connection."""
+"""A script that dials MLX's port. A thread could not: MLX holds the GIL while it listens."""
 
 
 class MlxCollective:
     """A `Collective` that can also all-reduce arrays on the device, without evaluating them."""
 
     def __init__(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> None:
-        """See `NativeCollectiveRunner.open_collective`."""
+        """Connect to the other ranks; see `NativeCollectiveRunner.open_collective`."""
         if kind not in ("ring", "jaccl"):
             raise ExecutorError(f"MLX has no collective {kind!r}")
         try:
-            self._group = _ring(spec, link) if kind == "ring" else _jaccl(spec, link)
+            self._group = _start_ring(spec, link) if kind == "ring" else _start_jaccl(spec, link)
         except (OSError, RuntimeError, ValueError, psutil.Error) as error:
             raise ExecutorError(f"MLX's {kind} cannot be set up: {error}") from error
         self._kind = kind
-        self._latest: mx.array | None = None
+        self._last_sum: mx.array | None = None
+        # As a test, each rank adds a bit of its own, and the sum must have all of them.
         total = self.all_reduce(np.full(1024, 1 << spec.rank, np.float32))
         if (total != (2 << len(spec.peers)) - 1).any():
             raise ExecutorError(f"the all-reduce of MLX's {kind} is wrong")
 
-    def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
+    def all_reduce(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
         with self.evaluated():
-            total = self.all_sum(mx.array(own))
+            total = self.all_sum(mx.array(values))
         return np.array(total)
 
-    def all_sum(self, own: mx.array) -> mx.array:
-        """The sum of all ranks' floats, of the same shape and dtype. Call it within `evaluated`."""
-        if self._latest is not None:
+    def all_sum(self, values: mx.array) -> mx.array:
+        """Return the lazy sum of all ranks' floats. Call this within `evaluated`."""
+        if self._last_sum is not None:
             # MLX orders operations by what is evaluated, which differs between ranks.
-            own = mx.depends(own, self._latest)
-        self._latest = mx.distributed.all_sum(own, group=self._group)
-        return self._latest
+            values = mx.depends(values, self._last_sum)
+        self._last_sum = mx.distributed.all_sum(values, group=self._group)
+        return self._last_sum
 
     @contextmanager
     def evaluated(self) -> Iterator[None]:
-        """At its end all sums are done, also those that this rank has no use for. Raises
-        `GroupBroken`."""
+        """Evaluate all sums at the end of the block, even unused ones. Raises `GroupBroken`."""
         try:
             yield
-            mx.eval(self._latest)
+            mx.eval(self._last_sum)
         except RuntimeError as error:
             if f"[{self._kind}]" not in str(error):
                 raise
             raise GroupBroken(f"MLX's {self._kind} lost its link to a rank") from error
         finally:
-            self._latest = None
+            self._last_sum = None
 
 
 def _init(backend: str, rank: int, variable: str, content: object, **options: Any) -> Any:
@@ -93,19 +93,19 @@ def _init(backend: str, rank: int, variable: str, content: object, **options: An
             del os.environ["MLX_RANK"], os.environ[variable]
 
 
-def _jaccl(spec: LinkSpec, link: Messenger) -> Any:
-    """RDMA devices exchange their addresses over the link."""
-    own = [peer.here.rdma_device for peer in spec.peers]
-    if not mx.distributed.is_available("jaccl") or not all(own):
+def _start_jaccl(spec: LinkSpec, link: Messenger) -> Any:
+    """Start JACCL and return its group. The RDMA devices exchange addresses over `link`."""
+    devices = [peer.here.rdma_device for peer in spec.peers]
+    if not mx.distributed.is_available("jaccl") or not all(devices):
         raise RuntimeError("it has no RDMA to every other rank")
-    own.insert(spec.rank, "")
+    devices.insert(spec.rank, "")
 
     def all_gather(data: bytes) -> list[bytes]:
         link.send(data)
-        found = [bytes(link.receive(peer.rank, MAX_MESSAGE)) for peer in spec.peers]
-        return [*found[: spec.rank], data, *found[spec.rank :]]
+        received = [bytes(link.receive(peer.rank, MAX_MESSAGE)) for peer in spec.peers]
+        return [*received[: spec.rank], data, *received[spec.rank :]]
 
-    rows = all_gather(" ".join(own).encode())
+    rows = all_gather(" ".join(devices).encode())
     return _init(
         "jaccl",
         spec.rank,
@@ -115,27 +115,32 @@ def _jaccl(spec: LinkSpec, link: Messenger) -> Any:
     )
 
 
-def _ring(spec: LinkSpec, link: Messenger) -> Any:
-    """MLX takes no sockets: it listens, and whoever connects first is its neighbour. So it gets two
-    connections on loopback, whose descriptors are then replaced by the link's own sockets."""
+def _start_ring(spec: LinkSpec, link: Messenger) -> Any:
+    """Start MLX's ring on the sockets of `link`, and return its group.
+
+    MLX takes no sockets: it listens, and whoever connects first is its neighbor. So it gets two
+    connections on loopback, whose descriptors are then replaced by the link's sockets.
+    """
     with socket.create_server((LOOPBACK, 0)) as server:
-        with socket.create_server((LOOPBACK, 0)) as free:
-            own, following = free.getsockname(), server.getsockname()
+        with socket.create_server((LOOPBACK, 0)) as unused_port:
+            listen_address = unused_port.getsockname()
+            next_address = server.getsockname()
         # A rank reads only its own entry and the next.
-        ranks = range(len(spec.peers) + 1)
-        hosts = [["{}:{}".format(*own if rank == spec.rank else following)] for rank in ranks]
-        command = [sys.executable, "-I", "-S", "-c", _CONNECT, *map(str, own)]
+        addresses = [next_address] * (len(spec.peers) + 1)
+        addresses[spec.rank] = listen_address
+        hosts = [[f"{host}:{port}"] for host, port in addresses]
+        command = [sys.executable, "-I", "-S", "-c", _CONNECT, *map(str, listen_address)]
         with subprocess.Popen(command) as connecting:
             try:
                 group = _init("ring", spec.rank, "MLX_HOSTFILE", hosts)
             finally:
                 connecting.kill()
         connections = psutil.Process().net_connections("tcp4")
-        accepted = [each.fd for each in connections if each.laddr == own]
-        dialled = [each.fd for each in connections if each.raddr == following]
-        if (len(accepted), len(dialled)) != (1, 1):
+        accepted = [conn.fd for conn in connections if conn.laddr == listen_address]
+        dialed = [conn.fd for conn in connections if conn.raddr == next_address]
+        if (len(accepted), len(dialed)) != (1, 1):
             raise RuntimeError("its sockets were not found")
-        for descriptor, connection in zip(accepted + dialled, link.ring, strict=True):
+        for descriptor, connection in zip(accepted + dialed, link.ring, strict=True):
             connection.setblocking(False)
             if connection.family == socket.AF_UNIX:
                 enlarge_buffers(connection)

@@ -27,84 +27,98 @@ _ACTIVATIONS = {"gelu": nn.GELU, "silu": nn.SiLU}
 
 
 class MlxEncoder:
-    """An `EncoderModel`."""
+    """Implements `EncoderModel` with one of mlx-vlm's embedding models or rerankers."""
 
     def __init__(self, model: Any, *, reranks: bool) -> None:
-        self._model, self._reranks = model, reranks
+        self._model = model
+        self._reranks = reranks
 
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
-        ids, visible, kinds = (mx.array(each.astype(np.int32)) for each in (tokens, mask, types))
-        output = self._model(ids, attention_mask=visible, token_type_ids=kinds)
+        output = self._model(
+            mx.array(tokens.astype(np.int32)),
+            attention_mask=mx.array(mask.astype(np.int32)),
+            token_type_ids=mx.array(types.astype(np.int32)),
+        )
         return np.array(output.logits if self._reranks else output.last_hidden_state)
 
 
 def check_encoder(path: Path) -> None:
-    """Raises `ExecutorError` if mlx-vlm is missing, or would compute this encoder wrongly."""
+    """Raise `ExecutorError` if mlx-vlm is missing, or would compute this encoder wrongly."""
     _skeleton(ModelConfig.read(path).raw)
 
 
 def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderModel:
-    """See `LoadEncoder`."""
+    """Load an encoder that takes `size` bytes. Implements `LoadEncoder`."""
     check_device()
     check_fits(size, free_memory(), ADVICE)
     mx.set_cache_limit(spec.scratch_bytes // 2)
     path = Path(spec.path)
     config = ModelConfig.read(path).raw
-    model, reranks = _skeleton(config), encoder_task(config) == "rerank"
+    model = _skeleton(config)
+    reranks = encoder_task(config) == "rerank"
     patches.replace_encoder_attention(_package_of(config), partial(_attend, spec.scratch_bytes))
     stored = read_weights(path, model_files, reranks=reranks)
     weights = model.sanitize({name: mx.array(values) for name, values in stored})
-    wanted: dict[str, mx.array] = dict(tree_flatten(model.parameters()))
+    expected: dict[str, mx.array] = dict(tree_flatten(model.parameters()))
     check_tensors(
         "mlx-vlm",
         model_files,
-        misshapen=[k for k, each in weights.items() if wanted.get(k, each).shape != each.shape],
-        lacking=wanted.keys() - weights.keys(),
-        unused=weights.keys() - wanted.keys(),
+        misshapen=[
+            name
+            for name, array in weights.items()
+            if name in expected and expected[name].shape != array.shape
+        ],
+        lacking=expected.keys() - weights.keys(),
+        unused=weights.keys() - expected.keys(),
     )
     model.load_weights(list(weights.items()))
     return MlxEncoder(model.eval(), reranks=reranks)
 
 
 def _package_of(config: Config) -> str:
-    kind: str = config["model_type"]
-    return kind if kind in ("bert", "modernbert") else "xlm_roberta"
+    model_type: str = config["model_type"]
+    return model_type if model_type in ("bert", "modernbert") else "xlm_roberta"
 
 
 def _skeleton(raw: Config) -> Any:
-    """The model, whose weights take no memory as long as they are not evaluated."""
-    kind = raw["model_type"]
-    package = import_vlm(f"mlx_vlm.models.{_package_of(raw)}", kind)
+    """Build the model. Its weights take no memory as long as they are not evaluated."""
+    model_type = raw["model_type"]
+    package = import_vlm(f"mlx_vlm.models.{_package_of(raw)}", model_type)
     from transformers import AutoConfig
 
-    made = package.SequenceClassificationModel if encoder_task(raw) == "rerank" else package.Model
+    model_class = (
+        package.SequenceClassificationModel if encoder_task(raw) == "rerank" else package.Model
+    )
     try:
         # mlx-vlm has other defaults than transformers, and knows only the older names.
         config = AutoConfig.for_model(**raw).to_dict() | {"num_labels": 1}
-        if kind != "modernbert":
-            return made(package.ModelConfig.from_dict(config))
-        model = made(package.ModelConfig.from_dict(config | _modernbert_settings(config)))
+        if model_type != "modernbert":
+            return model_class(package.ModelConfig.from_dict(config))
+        model = model_class(package.ModelConfig.from_dict(config | _modernbert_settings(config)))
         # mlx-vlm approximates GELU, and takes it whatever the configuration says.
         for layer in model.layers:
             layer.mlp.act = _ACTIVATIONS[config["hidden_activation"]]()
         if "head" in model:
             model.head.act = nn.GELU()
     except UNREADABLE as error:
-        raise ModelRefused(f"mlx-vlm cannot run this {kind} encoder: {error!r:.300}") from error
+        raise ModelRefused(
+            f"mlx-vlm cannot run this {model_type} encoder: {error!r:.300}"
+        ) from error
     return model
 
 
 def _modernbert_settings(config: Config) -> Config:
-    """Raises ValueError for settings that mlx-vlm cannot express."""
-    local = [kind == "sliding_attention" for kind in config["layer_types"]]
-    every = [*local, False].index(False, 1)
-    if local != [layer % every != 0 for layer in range(len(local))]:
+    """Translate ModernBERT's settings for mlx-vlm. Raises `ValueError` if that is impossible."""
+    is_local = [kind == "sliding_attention" for kind in config["layer_types"]]
+    period = [*is_local, False].index(False, 1)
+    if is_local != [layer % period != 0 for layer in range(len(is_local))]:
         raise ValueError("its layer_types follow no period")
-    full, sliding = (config["rope_parameters"][f"{k}_attention"] for k in ("full", "sliding"))
+    full = config["rope_parameters"]["full_attention"]
+    sliding = config["rope_parameters"]["sliding_attention"]
     if {full["rope_type"], sliding["rope_type"]} != {"default"}:
         raise ValueError("its rotary embedding is scaled")
     return {
-        "global_attn_every_n_layers": every,
+        "global_attn_every_n_layers": period,
         "global_rope_theta": full["rope_theta"],
         "local_rope_theta": sliding["rope_theta"],
     }
@@ -116,7 +130,7 @@ def _attend(
     keys: mx.array,
     values: mx.array,
     _cache: None,
-    *rest: Any,
-    **named: Any,
+    *args: Any,
+    **kwargs: Any,
 ) -> mx.array:
-    return attend_in_pieces(max_bytes, queries, keys, values, *rest, **named)
+    return attend_in_pieces(max_bytes, queries, keys, values, *args, **kwargs)

@@ -8,22 +8,24 @@ import mlx.nn as nn
 
 
 def add_hook(module: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
-    """Make calls of `module` go to `hook`, which gets the original call before their arguments.
-    Returns the function that removes it. A module can have one hook."""
-    kind: Any = type(module)
+    """Turn calls of `module` into ``hook(original_call, *args, **kwargs)``.
+
+    Returns a function that removes the hook. A module can have only one hook at a time.
+    """
+    module_class: Any = type(module)
     vars(module)["hook"] = hook
-    module.__class__ = _with_hook(kind)
+    module.__class__ = _with_hook(module_class)
 
     def remove() -> None:
-        module.__class__ = kind
+        module.__class__ = module_class
         del vars(module)["hook"]
 
     return remove
 
 
 @cache
-def _with_hook(kind: Any) -> type:
+def _with_hook(module_class: Any) -> type:
     def call(module: Any, *args: Any, **kwargs: Any) -> Any:
-        return module.hook(kind.__call__.__get__(module), *args, **kwargs)
+        return module.hook(module_class.__call__.__get__(module), *args, **kwargs)
 
-    return type(kind.__name__, (kind,), {"__call__": call})
+    return type(module_class.__name__, (module_class,), {"__call__": call})

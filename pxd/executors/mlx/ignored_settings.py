@@ -35,42 +35,51 @@ _IMAGES_ONLY = {"use_bidirectional_attention": "vision"}
 """Values that change nothing for text."""
 
 
-_CHOOSE_EXPERTS_OTHERWISE = frozenset({"ernie4_5_moe", "jamba"})
-"""jamba rescales the chosen experts' weights to add up to one; ernie4_5_moe omits what is added to
-the scores before choosing."""
+_WRONG_EXPERT_ROUTING = frozenset({"ernie4_5_moe", "jamba"})
+"""Models whose experts mlx-lm routes wrongly. For jamba, it normalizes the chosen experts'
+weights. For ernie4_5_moe, it omits the bias that is added to the scores before choosing.
+"""
 
 
 def check_ignored(model: nn.Module, config: Config) -> None:
-    """Raises `ExecutorError` if a setting that the model's code never mentions differs from
-    transformers' default."""
+    """Raise `ExecutorError` if the model's code would ignore a setting that matters.
+
+    That is a setting which differs from transformers' default, and which the code never mentions.
+    """
     text = text_of(config)
-    experts = text.get("num_experts") or text.get("moe_num_experts") or 0
-    if text.get("model_type") in _CHOOSE_EXPERTS_OTHERWISE and experts > 1:
+    num_experts = text.get("num_experts") or text.get("moe_num_experts") or 0
+    if text.get("model_type") in _WRONG_EXPERT_ROUTING and num_experts > 1:
         raise ExecutorError(
             f"mlx-lm's {text['model_type']} does not weight experts as the reference "
             "implementation does"
         )
     if text.get("model_type") not in CONFIG_MAPPING:
         return
-    usual = CONFIG_MAPPING[text["model_type"]]().to_dict()
-    words = set(re.findall(r"\w+", "".join(_sources(model))))
+    defaults = CONFIG_MAPPING[text["model_type"]]().to_dict()
+    identifiers = set(re.findall(r"\w+", "".join(_sources(model))))
     for name in _SIGNIFICANT:
-        if name not in text or name not in usual or name in words:
+        if name not in text or name not in defaults or name in identifiers:
             continue
         value = text[name]
-        if _plain(value) != _plain(usual[name]) and (name, value) not in _IMAGES_ONLY.items():
+        if (
+            _normalize(value) != _normalize(defaults[name])
+            and (name, value) not in _IMAGES_ONLY.items()
+        ):
             raise ExecutorError(
                 f"config.json has {name} = {value!r}, but mlx-lm's {config.get('model_type')} "
                 "ignores it"
             )
 
 
-def _plain(value: Any) -> Any:
-    return _ALIKE.get(value, value) if isinstance(value, str) else value or None
+def _normalize(value: Any) -> Any:
+    """Map equivalent values of a setting to the same value."""
+    if isinstance(value, str):
+        return _ALIKE.get(value, value)
+    return value or None
 
 
 def _sources(model: nn.Module) -> Iterator[str]:
-    """The source code of all modules of mlx-lm and mlx-vlm that the model uses."""
+    """Yield the source code of all modules of mlx-lm and mlx-vlm that the model uses."""
     for name in sorted({type(module).__module__ for module in model.modules()}):
         if name.startswith(("mlx_lm.models.", "mlx_vlm.models.")):
             yield inspect.getsource(sys.modules[name])

@@ -34,24 +34,24 @@ class ImageEffects:
     """The modules of a loaded stage that images act on."""
 
     def __init__(
-        self, model: nn.Module, own: range, vision: Vision, config: Config, dtype: mx.Dtype
+        self, model: nn.Module, layer_range: range, vision: Vision, config: Config, dtype: mx.Dtype
     ) -> None:
-        """`own` are the stage's layers. Raises `ModelRefused`."""
+        """Find the modules to hook in `layer_range`. Raises `ModelRefused`."""
         text = text_of(config)
-        every = [layer.layer if type(layer) is Standin else layer for layer in model.layers]
-        self._layers = every[own.start : own.stop]
+        all_layers = [layer.layer if type(layer) is Standin else layer for layer in model.layers]
+        self._layers = all_layers[layer_range.start : layer_range.stop]
         self.embedding = model.language_model.model.embed_tokens
-        root = text["hidden_size"] ** 0.5 if vision.traits.scales_embeddings else 1.0
-        self.embedding_scale = float(mx.array(root, dtype))
+        scale = text["hidden_size"] ** 0.5 if vision.traits.scales_embeddings else 1.0
+        self.embedding_scale = float(mx.array(scale, dtype))
         """What the model multiplies its embeddings with."""
         self._pad_token = text.get("pad_token_id") or 0
         attentions = [layer.self_attn for layer in self._layers if "self_attn" in layer]
         self._bidirectional = [
-            each
-            for each in attentions
-            if vision.is_bidirectional(sliding=getattr(each, "is_sliding", False))
+            attention
+            for attention in attentions
+            if vision.is_bidirectional(sliding=getattr(attention, "is_sliding", False))
         ]
-        self._ropes = [each.rope for each in attentions if vision.mrope]
+        self._ropes = [attention.rope for attention in attentions if vision.mrope]
         if self._ropes:
             rotary = rotary_of(text, "full_attention") or {}
             if (scaling := rotary.get("rope_type", "default")) not in _STATIC_ROPES:
@@ -61,37 +61,43 @@ class ImageEffects:
             )
 
     def without_placeholders(self, tokens: mx.array, images: BatchImages) -> mx.array:
-        """Replace the images' tokens in int32 ``(tokens,)`` with padding, from which Gemma 4 makes
-        their per-layer inputs."""
+        """Replace image tokens in int32 ``(tokens,)`` with padding.
+
+        Gemma 4 makes an image's per-layer inputs from the padding token.
+        """
         is_image = np.isin(np.arange(tokens.size), images.indices)
         return mx.where(mx.array(is_image), self._pad_token, tokens)
 
     @contextmanager
     def applied(self, images: BatchImages, chunks: Sequence[RowChunk]) -> Iterator[None]:
-        """Meanwhile, the stage may run one pass: of a chunk, or of decodes in this order."""
-        tokens = np.array([range(chunk.start, chunk.end) for chunk in chunks])
-        positions = tokens + np.array([[chunk.position - chunk.start] for chunk in chunks])
+        """Install the hooks for one forward pass: of one chunk, or of decodes in this order."""
+        # Both are (rows, n): each token's index in the batch, and its position in its request.
+        indices = np.array([range(chunk.start, chunk.end) for chunk in chunks])
+        positions = indices + np.array([[chunk.position - chunk.start] for chunk in chunks])
         with ExitStack() as undo:
             for module, hook in (
-                *self._embedding_hooks(images, tokens),
-                *self._rope_hooks(images, tokens, positions),
-                *self._mask_hooks(images, tokens, positions),
+                *self._embedding_hooks(images, indices),
+                *self._rope_hooks(images, indices, positions),
+                *self._mask_hooks(images, indices, positions),
             ):
                 undo.callback(add_hook(module, hook))
             yield
 
-    def _embedding_hooks(self, images: BatchImages, tokens: Indices) -> Hooks:
-        at = np.isin(tokens, images.indices)
-        if images.embeddings is None or not at.any():
+    def _embedding_hooks(self, images: BatchImages, indices: Indices) -> Hooks:
+        """Yield hooks that insert image embeddings, and add DeepStack's after the first layers."""
+        is_image = np.isin(indices, images.indices)
+        if images.embeddings is None or not is_image.any():
             return
-        where = tuple(map(mx.array, np.nonzero(at)))
-        first, *deep = mx.array(images.embeddings[:, np.searchsorted(images.indices, tokens[at])])
-        if len(deep) > len(self._layers):
-            raise ValueError(f"the first stage needs {len(deep)} layers for DeepStack")
+        where = tuple(map(mx.array, np.nonzero(is_image)))
+        image_embeddings, *deepstack = mx.array(
+            images.embeddings[:, np.searchsorted(images.indices, indices[is_image])]
+        )
+        if len(deepstack) > len(self._layers):
+            raise ValueError(f"the first stage needs {len(deepstack)} layers for DeepStack")
 
         def replace(call: Call, ids: mx.array) -> mx.array:
             embeddings = call(ids)
-            embeddings[where] = (first / self.embedding_scale).astype(embeddings.dtype)
+            embeddings[where] = (image_embeddings / self.embedding_scale).astype(embeddings.dtype)
             return embeddings
 
         def add(rows: mx.array, call: Call, *args: Any, **kwargs: Any) -> mx.array:
@@ -99,44 +105,55 @@ class ImageEffects:
             return hidden.at[where].add(rows.astype(hidden.dtype))
 
         yield self.embedding, replace
-        yield from zip(self._layers, (partial(add, rows) for rows in deep), strict=False)
+        yield from zip(self._layers, (partial(add, rows) for rows in deepstack), strict=False)
 
-    def _rope_hooks(self, images: BatchImages, tokens: Indices, positions: Indices) -> Hooks:
+    def _rope_hooks(self, images: BatchImages, indices: Indices, positions: Indices) -> Hooks:
+        """Yield hooks that rotate by M-RoPE positions, if those differ from the plain ones."""
         if images.rope_positions is None:
             return
-        wanted = images.rope_positions[:, tokens].astype(np.int32)
-        shifts = wanted - positions
+        rope_positions = images.rope_positions[:, indices].astype(np.int32)
+        shifts = rope_positions - positions
         if not self._ropes or not shifts.any():
             return
         hook: Call
         if (shifts == shifts[:1, :, :1]).all():  # text after images
-            starts = mx.array(wanted[0, :, 0]) if len(tokens) > 1 else int(wanted[0, 0, 0])
+            starts = (
+                mx.array(rope_positions[0, :, 0])
+                if len(indices) > 1
+                else int(rope_positions[0, 0, 0])
+            )
             hook = partial(_rotate_from, starts)
         else:
-            hook = partial(_rotate_by_axes, mx.array(wanted.reshape(3, -1)), self._axes)
+            hook = partial(_rotate_by_axes, mx.array(rope_positions.reshape(3, -1)), self._axes)
         yield from ((rope, hook) for rope in self._ropes)
 
-    def _mask_hooks(self, images: BatchImages, tokens: Indices, positions: Indices) -> Hooks:
-        if images.attention_ends is None or (images.attention_ends[tokens] == positions).all():
+    def _mask_hooks(self, images: BatchImages, indices: Indices, positions: Indices) -> Hooks:
+        """Yield hooks that let an image's tokens attend to its later tokens, too."""
+        if images.attention_ends is None or (images.attention_ends[indices] == positions).all():
             return
-        [own], [ends] = positions, images.attention_ends[tokens]
-        if ends.max() > own[-1]:
+        [row_positions] = positions
+        [ends] = images.attention_ends[indices]
+        if ends.max() > row_positions[-1]:
             raise ValueError("a pass ends within an image whose tokens attend to each other")
-        ahead = mx.array((own[:, None] < own) & (own <= ends[:, None]))
+        ahead = mx.array(
+            (row_positions[:, None] < row_positions) & (row_positions <= ends[:, None])
+        )
 
         def attend(call: Call, x: mx.array, mask: Any, *args: Any, **kwargs: Any) -> Any:
             if not isinstance(mask, mx.array):
-                mask = create_causal_mask(len(own), int(own[0]))
+                mask = create_causal_mask(len(row_positions), int(row_positions[0]))
             # The pass's own keys are the last. A window limits only how far tokens look back.
-            widened = mask | mx.pad(ahead, [(0, 0), (mask.shape[-1] - len(own), 0)])
+            widened = mask | mx.pad(ahead, [(0, 0), (mask.shape[-1] - len(row_positions), 0)])
             return call(x, widened, *args, **kwargs)
 
         yield from ((attention, attend) for attention in self._bidirectional)
 
 
 def _mrope_axes(traits: VisionTraits, sections: Sequence[int] | None, pairs: int) -> Indices:
-    """Which of time, row and column (0, 1, 2) turns each of the rotated columns, ``(2 * pairs,)``.
-    Qwen2-VL gives each a section of the frequencies, and its successors interleave them."""
+    """Return the axis by which each column rotates, ``(2 * pairs,)``: 0 time, 1 row, 2 column.
+
+    Qwen2-VL gives each axis a section of the frequencies, and its successors interleave them.
+    """
     sections = sections or traits.mrope_section
     if not traits.interleaves_mrope:
         axes = np.repeat(np.arange(len(sections)) % 3, sections)
@@ -161,9 +178,9 @@ def _rotate_by_axes(
     The model's own `rope` rotates by each axis in turn, with every token as a sequence of its own,
     so any scaling is that of text.
     """
-    batch, heads, count, size = x.shape
-    apart = x.swapaxes(1, 2).reshape(-1, heads, 1, size)
-    time, row, column = (rope(apart, offset=each) for each in positions)
-    axis = mx.array(np.pad(axes, (0, size - len(axes))))
+    batch, heads, count, head_dim = x.shape
+    per_token = x.swapaxes(1, 2).reshape(-1, heads, 1, head_dim)
+    time, row, column = (rope(per_token, offset=offsets) for offsets in positions)
+    axis = mx.array(np.pad(axes, (0, head_dim - len(axes))))
     rotated = mx.where(axis == 1, row, mx.where(axis == 2, column, time))
-    return rotated.reshape(batch, count, heads, size).swapaxes(1, 2)
+    return rotated.reshape(batch, count, heads, head_dim).swapaxes(1, 2)

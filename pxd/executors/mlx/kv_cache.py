@@ -3,8 +3,8 @@
 The head's blocks are only bookkeeping here. A prefix hit is a copy (`prefix_cache.py`), and
 requests that decode together share mlx-lm's batch caches (`request_caches.py`).
 
-A batch pads its requests to the longest, and a kept prefix may still hold evicted blocks. Both must
-fit into the part of the capacity that no block stands for.
+A batch pads its requests to the longest, and a kept prefix may still hold evicted blocks
+(*garbage*). Both must fit into the *spare* capacity, which the head has not allocated as blocks.
 """
 
 import math
@@ -36,15 +36,18 @@ from pxd.executors.step_checks import check_capacity
 from pxd.wire import Buffer, Step
 
 MIN_PASS_COST = 1024
-"""Even with few weights, another forward pass costs as much as so many positions of padding."""
+"""The min cost of one more forward pass, in positions of padding."""
 
 
 class MlxKVCache:
     """Implements `pxd.executors.runner.StatefulKVCache`."""
 
     def __init__(self, stage: MlxStage, dtype: mx.Dtype, spec: CacheSpec, *, limited: bool) -> None:
-        """Steps beyond its `kv_tokens` are rejected only if the cache is `limited`."""
-        self._stage, self._dtype, self.spec, self._limited = stage, dtype, spec, limited
+        """Create an empty cache. If `limited`, it rejects steps beyond the capacity of `spec`."""
+        self._stage = stage
+        self._dtype = dtype
+        self.spec = spec
+        self._limited = limited
         self._token_bytes = spec.sizes.token_bytes if spec.sizes else 0
         self._requests: dict[int, RequestCaches] = {}
         self._prefixes = PrefixCache(self._requests) if spec.capabilities.prefix_cache else None
@@ -52,20 +55,25 @@ class MlxKVCache:
         self._layouts: dict[int, state.CacheLayout | None] = {}  # by the number of layers that run
 
     def caches_of(self, request: int) -> Caches:
-        """A request's own caches, one for each layer, with a batch size of 1."""
+        """Return a request's own caches, one for each layer, with a batch size of 1."""
         return own_caches(self._requests[request])
 
     def group(self, lengths: Mapping[int, int], weight_bytes: int) -> list[list[int]]:
-        """Divide requests, which decode after so many tokens, into batches, and make room for their
-        padding. Each batch reads `weight_bytes`, and also its padding."""
+        """Divide decoding requests into batches, and make room for their padding.
+
+        Args:
+            lengths: The number of cached tokens, by request id.
+            weight_bytes: What each batch reads beside its KV: the cost of one more batch.
+        """
         if not self._token_bytes:
             return [list(lengths)]
         entries = {self._requests[request]: length for request, length in lengths.items()}
-        inside = [batch for batch in self._batches() if entries.keys() >= set(batch.members)]
-        others = sum(batch.padding for batch in self._batches() if batch not in inside)
-        spare, pass_cost = self._spare() - others, weight_bytes // self._token_bytes
+        regrouped = [batch for batch in self._batches() if entries.keys() >= set(batch.members)]
+        other_padding = sum(batch.padding for batch in self._batches() if batch not in regrouped)
+        spare = self._spare_positions() - other_padding
+        pass_cost = weight_bytes // self._token_bytes
         groups, padding = group_by_length(entries, max(pass_cost, MIN_PASS_COST), spare)
-        for batch in inside:
+        for batch in regrouped:
             if not any(set(group).issuperset(batch.members) for group in groups):
                 batch.dissolve()
         if self._prefixes is not None:
@@ -104,8 +112,9 @@ class MlxKVCache:
         self._make_room(hits)
 
     def _make_room(self, hits: Mapping[int, Sequence[BlockRun]]) -> None:
-        """Cut padding and garbage down to what the head's blocks leave, and copy prefix `hits`."""
-        spare, padding = self._spare(), 0
+        """Shrink padding and garbage to the spare capacity, and copy the prefix `hits`."""
+        spare = self._spare_positions()
+        padding = 0
         for batch in sorted(self._batches(), key=lambda batch: batch.padding):
             if padding + batch.padding > spare:
                 batch.dissolve()
@@ -114,13 +123,14 @@ class MlxKVCache:
         if self._prefixes is not None:
             self._prefixes.fill(hits, spare - padding)
 
-    def _spare(self) -> float:
-        """The positions of the capacity that no block stands for."""
+    def _spare_positions(self) -> float:
+        """Return the positions of the capacity that are not allocated as blocks."""
         if not self._limited or not self._token_bytes:
             return math.inf
-        used = sum(entry.num_blocks for entry in self._requests.values()) + len(self._saved)
-        used += self._prefixes.live_blocks if self._prefixes is not None else 0
-        return self.spec.capabilities.kv_tokens - used * BLOCK_TOKENS
+        used_blocks = sum(entry.num_blocks for entry in self._requests.values()) + len(self._saved)
+        if self._prefixes is not None:
+            used_blocks += self._prefixes.live_blocks
+        return self.spec.capabilities.kv_tokens - used_blocks * BLOCK_TOKENS
 
     def _batches(self) -> list[DecodeBatch]:
         return [*dict.fromkeys(entry.batch for entry in self._requests.values() if entry.batch)]
@@ -151,10 +161,12 @@ class MlxKVCache:
         drop(ended)
 
     def discard(self, requests: Collection[int]) -> Collection[int]:
-        """Also drops all requests that share batch caches with these."""
+        """Drop these requests and all that share batch caches with them. Return the latter."""
         entries = [self._requests[request] for request in requests if request in self._requests]
         members = (member for entry in entries if entry.batch for member in entry.batch.members)
-        others = dict.fromkeys(one.request for one in members if one.request not in requests)
+        others = dict.fromkeys(
+            member.request for member in members if member.request not in requests
+        )
         for request in (*requests, *others):
             if (entry := self._requests.pop(request, None)) is not None:
                 entry.batch = entry.caches = None
@@ -188,26 +200,32 @@ class MlxKVCache:
     @contextmanager
     def scratch(self) -> Iterator[int]:
         saved = self._requests, self._prefixes, self._limited, self._saved
-        self._requests, self._prefixes, self._limited, self._saved = {}, None, False, {}
+        self._requests = {}
+        self._prefixes = None
+        self._limited = False
+        self._saved = {}
         try:
             yield 0
         finally:
             self._requests, self._prefixes, self._limited, self._saved = saved
 
     def block_format(self) -> BlockFormat:
-        """A block holds the keys and values of one cache after the other. It is padded while the
-        stage skips layers."""
-        self._blocks()
+        """Describe an offloaded block: the keys and values of one cache after the other.
+
+        A block is padded while the stage skips layers.
+        """
+        self._require_prefixes()
         return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}")
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
-        return self._blocks().owners(blocks)
+        return self._require_prefixes().owners(blocks)
 
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
-        parts, size = self._block_parts(), self.spec.block_bytes
+        parts = self._block_parts()
+        size = self.spec.block_bytes
         return [
             None if arrays is None else state.to_bytes(arrays, parts).ljust(size, b"\0")
-            for arrays in self._blocks().arrays_of(blocks)
+            for arrays in self._require_prefixes().arrays_of(blocks)
         ]
 
     def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
@@ -243,13 +261,13 @@ class MlxKVCache:
         for block in blocks:
             self._saved.pop(block, None)
 
-    def _blocks(self) -> PrefixCache:
+    def _require_prefixes(self) -> PrefixCache:
         if self._prefixes is None:
             raise CannotOffload("this model's caches cannot be divided into blocks")
         return self._prefixes
 
     def _layout(self) -> state.CacheLayout:
-        """The layout for the layers that run now."""
+        """Return the layout for the layers that run now."""
         layers = len(self._stage.own_layers)
         if layers not in self._layouts:
             self._layouts[layers] = state.layout_of(self._stage, self._dtype)
@@ -258,7 +276,7 @@ class MlxKVCache:
         return layout
 
     def _block_parts(self) -> list[state.ArraySpec]:
-        """One block's keys and values, in turn."""
+        """Return the shapes and dtypes of one block: the keys, then the values, of each cache."""
         return [
             state.ArraySpec((*part.shape[:2], BLOCK_TOKENS, part.shape[3]), part.dtype)
             for part in self._layout().kv
@@ -266,7 +284,7 @@ class MlxKVCache:
 
 
 def example_caches(stage: MlxStage, dtype: mx.Dtype) -> Caches:
-    """Caches of two tokens, to read shapes and dtypes from; nothing is evaluated."""
+    """Return caches of two tokens, to read shapes and dtypes from; nothing is evaluated."""
     caches = stage.make_caches()
     stage.forward(dummy_inputs(stage, 2, dtype), caches)
     return caches

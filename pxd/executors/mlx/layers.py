@@ -21,12 +21,12 @@ class LayerList:
 
 def find_layers(model: nn.Module) -> LayerList:
     """Find the decoder layers. Raises `CannotSplit` if `model.layers` is not a single list."""
-    shown = getattr(model, "layers", None)
-    if isinstance(shown, list) and shown:
+    layers = getattr(model, "layers", None)
+    if isinstance(layers, list) and layers:
         for name, module in model.named_modules():
             for key, value in module.items():
-                same = isinstance(value, list) and len(value) == len(shown)
-                if same and all(a is b for a, b in zip(value, shown, strict=True)):
+                has_same_length = isinstance(value, list) and len(value) == len(layers)
+                if has_same_length and all(a is b for a, b in zip(value, layers, strict=True)):
                     return LayerList(value, f"{name}.{key}." if name else f"{key}.")
     raise CannotSplit("its decoder layers are not one list")
 

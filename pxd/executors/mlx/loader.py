@@ -1,7 +1,7 @@
 """Loads a stage with mlx-lm's own loader, so that every checkpoint format it knows works here.
 
-All files are opened lazily. Only the tensors of the stage's own layers, and those of the model's
-ends that it turns out to need, ever take memory.
+All files are opened lazily. Only the stage's own layers ever take memory, and what it needs of the
+model's *ends*: the embedding, the final norm and `lm_head`.
 """
 
 import gc
@@ -62,7 +62,7 @@ from pxd.weights.safetensors import TensorInfo, read_header
 Weights = dict[str, mx.array]
 ARRAYS_AT_A_TIME = 16
 
-_ANY = {"group_size": 64, "bits": 8}
+_INFER_QUANTIZATION = {"group_size": 64, "bits": 8}
 """Makes mlx-lm inspect the weights themselves: each may be packed in another way."""
 
 
@@ -119,7 +119,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
 def _load_mtp_head(
     spec: LoadSpec, model_files: ModelFiles, stage: MlxStage, dtype: mx.Dtype
 ) -> MlxMtpHead | None:
-    """None if it does not fit, or fails its first pass."""
+    """Load the MTP head; return None if it does not fit, or fails its first pass."""
     head = None
 
     def run() -> None:
@@ -127,8 +127,8 @@ def _load_mtp_head(
         head = MlxMtpHead(Path(spec.path), model_files, stage.model, dtype)
         if not spec.has_mtp_memory:
             raise ExecutorError("the plan has set no memory aside for it")
-        embeddings = 0 if stage.first or model_files.tied else model_files.embedding_bytes
-        check_fits(head.nbytes() + embeddings + spec.working_bytes, free_memory(), _advice())
+        embedding_bytes = 0 if stage.first or model_files.tied else model_files.embedding_bytes
+        check_fits(head.nbytes() + embedding_bytes + spec.working_bytes, free_memory(), _advice())
         head.load()
 
     return head if try_fast_path("mtp", run) else None
@@ -137,7 +137,7 @@ def _load_mtp_head(
 def _load_vision(
     spec: LoadSpec, model_files: ModelFiles, stage: MlxStage, dtype: mx.Dtype
 ) -> tuple[ImageEffects | None, MlxVisionEncoder | None]:
-    """Load what the stage needs for images. Where that cannot be, it still serves text."""
+    """Load what the stage needs for images. If the model's encoder is refused, serve text only."""
     path = Path(spec.path)
     vision = vision_to_run(path, spec.variant)
     if vision is None or 0 < spec.start < vision.deepstack_layers:
@@ -152,10 +152,9 @@ def _load_vision(
     except ExecutorError as refusal:
         record_fast_path(VISION_ENCODER, str(refusal))
         return None, None
-    check_cuts(
-        model_files, splits_with_images(tuple(range(1, model_files.layers)), vision), 0, spec.end
-    )
-    check_fits(sum(each.nbytes for each in encoder.weights.values()), free_memory(), _advice())
+    splits = splits_with_images(tuple(range(1, model_files.layers)), vision)
+    check_cuts(model_files, splits, 0, spec.end)
+    check_fits(sum(array.nbytes for array in encoder.weights.values()), free_memory(), _advice())
     encoder.load(spec.scratch_bytes)
     return images, encoder
 
@@ -164,9 +163,10 @@ def _cache_spec(
     stage: MlxStage, dtype: mx.Dtype, spec: LoadSpec, context: int | None, can_rollback: bool
 ) -> CacheSpec:
     """Find out what the caches can do, and how much fits into the planned bytes."""
-    # Shadows take 8 bytes a token. Plans do not count them, and must get all that they count.
-    own = stage.without_shadows(example_caches(stage, dtype))
-    sizes = CacheSizes(*sizes_of(own), stage.hidden_size)
+    # Shadow caches take 8 bytes a token. Plans do not count them, so neither may the capacity.
+    caches = stage.without_shadows(example_caches(stage, dtype))
+    token_bytes, state_bytes = sizes_of(caches)
+    sizes = CacheSizes(token_bytes, state_bytes, stage.hidden_size)
     free = free_memory() - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, context, _advice())
     layout = layout_of(stage, dtype)
@@ -184,6 +184,7 @@ def _cache_spec(
 
 
 def _advice() -> str:
+    """Return what to tell a user whose stage does not fit into memory."""
     limit = wired_limit()
     if not limit:
         return ADVICE
@@ -202,11 +203,13 @@ def load_stage(
     check_memory: Callable[[int], None] = lambda _: None,
     group: ShardGroup | None = None,
 ) -> LoadedStage:
-    """Load layers [start, end), or a rank's shard of them. Raises `ExecutorError`, also for a range
-    that is not allowed.
+    """Load layers [start, end), or a rank's shard of them.
 
-    `check_memory` gets the number of bytes that the weights will take, before they are read.
-    Whatever it raises is passed on.
+    Args:
+        check_memory: Is called with the bytes of the weights before they are read, and may raise.
+
+    Raises:
+        ExecutorError: The files do not fit the model, or it cannot be cut at these layers.
     """
     # Garbage must not take memory during loading.
     gc.collect()
@@ -217,26 +220,26 @@ def load_stage(
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
     stage = loading.stage
-    ends = 0
+    ends_bytes = 0
     if isinstance(stage, PartialMlxStage):
         stage.tap()
-        ends = stage_bytes(model_files, start, end) - sum(model_files.layer_bytes[start:end])
+        ends_bytes = stage_bytes(model_files, start, end) - sum(model_files.layer_bytes[start:end])
         if not stage.last:
-            ends = model_files.embedding_bytes * stage.first
+            ends_bytes = model_files.embedding_bytes if stage.first else 0
     if stage.last:
         stage.watch_norm()
-    own = [layer.parameters() for layer in stage.own_layers]
-    arrays = [array for _, array in tree_flatten(own)]
-    total = sum(array.nbytes for array in arrays) or 1
-    check_memory(ends + total)
-    done = 0
+    parameters = [layer.parameters() for layer in stage.own_layers]
+    arrays = [array for _, array in tree_flatten(parameters)]
+    layer_bytes = sum(array.nbytes for array in arrays) or 1
+    check_memory(ends_bytes + layer_bytes)
+    loaded_bytes = 0
     # Converting a weight, or reading it to cut a shard, takes several times its size for a moment.
-    count = ARRAYS_AT_A_TIME if loading.other is None and group is None else 1
-    for begin in range(0, len(arrays), count):
-        some = arrays[begin : begin + count]
-        mx.eval(some)
-        done += sum(array.nbytes for array in some)
-        progress(0.99 * done / total)  # the model's ends are still to come
+    chunk_size = ARRAYS_AT_A_TIME if loading.repack_format is None and group is None else 1
+    for begin in range(0, len(arrays), chunk_size):
+        chunk = arrays[begin : begin + chunk_size]
+        mx.eval(chunk)
+        loaded_bytes += sum(array.nbytes for array in chunk)
+        progress(0.99 * loaded_bytes / layer_bytes)  # the model's ends are still to come
     _warm_up(stage, loading)
     mx.clear_cache()
     progress(1.0)
@@ -244,8 +247,10 @@ def load_stage(
 
 
 def check_weights(directory: Path, model_files: ModelFiles) -> nn.Module:
-    """Check that the files, which must all be present, fit the model's code. Reads only headers,
-    and returns the model. Raises `ExecutorError`."""
+    """Check that the files fit the model's code, and return the model with lazy weights.
+
+    All files must be present, but only their headers are read. Raises `ExecutorError`.
+    """
     return _Loading(directory, model_files, 0, model_files.layers).run()
 
 
@@ -274,17 +279,20 @@ class _Loading:
     def __init__(
         self, directory: Path, model_files: ModelFiles, start: int, end: int, rank: int = 0
     ) -> None:
-        self.directory, self.rank = directory, rank
-        self.model_files, self.start, self.end = model_files, start, end
+        self.directory = directory
+        self.rank = rank
+        self.model_files = model_files
+        self.start = start
+        self.end = end
         self.config = read_config(directory, tied=model_files.tied, yarn=model_files.yarn)
-        self.other = format_of(self.config)
+        self.repack_format = format_of(self.config)  # None if mlx-lm reads the weights itself
         self.dtype: mx.Dtype = getattr(mx, model_files.dtype)
 
     def run(self) -> nn.Module:
         """Return the model with its weights, none of them read yet."""
         config = self.config
-        if self.other is not None:
-            config = {**config, "quantization_config": None, "quantization": _ANY}
+        if self.repack_format is not None:
+            config = {**config, "quantization_config": None, "quantization": _INFER_QUANTIZATION}
         model, _ = load_model(
             self.directory,
             lazy=True,
@@ -307,7 +315,10 @@ class _Loading:
         return make, args_class
 
     def _prepare(self, model: nn.Module, twin: nn.Module) -> None:
-        model_files, start, end = self.model_files, self.start, self.end
+        """Make `self.stage` from `model`. `twin` is a second instance, for dry runs."""
+        model_files = self.model_files
+        start = self.start
+        end = self.end
         self._layer_prefix = ""
         self._own_prefixes: tuple[str, ...] = ("",)
         if end - start == model_files.layers and not self.rank:
@@ -326,45 +337,48 @@ class _Loading:
         self._hook(model)
 
     def _hook(self, model: nn.Module) -> None:
+        """Make the model keep only this stage's weights, and check them as they are assigned."""
         sanitize = getattr(model, "sanitize", None)
         load_weights = model.load_weights
 
         def sanitize_own(weights: Weights) -> Weights:
             kept = {name: value for name, value in weights.items() if not self._is_partial(name)}
             lay_out = sanitize or dict
-            if self.other is None:
-                made = lay_out(upcast(kept) if self.model_files.upcast else kept)
+            if self.repack_format is None:
+                sanitized = lay_out(upcast(kept) if self.model_files.upcast else kept)
             else:
                 leaves = model.leaf_modules()
                 packable = tree_flatten(leaves, is_leaf=lambda m: hasattr(m, "to_quantized"))
                 names = {name for name, _ in packable}
-                made = convert(kept, self._stored(), self.other, self.dtype, lay_out, names)
+                sanitized = convert(
+                    kept, self._read_headers(), self.repack_format, self.dtype, lay_out, names
+                )
             return {
                 name: value
-                for name, value in made.items()
+                for name, value in sanitized.items()
                 if name.startswith(self._own_prefixes) or not name.startswith(self._layer_prefix)
             }
 
         def load_own_weights(weights: list[tuple[str, mx.array]], strict: bool = True) -> nn.Module:
-            fills = self._check(model, dict(weights))
-            return load_weights([*weights, *fills], strict=strict)
+            fillers = self._check(model, dict(weights))
+            return load_weights([*weights, *fillers], strict=strict)
 
         # Bypass the module tree: nn.Module would treat a plain assignment as a parameter.
         object.__setattr__(model, "sanitize", sanitize_own)
         object.__setattr__(model, "load_weights", load_own_weights)
 
-    def _stored(self) -> dict[str, TensorInfo]:
-        """The tensors in the files; MLX cannot tell one-byte types apart."""
+    def _read_headers(self) -> dict[str, TensorInfo]:
+        """Read the tensors' headers, because MLX cannot tell one-byte types apart."""
         names = {*self.model_files.shards.values()} - {*self.model_files.missing}
         headers = [read_header(self.directory / name) for name in names]
         return {name: info for header in headers for name, info in header.items()}
 
     def _is_partial(self, name: str) -> bool:
-        """Whether to leave out a tensor: one whose data is missing, or any of another stage's layer
-        if files are missing, because sanitizing code needs whole layers.
+        """Whether to leave out a tensor before sanitizing, because it or its layer is incomplete.
 
-        With all files there, other stages' layers stay until sanitizing has run, because it looks
-        at some layers to see how all are stored. Their data is never read.
+        Sanitizing needs whole layers, so other stages' layers are left out if any file is missing.
+        Otherwise they stay until it has run, because it looks at some layers to see how all are
+        stored. Their data is never read.
         """
         layer = self.model_files.layer_of(name)
         if layer is not None and not self.start <= layer < self.end:
@@ -378,30 +392,32 @@ class _Loading:
         tensors are filled with NaN: if they are needed after all, the warm-up shows it.
         """
         expected = dict(tree_flatten(model.parameters()))
-        both = expected.keys() & weights.keys()
-        odd = [name for name in both if _is_float(expected[name]) != _is_float(weights[name])]
-        if odd:
+        present = expected.keys() & weights.keys()
+        mistyped = [
+            name for name in present if _is_float(expected[name]) != _is_float(weights[name])
+        ]
+        if mistyped:
             raise ExecutorError(
-                f"tensors of a type that config.json does not mention: {listed(odd)}"
+                f"tensors of a type that config.json does not mention: {listed(mistyped)}"
             )
         self.absent = expected.keys() - weights.keys()
         check_tensors(
             "mlx-lm",
             self.model_files,
-            misshapen=[name for name in both if weights[name].shape != expected[name].shape],
+            misshapen=[name for name in present if weights[name].shape != expected[name].shape],
             lacking=[name for name in self.absent if name.startswith(self._own_prefixes)],
             unused=[
                 name
                 for name in weights.keys() - expected.keys()
-                # To compare copies reads them whole.
+                # Comparing a copy reads all of it, so that comes last.
                 if self.model_files.is_left_out(name) or not _is_copy(name, weights)
             ],
         )
         # Some models keep most of their small tensors in float32.
-        usual = filter(getattr(model, "cast_predicate", None), both)
-        kinds = Counter(weights[name].dtype for name in usual if _is_float(weights[name]))
-        if kinds:
-            self.dtype = kinds.most_common(1)[0][0]
+        castable = filter(getattr(model, "cast_predicate", None), present)
+        dtype_counts = Counter(weights[name].dtype for name in castable if _is_float(weights[name]))
+        if dtype_counts:
+            self.dtype = dtype_counts.most_common(1)[0][0]
         return [
             (name, mx.full(expected[name].shape, math.nan, self.dtype))
             for name in self.absent
@@ -410,8 +426,7 @@ class _Loading:
 
 
 def _is_copy(name: str, weights: Weights) -> bool:
-    """Whether this is an `lm_head` that equals the embedding, for a model whose code uses
-    the embedding instead."""
+    """Whether the tensor `name` is an `lm_head` that only repeats the embedding."""
     return LM_HEAD.search(name) is not None and any(
         EMBEDDING.search(other) and other != name and mx.array_equal(weight, weights[name]).item()
         for other, weight in weights.items()

@@ -12,8 +12,7 @@ from pxd.executors.unusable_gpu import refuse_cpu
 
 
 def check_device() -> None:
-    """Use the GPU only if it is Apple's. Raises `GpuUnusable` if MLX would use the CPU where the
-    daemon counts on a GPU."""
+    """Select Apple's GPU, or else the CPU. Raises `GpuUnusable` if an expected GPU is absent."""
     if not mx.metal.is_available():
         mx.set_default_device(mx.cpu)
     if mx.default_device() != mx.gpu:
@@ -40,12 +39,13 @@ def measure() -> Device:
 
 
 def _memory() -> int:
-    """The device's total memory in bytes; for a CPU, the machine's."""
+    """Return the device's total memory in bytes; for a CPU, the machine's."""
     info = mx.device_info() if mx.default_device() == mx.gpu else {}
     return int(info.get("memory_size") or psutil.virtual_memory().total)
 
 
 def _product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
+    """Return a function that runs one matrix product of these sizes."""
     x = mx.ones((rows, inputs), getattr(mx, dtype))
     weight = mx.ones((outputs, inputs), getattr(mx, dtype))
     mx.eval(x, weight)
@@ -53,13 +53,14 @@ def _product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], N
 
 
 def wired_limit() -> int:
-    """Bytes of shared memory that macOS lets the GPU use; 0 if there is no such limit."""
+    """Return the bytes of shared memory that macOS lets the GPU use; 0 if there is no limit."""
     if mx.default_device() != mx.gpu:
         return 0
     return int(mx.device_info().get("max_recommended_working_set_size") or 0)
 
 
 def free_memory() -> int:
-    """Bytes that this process could still allocate on the device."""
-    free, limit = host_memory(), wired_limit()
+    """Return the bytes that this process could still allocate on the device."""
+    free = host_memory()
+    limit = wired_limit()
     return min(free, limit - mx.get_active_memory()) if limit else free

@@ -42,14 +42,16 @@ class MlxMtpHead:
         self._drafter = load_drafter(path, model_files, model, dtype)
         if mx.default_device() == mx.cpu:
             multiply_in_float32(self._drafter, dtype)
-        self._model, self._dtype, self._length = model, dtype, 0
+        self._model = model
+        self._dtype = dtype
+        self._length = 0
         # Where a model has this module, the head takes its input instead of that of `lm_head`.
         self._mixer = model.get("language_model", model).model.get("hyper_connection_mixer")
         streams = model.args.hc_count if self._mixer is not None else 1
         self._width = streams * (model_files.hidden_size or 0)
 
     def nbytes(self) -> int:
-        """Its weights and its full KV cache, without the model's embeddings."""
+        """Return the bytes of the head's weights and full KV cache, without the embeddings."""
         self._run([0], mx.zeros((1, self._width)), 0)
         token_bytes = _nbytes([cache.state for cache in self._drafter._cache])
         return _nbytes(self._drafter.parameters()) + MTP_CONTEXT * token_bytes
@@ -84,33 +86,38 @@ class MlxMtpHead:
         self, tokens: Sequence[int], hidden: NDArray[np.float32], position: int
     ) -> tuple[mx.array, NDArray[np.float32]]:
         if position == 0:  # The drafters leave out the first token, which has no hidden state.
-            tokens, hidden, position = tokens[1:], hidden[1:], 1
-        states, before = mx.array(hidden), len(tokens) - 1
-        if before:  # Only their KV is evaluated, so attention and MLP cost nothing.
+            tokens = tokens[1:]
+            hidden = hidden[1:]
+            position = 1
+        states = mx.array(hidden)
+        num_earlier = len(tokens) - 1
+        if num_earlier:  # Only their KV is evaluated, so attention and MLP cost nothing.
             self._run(tokens[:-1], states[:-1], position - 1)
-        normed, output = self._run(tokens[-1:], states[-1:], position - 1 + before)
-        logits, output = self._drafter._lm_head_fn(normed)[0], output.reshape(1, -1)
+        normed, output = self._run(tokens[-1:], states[-1:], position - 1 + num_earlier)
+        logits = self._drafter._lm_head_fn(normed)[0]
+        output = output.reshape(1, -1)
         mx.eval([cache.state for cache in self._drafter._cache], output)
         return logits, np.array(output.astype(mx.float32))
 
     def _run(
         self, tokens: Sequence[int], hidden: mx.array, position: int
     ) -> tuple[mx.array, mx.array]:
-        """Returns the input of `lm_head` ``(1, n, hidden)``, and what to feed back."""
+        """Run the drafter. Return the input of `lm_head` ``(1, n, hidden)``, and its next input."""
         drafter = self._drafter
         if position == 0:
             drafter.reset(self._model)
         elif position < self._length:
             for cache in drafter._cache:
                 cache.trim(self._length - position)
-        drafter._next_position, self._length = position, position + len(tokens)
+        drafter._next_position = position
+        self._length = position + len(tokens)
         inputs = mx.array([tokens]), hidden[None].astype(self._dtype)
         output = drafter._forward_tokens(*inputs, mx.int32)
         return output if isinstance(output, tuple) else (output, output)
 
 
 def mtp_bytes(path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.Dtype) -> int:
-    """What plans set aside for the head; 0 if it could not run."""
+    """Return the bytes that plans set aside for the MTP head; 0 if it could not run."""
     try:
         with explained():
             return MlxMtpHead(path, model_files, model, dtype).nbytes()
@@ -121,8 +128,11 @@ def mtp_bytes(path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.D
 
 @explained()
 def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.Dtype) -> Any:
-    """mlx-vlm's drafter, with lazy weights. If their files are missing, they are random.
-    Raises `ExecutorError` if they do not fit the model."""
+    """Return mlx-vlm's drafter with lazy weights, which are random if their files are missing.
+
+    Raises:
+        ExecutorError: The weights do not fit the model.
+    """
     config = read_config(path, tied=model_files.tied)
     import_vlm("mlx_vlm", model_files.architecture)
     splitter = patches.import_drafters().get_mtp_splitter(source_config=config)
@@ -147,21 +157,24 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
 
     def lay_out(weights: Weights) -> Weights:
         if formats == {"mlx"} and all(map(_PREFIX.match, weights)):
-            return {_PREFIX.sub("", name): each for name, each in weights.items()}
-        named = {_PREFIX.sub("mtp.", name): each for name, each in weights.items()}
+            return {_PREFIX.sub("", name): array for name, array in weights.items()}
+        named = {_PREFIX.sub("mtp.", name): array for name, array in weights.items()}
         return splitter.transform(named, text, source_is_mlx=False)
 
-    packable = {name for name, each in drafter.named_modules() if hasattr(each, "to_quantized")}
-    if (other := format_of(config)) is None:
+    packable = {name for name, module in drafter.named_modules() if hasattr(module, "to_quantized")}
+    repack_format = format_of(config)
+    if repack_format is None:
         weights = lay_out(stored)
     else:
         infos = {name: info for file in files for name, info in read_header(path / file).items()}
-        weights = convert(stored, infos, other, dtype, lay_out, packable)
+        weights = convert(stored, infos, repack_format, dtype, lay_out, packable)
 
-    def packing(name: str, module: nn.Module) -> Config | bool:
-        return f"{name}.scales" in weights and infer_quant_config(name, module, weights)
+    def quantization_of(name: str, module: nn.Module) -> Config | bool:
+        if f"{name}.scales" not in weights:
+            return False
+        return infer_quant_config(name, module, weights)
 
-    nn.quantize(drafter, class_predicate=packing)
+    nn.quantize(drafter, class_predicate=quantization_of)
     # Some files repeat the embeddings and `lm_head`.
     used = weights.keys() & dict(tree_flatten(drafter.parameters())).keys()
     drafter.load_weights([(name, weights[name]) for name in used])
@@ -170,4 +183,4 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
 
 
 def _nbytes(tree: Any) -> int:
-    return sum(each.nbytes for _, each in tree_flatten(tree) if isinstance(each, mx.array))
+    return sum(array.nbytes for _, array in tree_flatten(tree) if isinstance(array, mx.array))

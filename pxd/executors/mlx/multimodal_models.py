@@ -1,5 +1,7 @@
-"""Runs the language models of the families that see with mlx-lm's code, from the files of their
-makers, of any release of transformers, and of mlx-vlm."""
+"""Adapts mlx-lm's classes to run the language model of a multimodal model.
+
+The makers' files, each release of transformers, and mlx-vlm name and lay out tensors differently.
+"""
 
 import re
 from collections import defaultdict
@@ -22,33 +24,45 @@ _LM_HEAD = "language_model.lm_head.weight"
 
 
 def mlx_lm_classes(config: Config) -> tuple[Any, Any]:
-    """Like mlx-lm's `_get_classes`, whose errors it passes on."""
-    kind = config["model_type"]
-    if kind in ("qwen3_5_text", "qwen3_5_moe_text"):  # as transformers saves them without vision
-        model, arguments = _get_classes({"model_type": (kind := kind.removesuffix("_text"))})
-        return _adapted(model, kind), arguments
-    if kind in ("idefics3", "smolvlm") and text_of(config).get("model_type") == "llama":
+    """Return the classes of a model and its arguments. Raises what `_get_classes` raises."""
+    model_type = config["model_type"]
+    if model_type in ("qwen3_5_text", "qwen3_5_moe_text"):
+        # transformers uses these names when it saves the models without vision.
+        model_type = model_type.removesuffix("_text")
+        model_class, args_class = _get_classes({"model_type": model_type})
+        return _adapted(model_class, model_type), args_class
+    if model_type in ("idefics3", "smolvlm") and text_of(config).get("model_type") == "llama":
         # mlx-lm has neither, but this one is a Llama under the same name.
-        model, arguments = _get_classes({"model_type": "mistral3"})
+        model_class, args_class = _get_classes({"model_type": "mistral3"})
     else:
-        model, arguments = _get_classes(config)
+        model_class, args_class = _get_classes(config)
     vision = vision_of(ModelConfig(config))
-    return model if vision is None or vision.refusal else _adapted(model, kind), arguments
+    if vision is None or vision.refusal:
+        return model_class, args_class
+    return _adapted(model_class, model_type), args_class
 
 
 @cache
-def _adapted(model: Any, kind: str) -> type:
-    class LanguageModel(model):
+def _adapted(model_class: Any, model_type: str) -> type:
+    """Return a subclass of `model_class` that takes weights with any source's names."""
+
+    class LanguageModel(model_class):
         def sanitize(self, weights: Weights) -> Weights:
-            named = {_usual(name): one for name, one in weights.items() if not IGNORED.search(name)}
-            if kind in ("qwen3_vl_moe", "qwen3_5_moe"):
-                named = _experts_stacked(named)
-            if kind != "qwen3_vl_moe":
+            named = {
+                _mlx_lm_name(name): array
+                for name, array in weights.items()
+                if not IGNORED.search(name)
+            }
+            if model_type in ("qwen3_vl_moe", "qwen3_5_moe"):
+                named = _stack_experts(named)
+            if model_type != "qwen3_vl_moe":
                 return super().sanitize(named)
             # mlx-lm insists on an `lm_head`.
             filler = {} if _LM_HEAD in named else {_LM_HEAD: mx.zeros(())}
-            made = super().sanitize(_experts_as_published(named, self.language_model.args) | filler)
-            return {name: one for name, one in made.items() if name not in filler}
+            converted = super().sanitize(
+                _experts_as_published(named, self.language_model.args) | filler
+            )
+            return {name: array for name, array in converted.items() if name not in filler}
 
     class Gemma3(LanguageModel):
         def __call__(self, inputs: mx.array, cache: list[Any]) -> mx.array:
@@ -56,41 +70,44 @@ def _adapted(model: Any, kind: str) -> type:
             if embeddings.dtype == mx.float32:  # mlx-lm always rounds their scale to bfloat16.
                 scale = embeddings.shape[-1] ** 0.5
                 embeddings *= scale / mx.array(scale, mx.bfloat16).astype(mx.float32)
-            # It looks for the first cache of full attention, which a few layers may not reach.
-            lacking = self.language_model.args.sliding_window_pattern - len(self.layers)
-            return super().__call__(inputs, cache + [None] * lacking, embeddings)
+            # mlx-lm indexes the first cache of full attention, which a shallow model may lack.
+            num_missing = self.language_model.args.sliding_window_pattern - len(self.layers)
+            return super().__call__(inputs, cache + [None] * num_missing, embeddings)
 
-    return Gemma3 if kind == "gemma3" else LanguageModel
+    return Gemma3 if model_type == "gemma3" else LanguageModel
 
 
-def _usual(name: str) -> str:
-    """A tensor's name in mlx-lm's model."""
+def _mlx_lm_name(name: str) -> str:
+    """Return a tensor's name in mlx-lm's model."""
     short = _WRAPPERS.sub("", name)
     return ("language_model." if short.startswith("lm_head.") else "language_model.model.") + short
 
 
-def _experts_stacked(weights: Weights) -> Weights:
-    """Stack experts that are stored one by one, as in quantised copies and transformers' files."""
-    apart: defaultdict[str, dict[int, mx.array]] = defaultdict(dict)
-    made = {}
+def _stack_experts(weights: Weights) -> Weights:
+    """Stack experts that are stored one by one, as in quantized copies and transformers' files."""
+    unstacked: defaultdict[str, dict[int, mx.array]] = defaultdict(dict)
+    converted = {}
     for name, value in weights.items():
         if match := _ONE_EXPERT.fullmatch(name):
-            apart[f"{match[1]}.switch_mlp.{match[3]}"][int(match[2])] = value
+            unstacked[f"{match[1]}.switch_mlp.{match[3]}"][int(match[2])] = value
         else:
-            made[name] = value
-    return made | {
-        name: mx.stack([each[n] for n in range(len(each))]) for name, each in apart.items()
-    }
+            converted[name] = value
+    for name, experts in unstacked.items():
+        converted[name] = mx.stack([experts[index] for index in range(len(experts))])
+    return converted
 
 
 def _experts_as_published(weights: Weights, args: Any) -> Weights:
-    """Qwen3-VL's experts as ``(experts, in, out)``. transformers saves ``(experts, out, in)``, and
-    also tells the two apart by their shapes."""
-    hidden, inner = args.hidden_size, args.moe_intermediate_size
-    saved = {"gate_up_proj": (2 * inner, hidden), "down_proj": (hidden, inner)}
-    return {
-        name: one.swapaxes(1, 2)
-        if saved.get(name.partition(".experts.")[2]) == one.shape[1:]
-        else one
-        for name, one in weights.items()
-    }
+    """Return `weights` with Qwen3-VL's experts as ``(experts, in, out)``.
+
+    transformers saves ``(experts, out, in)``, and also tells the two apart by their shapes.
+    """
+    hidden = args.hidden_size
+    inner = args.moe_intermediate_size
+    transposed_shapes = {"gate_up_proj": (2 * inner, hidden), "down_proj": (hidden, inner)}
+    published = dict(weights)
+    for name, array in weights.items():
+        projection = name.partition(".experts.")[2]
+        if transposed_shapes.get(projection) == array.shape[1:]:
+            published[name] = array.swapaxes(1, 2)
+    return published

@@ -30,7 +30,7 @@ class MlxOps:
         return mx.array(values)
 
     def arange(self, n: int) -> mx.array:
-        """int32 ``(n,)``."""
+        """Return 0 to n - 1 as int32 ``(n,)``."""
         return mx.arange(n, dtype=mx.int32)
 
     def to_numpy(self, *arrays: mx.array) -> list[NDArray[Any]]:
@@ -39,7 +39,7 @@ class MlxOps:
         return [np.array(array) for array in arrays]
 
     def float32(self, x: mx.array) -> mx.array:
-        """Convert any shape and type."""
+        """Convert an array of any shape and dtype to float32."""
         return x.astype(mx.float32)
 
     def int32(self, x: mx.array) -> mx.array:
@@ -47,30 +47,30 @@ class MlxOps:
         return mx.array(x, mx.int32)
 
     def max(self, x: mx.array) -> mx.array:
-        """``(rows, n)`` to ``(rows, 1)`` of the same type."""
+        """Return the max of each row of ``(rows, n)``, as ``(rows, 1)`` of the same dtype."""
         return x.max(axis=-1, keepdims=True)
 
     def sum(self, x: mx.array) -> mx.array:
-        """float32 ``(rows, n)`` to ``(rows, 1)``."""
+        """Return the sum of each row of float32 ``(rows, n)``, as ``(rows, 1)``."""
         return x.sum(axis=-1, keepdims=True)
 
     def argmax(self, x: mx.array) -> mx.array:
-        """Float ``(rows, n)`` to integer ``(rows, 1)``."""
+        """Return the index of the max in each row of float ``(rows, n)``, as ``(rows, 1)``."""
         return x.argmax(axis=-1, keepdims=True)
 
     def greedy(self, x: mx.array) -> mx.array:
-        """Float logits ``(rows, vocab)`` to uint32 ``(rows, 1)``."""
-        # `mlx_lm.generate_step` normalises in the model's dtype first, which can round two logits
+        """Return the likeliest tokens of logits ``(rows, vocab)``, as uint32 ``(rows, 1)``."""
+        # `mlx_lm.generate_step` normalizes in the model's dtype first, which can round two logits
         # to one value. It reduces its single row over all axes; other kernels round differently.
         axis = None if x.shape[0] == 1 else -1
         return self.argmax(x - mx.logsumexp(x, axis=axis, keepdims=True))
 
     def topk(self, x: mx.array, k: int) -> tuple[mx.array, mx.array]:
-        """float32 ``(rows, n)`` to sorted values and int32 indices, both ``(rows, k)``."""
+        """Return the top `k` of float32 ``(rows, n)``, sorted, and their int32 indices."""
         indices = mx.argpartition(-x, k - 1, axis=-1)[:, :k]
         indices = self.gather(indices, mx.argsort(-self.gather(x, indices), axis=-1))
         return self.gather(x, indices), indices.astype(mx.int32)
 
     def gather(self, x: mx.array, indices: mx.array) -> mx.array:
-        """``(rows, n)`` and integer ``(rows, m)`` to ``(rows, m)``."""
+        """Pick from each row of ``(rows, n)`` the values at integer `indices` ``(rows, m)``."""
         return mx.take_along_axis(x, indices, axis=-1)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from pxd.executors.runner import ForwardBatch
 
 MIN_TOKENS = 16
-"""Chunks are not split further. MLX has another attention kernel for fewer tokens."""
+"""The smallest size into which chunks are split. MLX has another attention kernel below it."""
 
 
 class RowChunk(NamedTuple):
@@ -28,16 +28,21 @@ class RowChunk(NamedTuple):
 
     @property
     def pairs(self) -> int:
-        """Its tokens times its context."""
+        """The query-key pairs of its attention: its tokens times its context."""
         return (self.end - self.start) * (self.position + self.end - self.start)
 
 
 def split_batch(
     batch: ForwardBatch, max_pairs: int, *, batch_decodes: bool
 ) -> list[list[RowChunk]]:
-    """The chunks of each pass, in the order in which to run them. Only decodes share a pass.
-    Other chunks have at most `max_pairs`, or `MIN_TOKENS`, or begin a prompt; but none ends among
-    the tokens of an image that attend to each other."""
+    """Return the chunks of each forward pass, in the order in which to run them.
+
+    Only decodes share a pass. No chunk ends within an image whose tokens attend to each other.
+
+    Args:
+        max_pairs: Chunks with more `RowChunk.pairs` are split, down to `MIN_TOKENS` tokens,
+            unless they begin a prompt.
+    """
     prefills: list[RowChunk] = []
     verifies: list[RowChunk] = []
     decodes: list[RowChunk] = []
@@ -47,39 +52,52 @@ def split_batch(
     start = 0
     for index, row in enumerate(batch.rows):
         # The last token of a prompt is a normal decode: the logits before it are never needed.
-        unsampled, end = row.count - row.num_samples, start + row.count
-        while row.num_samples and unsampled and joined[start + unsampled - 1]:
-            unsampled -= 1
-        if unsampled:
+        num_prefill = row.count - row.num_samples
+        end = start + row.count
+        while row.num_samples and num_prefill and joined[start + num_prefill - 1]:
+            num_prefill -= 1
+        if num_prefill:
             prefills.append(
-                RowChunk(index, row.request, row.position, start, start + unsampled, False)
+                RowChunk(
+                    index, row.request, row.position, start, start + num_prefill, sampled=False
+                )
             )
         if row.num_samples:
             chunk = RowChunk(
-                index, row.request, row.position + unsampled, start + unsampled, end, True
+                index,
+                row.request,
+                row.position + num_prefill,
+                start + num_prefill,
+                end,
+                sampled=True,
             )
-            (decodes if row.count - unsampled == 1 else verifies).append(chunk)
+            if row.count - num_prefill == 1:
+                decodes.append(chunk)
+            else:
+                verifies.append(chunk)
         start = end
-    alone = (*prefills, *verifies)
-    passes = [[part] for chunk in alone for part in _limited(chunk, max_pairs, joined)]
+    passes: list[list[RowChunk]] = []
+    for chunk in (*prefills, *verifies):
+        passes += [[part] for part in _split_chunk(chunk, max_pairs, joined)]
     # Decodes come last, because they may continue where a prefill ends.
-    together = []
+    batched = []
     for chunk in decodes:
         # An empty cache cannot be merged into a batch.
         if batch_decodes and chunk.position > 0 and chunk.request not in batch.pooled:
-            together.append(chunk)
+            batched.append(chunk)
         else:
             passes.append([chunk])
-    return [*passes, together] if together else passes
+    return [*passes, batched] if batched else passes
 
 
-def _limited(chunk: RowChunk, max_pairs: int, joined: NDArray[np.bool_]) -> list[RowChunk]:
+def _split_chunk(chunk: RowChunk, max_pairs: int, joined: NDArray[np.bool_]) -> list[RowChunk]:
     """Split a chunk if its attention would take too much memory."""
     if not chunk.position:  # The size of steps was measured with such chunks.
         return [chunk]
     seq_len = chunk.position + chunk.end - chunk.start
     max_tokens = max(MIN_TOKENS, max_pairs // seq_len)
-    parts, start = [], chunk.start
+    parts = []
+    start = chunk.start
     while start < chunk.end:
         end = min(start + max_tokens, chunk.end)
         while end < chunk.end and joined[end - 1]:

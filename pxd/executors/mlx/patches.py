@@ -23,15 +23,17 @@ PRIVATE_NAMES = (
 _VLM = "mlx_vlm.models"
 VISION_PACKAGES = ("gemma3", "gemma4", "idefics3", "mistral3", "qwen2_vl", "qwen2_5_vl", "qwen3_vl")
 _ENCODERS = {name: "pixtral" if name == "mistral3" else name for name in VISION_PACKAGES}
-"""The package that has the vision encoder of each."""
+"""For each of `VISION_PACKAGES`, the package that has its vision encoder."""
 
 _SET_LIMIT = Patch("resource:setrlimit")
 _ALL_SUM = Patch("mlx.core:distributed.all_sum")
-_SPLIT, _SPLIT_SEGMENTS = Patch("mlx.core:split"), Patch("mlx.nn.layers.distributed:_split")
+_SPLIT = Patch("mlx.core:split")
+_SPLIT_SEGMENTS = Patch("mlx.nn.layers.distributed:_split")
 _LANGUAGE_MODELS = {name: Patch(f"{_VLM}.{name}.{name}:LanguageModel") for name in VISION_PACKAGES}
 _VISION_MX = {name: Patch(f"{_VLM}.{code}.vision:mx") for name, code in _ENCODERS.items()}
 _QWEN_SDPA = Patch(f"{_VLM}.qwen3_vl.vision:ensure_fused_sdpa")
-_SHARED_MX, _SHARED_SDPA = Patch(f"{_VLM}.attention:mx"), Patch(f"{_VLM}.base:ensure_fused_sdpa")
+_SHARED_MX = Patch(f"{_VLM}.attention:mx")
+_SHARED_SDPA = Patch(f"{_VLM}.base:ensure_fused_sdpa")
 _TEXT_SDPA = {
     name: Patch(f"{_VLM}.{name}.{name}:scaled_dot_product_attention")
     for name in ("bert", "modernbert", "xlm_roberta")
@@ -45,20 +47,24 @@ _QWEN_MASK = Patch(f"{_VLM}.qwen4_exp.language:Qwen4ExpQSAIndexer.build_mask")
 
 
 def import_mlx_lm() -> None:
-    """mlx-lm lowers the limit on open files when it is imported, and fails where the system allows
-    less."""
+    """Import mlx-lm without letting it set the limit on open files.
+
+    It would lower that limit, or fail where the system allows less.
+    """
     with _SET_LIMIT.applied(lambda *_: None):
         import_module("mlx_lm.utils")
 
 
 @cache
-def route_all_sum(kind: type[Any]) -> None:
-    """Give all-reduces in a group of this `kind` to the group's `all_sum`, if it has one. mlx-lm's
-    sharded layers call MLX's function, which takes only MLX's own groups."""
+def route_all_sum(group_class: type[Any]) -> None:
+    """Route the all-reduces of groups of `group_class` to the group's `all_sum`, if it has one.
+
+    mlx-lm's sharded layers call MLX's function, which takes only MLX's own groups.
+    """
     original = _ALL_SUM.current()
 
     def all_sum(x: mx.array, *, group: Any = None, stream: Any = None) -> mx.array:
-        if not isinstance(group, kind):
+        if not isinstance(group, group_class):
             return original(x, group=group, stream=stream)
         return x if group.all_sum is None else group.all_sum(x)
 
@@ -67,8 +73,10 @@ def route_all_sum(kind: type[Any]) -> None:
 
 @contextmanager
 def splitting_with(split: Call) -> Iterator[None]:
-    """Meanwhile, arrays are split by `split`, which gets the original before its arguments.
-    mlx-lm's `shard()` could otherwise cut only equal parts."""
+    """Within the block, split arrays with ``split(original, *args)``.
+
+    mlx-lm's `shard()` could otherwise cut only equal parts.
+    """
     with (
         _SPLIT.applied(partial(split, _SPLIT.current())),
         _SPLIT_SEGMENTS.applied(partial(split, _SPLIT_SEGMENTS.current())),
@@ -77,7 +85,7 @@ def splitting_with(split: Call) -> Iterator[None]:
 
 
 def postpone_vlm() -> None:
-    """These would import code for audio, video and drafting, and packages that pxd leaves out."""
+    """Postpone mlx-vlm's `__init__` files, which would import packages that pxd leaves out."""
     postpone("mlx_vlm")
     postpone("mlx_vlm.speculative")
 
@@ -93,25 +101,27 @@ def import_drafters() -> Any:
 
 
 def import_vision_package(package: str) -> Any:
-    """Import the code of one of `VISION_PACKAGES` without its processor, which would replace
-    transformers' own."""
+    """Import one of `VISION_PACKAGES` without its processor, which would replace transformers'."""
     for name in (_ENCODERS[package], package):
         postpone(f"{_VLM}.{name}", **{f"processing_{name}": None})
     if package == "mistral3":  # It imports these from the package, which would then be run.
         pixtral: Any = import_module(f"{_VLM}.pixtral")
         vision = import_module(f"{_VLM}.pixtral.vision")
-        pixtral.VisionModel, pixtral.VisionConfig = vision.VisionModel, vision.VisionConfig
+        pixtral.VisionModel = vision.VisionModel
+        pixtral.VisionConfig = vision.VisionConfig
     return import_module(f"{_VLM}.{package}.{package}")
 
 
 def replace_language_model(package: str, stand_in: type) -> None:
-    """mlx-vlm would build a second language model beside the stage's."""
+    """Make mlx-vlm build `stand_in` instead of a second language model beside the stage's."""
     _LANGUAGE_MODELS[package].apply(stand_in)
 
 
 def replace_vision_attention(package: str, attend: Call) -> None:
-    """All scores of a large image would take gigabytes. No language model attends in these
-    places."""
+    """Make a vision encoder use `attend`, as all scores of a large image would take gigabytes.
+
+    No language model uses the functions that this replaces.
+    """
     fast = SimpleNamespace(**vars(mx.fast) | {"scaled_dot_product_attention": attend})
     for patch in (_SHARED_MX, _VISION_MX[package]):
         patch.apply(SimpleNamespace(**vars(mx) | {"fast": fast}))
@@ -121,17 +131,17 @@ def replace_vision_attention(package: str, attend: Call) -> None:
 
 
 def replace_encoder_attention(package: str, attend: Call) -> None:
-    """All scores of a long text would not fit into the scratch space."""
+    """Make a text encoder use `attend`, as a long text's scores would exceed the scratch space."""
     _TEXT_SDPA[package].apply(attend)
 
 
 def keep_gemma3_embeddings_unscaled() -> None:
-    """mlx-vlm would divide by what the language model multiplies."""
+    """Keep mlx-vlm from dividing image embeddings by the language model's embedding scale."""
     _GEMMA3_SCALE.apply(lambda *_: 1.0)
 
 
 def look_up_gemma4_positions() -> None:
-    """mlx-vlm multiplies with one-hot vectors, which take 200 MB."""
+    """Look up Gemma 4's position embeddings by index. mlx-vlm's one-hot vectors take 200 MB."""
 
     def look_up(embedder: Any, positions: mx.array, padding: mx.array) -> mx.array:
         rows = embedder.position_embedding_table[mx.arange(2), mx.maximum(positions, 0)]
@@ -141,19 +151,21 @@ def look_up_gemma4_positions() -> None:
 
 
 def drop_pixtral_mask() -> None:
-    """One image needs no mask, which would take up to 600 MB."""
+    """Skip Pixtral's attention mask. It takes up to 600 MB, and a single image needs none."""
     _PIXTRAL_MASK.apply(lambda *_: None)
 
 
 def keep_delta_rule_lazy() -> None:
-    """The chunked code evaluates its results, so a dry run would make all weights."""
+    """Use the plain delta rule. The chunked one evaluates, so a dry run would make all weights."""
     _CHUNKED_DELTA.apply(import_module(f"{_VLM}.qwen3_5.gated_delta").gated_delta_ops)
 
 
 @cache
 def bound_qwen_mask() -> None:
-    """In short contexts, Qwen3.8-Flash-Next's indexer would write outside of its mask for block -1,
-    which only queries that attend to all positions have."""
+    """Keep Qwen3.8-Flash-Next's indexer from writing outside of its mask in short contexts.
+
+    It would do so for block -1, which only queries that attend to all positions have.
+    """
     original = _QWEN_MASK.current()
 
     def build_mask(indexer: Any, selection: Any) -> mx.array:
@@ -165,7 +177,6 @@ def bound_qwen_mask() -> None:
 
 @cache
 def wrap_glm_attention(attend: Call) -> None:
-    """Let GLM-5.3 attend with `attend`, which gets the original before its arguments. Its own code
-    takes too much memory for a long prompt."""
+    """Make GLM-5.3 call ``attend(original, *args)``, to save memory in long prompts."""
     original = _GLM_ATTEND.current()
-    _GLM_ATTEND.apply(lambda *args, **named: attend(original, *args, **named))
+    _GLM_ATTEND.apply(lambda *args, **kwargs: attend(original, *args, **kwargs))

@@ -2,7 +2,7 @@
 
 That class cannot be batched, and its attention knows neither sinks nor latent KV. So a position's
 integers, scales and biases are packed into one row of a plain cache, which is then batched, copied
-and offloaded like any other. A layer dequantises its KV for each pass.
+and offloaded like any other. A layer dequantizes its KV for each pass.
 """
 
 from collections.abc import Callable
@@ -21,13 +21,14 @@ def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:
     layout = layout_of(stage, dtype)
     if layout is None:
         raise refuse_kv_bits("mlx-lm keeps this model's KV in caches of another kind")
-    own = layout.kv[: 2 * len(kv_of(stage.without_shadows(stage.make_caches())))]
-    check_kv_dims([array.shape[3] for array in own], whole_model=stage.first and stage.last)
+    num_caches = len(kv_of(stage.without_shadows(stage.make_caches())))
+    kv_specs = layout.kv[: 2 * num_caches]
+    check_kv_dims([array.shape[3] for array in kv_specs], whole_model=stage.first and stage.last)
     # Keys and values, and a contiguous copy of their integers.
-    stage.unpack_bytes = 3 * max((array.nbytes for array in own), default=0)
+    stage.unpack_bytes = 3 * max((array.nbytes for array in kv_specs), default=0)
     vars(stage)["forward"] = partial(_forward, stage, stage.forward)
     try:
-        layout_of(stage, dtype)
+        layout_of(stage, dtype)  # a dry run with packed KV
     except (IndexError, TypeError, ValueError) as error:
         raise refuse_kv_bits("mlx-lm's code for this model reads its caches directly") from error
 
@@ -38,6 +39,7 @@ def _forward(
     inputs: mx.array,
     caches: Caches,
 ) -> mx.array:
+    """Run `forward` with caches that quantize what they store, and dequantize what they return."""
     quantized = kv_of(stage.without_shadows(caches))
     for cache in quantized:
         cache.update_and_fetch = partial(_update_and_fetch, cache)
@@ -59,7 +61,7 @@ def _group_size(head_dim: int) -> int:
 
 
 def _pack(floats: mx.array) -> mx.array:
-    """Quantise ``(..., head_dim)`` to uint32 ``(..., n)``."""
+    """Quantize ``(..., head_dim)`` to uint32 ``(..., n)``."""
     if not floats.size:
         return floats
     integers, *factors = mx.quantize(floats, _group_size(floats.shape[-1]), bits=8)
@@ -68,7 +70,8 @@ def _pack(floats: mx.array) -> mx.array:
 
 def _unpack(packed: mx.array, like: mx.array) -> mx.array:
     """Undo `_pack`: floats ``(..., head_dim)`` with the `head_dim` and dtype of `like`."""
-    if not (head_dim := like.shape[-1]):
+    head_dim = like.shape[-1]
+    if not head_dim:
         return packed
     integers, factors = mx.split(packed, [head_dim // 4], axis=-1)
     scales, biases = mx.split(factors.view(like.dtype), 2, axis=-1)

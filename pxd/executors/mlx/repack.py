@@ -1,6 +1,6 @@
-"""Repacks quantised weights that mlx-lm cannot read (GPTQ, AWQ, FP8 and others) for MLX's kernels.
+"""Repacks quantized weights that mlx-lm cannot read (GPTQ, AWQ, FP8 and others) for MLX's kernels.
 
-Integers in groups and MXFP4 keep their codes and bits. All else is requantised to 8 bits. Nothing
+Integers in groups and MXFP4 keep their codes and bits. All else is requantized to 8 bits. Nothing
 is computed here: `pxd.weights` decodes MLX's lazy arrays.
 """
 
@@ -27,8 +27,10 @@ its uint8 scales again in place of biases."""
 
 @as_executor_error()
 def format_of(config: Mapping[str, Any]) -> QuantConfig | None:
-    """None unless the model's weights need repacking. Raises `ExecutorError` for a variant that pxd
-    cannot read."""
+    """Return the format of weights that need repacking; None if they do not.
+
+    Raises `ExecutorError` for a variant that pxd cannot read.
+    """
     settings = config.get("quantization_config")
     if not isinstance(settings, Mapping) or isinstance(config.get("quantization"), Mapping):
         return None
@@ -53,40 +55,47 @@ def convert(
 ) -> Weights:
     """Repack a model's weights, and give them the names and the layout of its code.
 
-    `packable` names the modules that can compute with packed weights; others get theirs dequantised
+    `packable` names the modules that can compute with packed weights; others get theirs dequantized
     to `dtype`. Raises `ExecutorError` if a tensor is not stored as the configuration says.
     """
     headers = {name: (infos[name].dtype, infos[name].shape) for name in weights if name in infos}
     quantized, others = find_quantized(headers, weights.__getitem__, config)
     claimed = headers.keys() - {*others}
     plain = {name: value for name, value in weights.items() if name not in claimed}
-    packed: list[Weights] = [{}, {}, {}]
-    requantized = 0
+    packed: list[Weights] = [{}, {}, {}]  # codes, scales and biases
+    num_requantized = 0
     for name, stored in quantized.items():
         weight = stored.decode(*(weights[part] for part in stored.parts))
         values, parts = _lossless(stored, weight, dtype) or (weight.dequantize(), None)
-        if parts is None and (parts := _requantized(values, dtype)):
-            requantized += 1
+        if parts is None:
+            parts = _requantized(values, dtype)
+            if parts is not None:
+                num_requantized += 1
         plain[name] = values.astype(dtype)
         for group, part in zip(packed, parts or (), strict=False):
             group[name] = part
-    if requantized:
-        log.info("%d weights have no kernel in MLX and are requantized to 8 bits", requantized)
-    # Code that renames, stacks and cuts rows does the same to each part of a quantised weight.
-    made, codes, scales, biases = (sanitize({**plain, **each}) for each in ({}, *packed))
-    for name, value in list(made.items()):
+    if num_requantized:
+        log.info("%d weights have no kernel in MLX and are requantized to 8 bits", num_requantized)
+    # Code that renames, stacks and cuts rows does the same to each part of a quantized weight.
+    converted, codes, scales, biases = (
+        sanitize({**plain, **overrides}) for overrides in ({}, *packed)
+    )
+    for name, value in list(converted.items()):
         module = name.removesuffix(".weight")
-        if module in packable and _match(value, *(p.get(name) for p in (codes, scales, biases))):
-            made[name], made[f"{module}.scales"] = codes[name], scales[name]
+        if module in packable and _parts_fit(
+            value, codes.get(name), scales.get(name), biases.get(name)
+        ):
+            converted[name] = codes[name]
+            converted[f"{module}.scales"] = scales[name]
             if biases[name].dtype != mx.uint8:
-                made[f"{module}.biases"] = biases[name]
-    return made
+                converted[f"{module}.biases"] = biases[name]
+    return converted
 
 
 def _lossless(
     stored: StoredWeight, weight: QuantizedWeight, dtype: mx.Dtype
 ) -> tuple[mx.array, Packed] | None:
-    """The dequantised and the packed weight, if MLX has a kernel for its codes."""
+    """Return the dequantized and the packed weight, if MLX has a kernel for its codes."""
     size = mlx_group_size(weight.group_size)
     affine = weight.table is None and weight.g_idx is None and stored.group_size
     if size is None or not (affine or stored.format == "mxfp4"):
@@ -104,7 +113,7 @@ def _lossless(
 
 
 def _requantized(values: mx.array, dtype: mx.Dtype) -> Packed | None:
-    """Quantise float32 ``(rows, columns)`` to 8 bits; None for other shapes or odd columns."""
+    """Quantize float32 ``(rows, columns)`` to 8 bits; None for other shapes or odd columns."""
     size = next((size for size in (64, 32) if values.shape[-1] % size == 0), None)
     if size is None or values.ndim != 2:
         return None
@@ -112,7 +121,7 @@ def _requantized(values: mx.array, dtype: mx.Dtype) -> Packed | None:
     return codes, scales.astype(dtype), biases.astype(dtype)
 
 
-def _match(plain: mx.array, codes: Any, scales: Any, biases: Any) -> bool:
+def _parts_fit(plain: mx.array, codes: Any, scales: Any, biases: Any) -> bool:
     """Whether the parts of a weight still fit together, after a model's code changed each."""
     if codes is None or codes.dtype != mx.uint32 or scales.shape != biases.shape:
         return False

@@ -50,9 +50,10 @@ class DecodeBatch:
 
     def join(self, newcomers: Sequence[RequestCaches]) -> None:
         """Append requests that have caches of their own."""
-        alone = [own_caches(request) for request in newcomers]
-        for layer in range(len(alone[0])):
-            merged = alone[0][0].merge([caches.pop(0) for caches in alone])
+        # Each request's caches are popped as they are merged, which frees their memory.
+        unmerged = [own_caches(request) for request in newcomers]
+        for layer in range(len(unmerged[0])):
+            merged = unmerged[0][0].merge([caches.pop(0) for caches in unmerged])
             if self.members:
                 self.caches[layer].extend(merged)
             else:
@@ -61,7 +62,8 @@ class DecodeBatch:
             mx.eval(self.caches[layer].state)
         self.members.extend(newcomers)
         for request in newcomers:
-            request.caches, request.batch = None, self
+            request.caches = None
+            request.batch = self
 
     def reorder(self, members: list[RequestCaches]) -> None:
         rows = mx.array([self.members.index(member) for member in members])
@@ -72,29 +74,35 @@ class DecodeBatch:
 
     def leave(self, leavers: Iterable[RequestCaches], *, keep_caches: bool) -> None:
         """Take requests out; with `keep_caches`, each keeps its row as its own caches."""
-        leaving = {id(request) for request in leavers}
-        staying = [row for row, request in enumerate(self.members) if id(request) not in leaving]
-        left = [row for row, request in enumerate(self.members) if id(request) in leaving]
-        kept: dict[int, Caches] = {row: [] for row in left if keep_caches}
+        leaver_ids = {id(request) for request in leavers}
+        staying_rows = [
+            row for row, request in enumerate(self.members) if id(request) not in leaver_ids
+        ]
+        leaving_rows = [
+            row for row, request in enumerate(self.members) if id(request) in leaver_ids
+        ]
+        kept: dict[int, Caches] = {row: [] for row in leaving_rows if keep_caches}
         lengths = [request.seq_len for request in self.members]
-        if all(lengths[row] < max(lengths) for row in staying):
-            # The batch would keep the memory for its longest request.
-            kept |= {row: [] for row in staying}
-            left, staying = left + staying, []
+        if all(lengths[row] < max(lengths) for row in staying_rows):
+            # The batch would keep the memory for its longest request, so dissolve it.
+            kept |= {row: [] for row in staying_rows}
+            leaving_rows = leaving_rows + staying_rows
+            staying_rows = []
         for layer in range(len(self.caches)):
-            cache = self.caches[layer] if staying else self.caches.pop(0)
+            cache = self.caches[layer] if staying_rows else self.caches.pop(0)
             changed = [cache.extract(row) for row in kept]
             # Otherwise these requests would keep the whole batch's arrays alive.
             compact(changed)
-            for caches, own in zip(kept.values(), changed, strict=True):
-                caches.append(own)
-            if staying:
-                cache.filter(mx.array(staying))
+            for caches, extracted in zip(kept.values(), changed, strict=True):
+                caches.append(extracted)
+            if staying_rows:
+                cache.filter(mx.array(staying_rows))
                 changed.append(cache)
-            mx.eval([each.state for each in changed])
-        for row in left:
-            self.members[row].caches, self.members[row].batch = kept.get(row), None
-        self.members = [self.members[row] for row in staying]
+            mx.eval([updated.state for updated in changed])
+        for row in leaving_rows:
+            self.members[row].caches = kept.get(row)
+            self.members[row].batch = None
+        self.members = [self.members[row] for row in staying_rows]
 
 
 def own_caches(request: RequestCaches) -> Caches:
@@ -107,9 +115,13 @@ def own_caches(request: RequestCaches) -> Caches:
 
 
 def slice_kv(request: RequestCaches, start: int, end: int) -> list[mx.array]:
-    """The keys and values of every layer in turn, each ``(1, kv_heads, end - start, head_dim)`` in
-    the cache's dtype. Nothing is evaluated, and the request stays in its batch."""
-    batch, arrays = request.batch, []
+    """Return the keys and values of positions [start, end), of every layer in turn.
+
+    Each is ``(1, kv_heads, end - start, head_dim)`` in the cache's dtype. Nothing is evaluated,
+    and the request stays in its batch.
+    """
+    batch = request.batch
+    arrays = []
     row = batch.members.index(request) if batch else 0
     for cache in kv_of(batch.caches if batch else own_caches(request)):
         padding = cache.left_padding[row].item() if isinstance(cache, BatchKVCache) else 0
@@ -130,8 +142,10 @@ def grow_by_blocks(caches: Caches, count: int) -> None:
 
 
 def padding_of(lengths: Mapping[RequestCaches, int]) -> int:
-    """The max positions that a batch takes beyond the blocks of its requests, when each gets one
-    more token after so many."""
+    """Return the max positions that a batch takes beyond the blocks of its requests.
+
+    `lengths` has each request's tokens before the one that it decodes next.
+    """
     width = max(lengths.values()) + BLOCK_TOKENS
     return sum(max(0, width - request.num_blocks * BLOCK_TOKENS) for request in lengths)
 
@@ -148,11 +162,16 @@ def group_by_length(
     while pass_cost:
         groups = [[ordered[0]]]
         for index, request in enumerate(ordered[1:], 1):
-            if (lengths[groups[-1][0]] - lengths[request]) * (len(ordered) - index) > pass_cost:
+            longest = lengths[groups[-1][0]]
+            saved_padding = (longest - lengths[request]) * (len(ordered) - index)
+            if saved_padding > pass_cost:
                 groups.append([])
             groups[-1].append(request)
-        batches = ({each: lengths[each] for each in group} for group in groups if len(group) > 1)
-        if (padding := sum(map(padding_of, batches))) <= max_padding:
+        padding = 0
+        for group in groups:
+            if len(group) > 1:
+                padding += padding_of({request: lengths[request] for request in group})
+        if padding <= max_padding:
             return groups, padding
         pass_cost //= 2
     return [[request] for request in ordered], 0
@@ -174,20 +193,20 @@ def batch_of(requests: Sequence[RequestCaches]) -> DecodeBatch:
 
 
 def _largest_overlap(requests: Sequence[RequestCaches]) -> DecodeBatch | None:
-    counts: dict[int, tuple[int, DecodeBatch]] = {}
+    """Return the batch that has the most of these requests; None if none is in a batch."""
+    counts: dict[DecodeBatch, int] = {}
     for request in requests:
         if request.batch is not None:
-            shared = counts.get(id(request.batch), (0, request.batch))[0]
-            counts[id(request.batch)] = shared + 1, request.batch
-    return max(counts.values(), key=lambda item: item[0])[1] if counts else None
+            counts[request.batch] = counts.get(request.batch, 0) + 1
+    return max(counts, key=lambda batch: counts[batch], default=None)
 
 
 def drop(requests: Iterable[RequestCaches]) -> None:
     """Free the caches of requests that are gone."""
-    batches: dict[int, tuple[DecodeBatch, list[RequestCaches]]] = {}
+    batches: dict[DecodeBatch, list[RequestCaches]] = {}
     for request in requests:
         request.caches = None
         if request.batch is not None:
-            batches.setdefault(id(request.batch), (request.batch, []))[1].append(request)
-    for batch, leavers in batches.values():
+            batches.setdefault(request.batch, []).append(request)
+    for batch, leavers in batches.items():
         batch.leave(leavers, keep_caches=False)

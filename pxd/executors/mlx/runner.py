@@ -27,6 +27,7 @@ from pxd.wire import DType
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
 """Caches grow this often, and MLX would keep their old arrays."""
 MAX_BORROWED = 2 << 30
+"""The max bytes that attention may borrow from the unused KV budget."""
 
 
 class MlxRunner:
@@ -44,9 +45,13 @@ class MlxRunner:
         encoder: MlxVisionEncoder | None = None,
         mtp_head: MlxMtpHead | None = None,
     ) -> None:
-        """A stage that takes images has `images`, and if it is the first, an `encoder`."""
-        self._images, self._encoder, self._mtp_head = images, encoder, mtp_head
-        self.stage, self.kv_cache, self.ops = stage, kv_cache, MlxOps()
+        """Wrap a loaded stage. To take images it needs `images`, and a first stage `encoder`."""
+        self._images = images
+        self._encoder = encoder
+        self._mtp_head = mtp_head
+        self.stage = stage
+        self.kv_cache = kv_cache
+        self.ops = MlxOps()
         self.config = RunnerConfig(
             first=stage.first,
             last=stage.last,
@@ -62,7 +67,7 @@ class MlxRunner:
         self._weight_bytes = _weight_bytes(stage)
         self._steps = 0
         # Whether attention keeps its scores depends on the device and the model. Until passes show
-        # otherwise, take it that it does: 16 bytes for each pair and each head of 64 values.
+        # otherwise, assume that it does: 16 bytes for each query-key pair and head of 64 values.
         self._scratch_bytes = scratch_bytes
         self._max_pairs = 4 * scratch_bytes // max(1, stage.hidden_size)
 
@@ -70,28 +75,31 @@ class MlxRunner:
         return self.stage.width(mlx_dtype(dtype), incoming=True)
 
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
-        """Return hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)`` in the model's
-        dtype. They may not be ready yet."""
+        """Return hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)``.
+
+        They have the model's dtype, and may not be evaluated yet.
+        """
         return self._run(batch, from_wire(batch.inputs, batch.body), lambda _: None)
 
     def forward_async(
         self, batch: ForwardBatch, tokens: mx.array, first: Sequence[mx.array]
     ) -> tuple[ForwardOutput, Callable[[], None]]:
-        """Decode int32 `tokens` ``(rows,)``, which need not be ready."""
-        # An array is ready when all that was started together with it is.
+        """Decode int32 `tokens` ``(rows,)``, which may be lazy. Also return an undo function."""
+        # Start these separately: an array is ready only when all that were started with it are.
         mx.async_eval(tokens, *first)  # type: ignore[no-untyped-call]
         undos: list[Callable[[], None]] = []
         output = self._run(batch, tokens, lambda caches: undos.append(undo_token(caches)))
 
         def undo() -> None:
-            for each in undos:
-                each()
+            for undo_pass in undos:
+                undo_pass()
 
         return output, undo
 
     def _run(
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
+        """Run the batch's forward passes. `before_pass` is called with the caches of each."""
         passes = self._passes(batch)
         if batch.images is not None and self._images is not None and self.stage.first:
             inputs = self._images.without_placeholders(inputs, batch.images)
@@ -99,42 +107,45 @@ class MlxRunner:
         token_indices: list[int] = []  # of the rows of `outputs`
         normed: defaultdict[int, list[mx.array]] = defaultdict(list)
         for chunks in passes:
-            first, pooled = chunks[0], None
-            if measured := first.end - first.start >= MIN_TOKENS and not first.sampled:
+            first_chunk = chunks[0]
+            pooled = None
+            num_tokens = first_chunk.end - first_chunk.start
+            measures_memory = num_tokens >= MIN_TOKENS and not first_chunk.sampled
+            if measures_memory:
                 mx.reset_peak_memory()
-            encoded = self._encoder.finished if self._encoder is not None else 0
+            num_encoded = self._encoder.finished if self._encoder is not None else 0
             if len(chunks) > 1:
                 chunks_run, caches = self._batch_of(chunks)
                 before_pass(caches)
                 with self._with_images(batch, chunks_run):
                     output = self._run_decodes(inputs, chunks_run, caches)
             else:
-                chunks_run, caches = chunks, self.kv_cache.caches_of(first.request)
+                chunks_run = chunks
+                caches = self.kv_cache.caches_of(first_chunk.request)
                 before_pass(caches)
                 with self._with_images(batch, chunks):
-                    output, pooled = self._run_alone(inputs, first, caches, batch)
+                    output, pooled = self._run_alone(inputs, first_chunk, caches, batch)
                 compact(caches)
             to_evaluate = [cache.state for cache in caches]
             # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
-            if first.sampled or not self.stage.last:
+            if first_chunk.sampled or not self.stage.last:
                 outputs.append(output)
                 token_indices += (i for chunk in chunks_run for i in range(chunk.start, chunk.end))
                 to_evaluate.append(output)
             if pooled is not None:
-                normed[first.row].append(pooled)
+                normed[first_chunk.row].append(pooled)
                 to_evaluate.append(pooled)
             # The sampler or `to_wire` waits for these. Decodes take little memory, unless they
-            # dequantise their KV.
-            is_small = first.end - first.start == 1 and not self.stage.unpack_bytes
-            if first.sampled and (is_small or chunks is passes[-1]):
+            # dequantize their KV.
+            is_small = num_tokens == 1 and not self.stage.unpack_bytes
+            if first_chunk.sampled and (is_small or chunks is passes[-1]):
                 mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
             else:
                 mx.eval(to_evaluate)  # which frees the activations before the next pass
                 # The memory of an image that was encoded meanwhile would count, too.
-                measured = measured and (self._encoder is None or self._encoder.started == encoded)
-                if measured and (peak := mx.get_peak_memory() - mx.get_active_memory()) > 0:
-                    fitting = first.pairs * self._scratch_bytes // peak
-                    self._max_pairs = max(self._max_pairs, fitting)
+                was_alone = self._encoder is None or self._encoder.started == num_encoded
+                if measures_memory and was_alone:
+                    self._update_max_pairs(first_chunk)
         self._steps += 1
         if not passes[0][0].sampled or self._steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
@@ -148,8 +159,15 @@ class MlxRunner:
             values, {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()}
         )
 
+    def _update_max_pairs(self, chunk: RowChunk) -> None:
+        """Allow larger chunks, if the peak memory of the one that has just run leaves room."""
+        peak_bytes = mx.get_peak_memory() - mx.get_active_memory()
+        if peak_bytes > 0:
+            fitting_pairs = chunk.pairs * self._scratch_bytes // peak_bytes
+            self._max_pairs = max(self._max_pairs, fitting_pairs)
+
     def _pairs_now(self) -> int:
-        """Attention over a long context may also take half of the KV budget that is unused."""
+        """Return the max query-key pairs of a pass, which may borrow half of the unused KV."""
         spec = self.kv_cache.spec
         unused = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
         borrowed = min(unused * spec.sizes.block_bytes // 2, MAX_BORROWED) if spec.sizes else 0
@@ -171,15 +189,18 @@ class MlxRunner:
         return self._images.applied(batch.images, chunks)
 
     def _grouped(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
+        """Divide decodes into passes of similar lengths, whose dequantized KV fits into scratch."""
         by_request = {chunk.request: chunk for chunk in decodes}
         lengths = {chunk.request: chunk.position for chunk in decodes}
         groups = self.kv_cache.group(lengths, self._weight_bytes)
         passes = []
         for group in groups:
-            each = self.stage.unpack_bytes * max(lengths[request] for request in group)
-            size = max(1, self._scratch_bytes // each) if each else len(group)
+            row_bytes = self.stage.unpack_bytes * max(lengths[request] for request in group)
+            max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
             chunks = [by_request[request] for request in group]
-            passes += [chunks[first : first + size] for first in range(0, len(chunks), size)]
+            passes += [
+                chunks[first : first + max_rows] for first in range(0, len(chunks), max_rows)
+            ]
         return passes
 
     def _run_alone(
@@ -190,14 +211,14 @@ class MlxRunner:
         On a CPU, MLX 0.32.4 gave the same bits for draft tokens as for single steps, in bfloat16
         and float32. Other kernels may sum in another order, which can decide a near tie.
         """
-        own = inputs[chunk.start : chunk.end][None]
+        pass_inputs = inputs[chunk.start : chunk.end][None]
         grow_by_blocks(caches, chunk.end - chunk.start)
         if batch.for_mtp and self._mtp_head is not None:
-            output, normed = self._mtp_head.forward_stage(self.stage, own, caches)
+            output, normed = self._mtp_head.forward_stage(self.stage, pass_inputs, caches)
         elif chunk.request in batch.pooled:
-            output, normed = self.stage.forward_normed(own, caches)
+            output, normed = self.stage.forward_normed(pass_inputs, caches)
         else:
-            return self.stage.forward(own, caches)[0], None
+            return self.stage.forward(pass_inputs, caches)[0], None
         return output[0], None if normed is None else normed[0].astype(mx.float32)
 
     def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
@@ -209,8 +230,8 @@ class MlxRunner:
     def _run_decodes(self, inputs: mx.array, chunks: list[RowChunk], caches: Caches) -> mx.array:
         """Return the output ``(requests, width)``."""
         grow_by_blocks(caches, 1)
-        own = inputs[mx.array([chunk.start for chunk in chunks])][:, None]
-        return self.stage.forward(own, caches)[:, -1]
+        pass_inputs = inputs[mx.array([chunk.start for chunk in chunks])][:, None]
+        return self.stage.forward(pass_inputs, caches)[:, -1]
 
     to_wire = staticmethod(to_wire)
 
@@ -222,24 +243,30 @@ class MlxRunner:
 
 
 def _weight_bytes(stage: MlxStage) -> int:
-    """The size of the weights that a stage has read."""
+    """Return the size of the weights that a stage has read."""
     weights: dict[str, mx.array] = dict(tree_flatten(stage.model.parameters()))
     if not isinstance(stage, PartialMlxStage):
         return sum(array.nbytes for array in weights.values())
-    ends = {name: each for name, each in weights.items() if not name.startswith(stage.layer_prefix)}
-    embeds = stage.first or (stage.last and not any(map(LM_HEAD.search, ends)))
-    loaded = [
-        array
-        for name, array in ends.items()
-        if (embeds if EMBEDDING.search(name) else stage.last and LM_HEAD.search(name))
-        or (stage.last and array.ndim == 1)
-    ]
+    ends = {
+        name: array for name, array in weights.items() if not name.startswith(stage.layer_prefix)
+    }
+    is_tied = not any(map(LM_HEAD.search, ends))
+    loaded = []
+    for name, array in ends.items():
+        if EMBEDDING.search(name):
+            is_used = stage.first or (stage.last and is_tied)
+        else:
+            is_used = stage.last and LM_HEAD.search(name) is not None
+        is_final_norm = stage.last and array.ndim == 1
+        if is_used or is_final_norm:
+            loaded.append(array)
     for layer in stage.own_layers:
         loaded += dict(tree_flatten(layer.parameters())).values()
     return sum(array.nbytes for array in loaded)
 
 
 def _in_token_order(outputs: list[mx.array], token_indices: list[int]) -> mx.array | None:
+    """Concatenate the passes' outputs, with their rows sorted by `token_indices`."""
     if not outputs:
         return None
     joined = outputs[0] if len(outputs) == 1 else mx.concatenate(outputs)

@@ -26,7 +26,7 @@ class _Ratio(float):
         """The counts that have been divided by it."""
 
     def __mul__(self, count: Any) -> int:
-        return _whole(count * self.exact)
+        return _exact_int(count * self.exact)
 
     __rmul__ = __mul__
 
@@ -35,17 +35,18 @@ class _Ratio(float):
 
     def __rfloordiv__(self, count: Any) -> int:
         self.divided.append(count)
-        return _whole(count / self.exact)
+        return _exact_int(count / self.exact)
 
     def __rmod__(self, count: Any) -> int:
-        _whole(count / self.exact)
+        _exact_int(count / self.exact)  # Raises if there would be a remainder.
         return 0
 
     # One model skips its sharding if the size equals 1.
-    __eq__, __hash__ = object.__eq__, object.__hash__
+    __eq__ = object.__eq__
+    __hash__ = object.__hash__
 
 
-def _whole(number: Fraction) -> int:
+def _exact_int(number: Fraction) -> int:
     if number.denominator != 1:
         raise ValueError(f"it would hold {number} heads or groups of columns")
     return number.numerator
@@ -55,12 +56,14 @@ class ShardGroup:
     """All that mlx-lm asks of a group. Without a `shard`, one rank holds everything."""
 
     def __init__(self, shard: Shard | None = None) -> None:
-        rank, shares = (shard.rank, shard.shares) if shard else (0, (1,))
-        self.own_rank, self.ranks = rank, len(shares)
+        rank = shard.rank if shard else 0
+        shares = shard.shares if shard else (1,)
+        self.own_rank = rank
+        self.ranks = len(shares)
         self._rank = _Ratio(Fraction(sum(shares[:rank]), shares[rank]))
         self._size = _Ratio(Fraction(sum(shares), shares[rank]))
         self.all_sum: AllSum | None = None
-        """Without it, the rank computes alone."""
+        """The all-reduce of the sharded layers. With None, the rank computes alone."""
         patches.route_all_sum(ShardGroup)
 
     def rank(self) -> _Ratio:
@@ -70,7 +73,8 @@ class ShardGroup:
         return self._size
 
     def own_part(self, array: mx.array, axis: int) -> mx.array:
-        """The rank's slice along `axis` of any array. Raises `ValueError`."""
+        """Return the rank's slice along `axis` of any array. Raises `ValueError`."""
         count = array.shape[axis] // self._size
         start = self._rank * count
-        return array[(*[slice(None)] * (axis % array.ndim), slice(start, start + count))]
+        leading_axes = [slice(None)] * (axis % array.ndim)
+        return array[(*leading_axes, slice(start, start + count))]

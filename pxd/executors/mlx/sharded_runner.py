@@ -40,7 +40,7 @@ class MlxShardedRunner(MlxRunner):
     def _run(
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
-        # Only here: the KV cache makes dry runs of the stage, each rank when it needs one.
+        # All-reduce only here, and not in the KV cache's dry runs, which ranks make independently.
         lazy = self._collective if isinstance(self._collective, MlxCollective) else None
         self._group.all_sum = lazy.all_sum if lazy else self._all_sum
         try:
@@ -49,19 +49,19 @@ class MlxShardedRunner(MlxRunner):
         finally:
             self._group.all_sum = None
 
-    def _all_sum(self, own: mx.array) -> mx.array:
-        """Evaluates the graph so far: on a GPU, every all-reduce waits for the device."""
+    def _all_sum(self, values: mx.array) -> mx.array:
+        """All-reduce on the host. This evaluates the graph so far, and so waits for the GPU."""
         if self._collective is None:
-            return own
-        floats = np.ascontiguousarray(own.astype(mx.float32))
-        return mx.array(self._collective.all_reduce(floats)).astype(own.dtype)
+            return values
+        floats = np.ascontiguousarray(values.astype(mx.float32))
+        return mx.array(self._collective.all_reduce(floats)).astype(values.dtype)
 
-    def _all_gather(self, own: Sequence[int]) -> NDArray[np.float32]:
-        """All ranks' numbers, ``(ranks, len(own))``. Those beyond 2**24 are rounded."""
+    def _all_gather(self, values: Sequence[int]) -> NDArray[np.float32]:
+        """Return all ranks' values, ``(ranks, len(values))``. Those beyond 2**24 are rounded."""
         if self._collective is None:
-            return np.array([own], np.float32)
-        rows = np.zeros((self._group.ranks, len(own)), np.float32)
-        rows[self._group.own_rank] = own
+            return np.array([values], np.float32)
+        rows = np.zeros((self._group.ranks, len(values)), np.float32)
+        rows[self._group.own_rank] = values
         return self._collective.all_reduce(rows)
 
     def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
@@ -69,18 +69,20 @@ class MlxShardedRunner(MlxRunner):
         if any(row.count > MIN_TOKENS for row in batch.rows):
             max_pairs = int(self._all_gather([self._max_pairs]).min())
         passes = split_batch(batch, max_pairs, batch_decodes=True)
-        if len(decodes := passes[-1]) > 1:
+        decodes = passes[-1]
+        if len(decodes) > 1:
+            # Decodes share a pass only if they do on every rank. A negative id is a pass of one.
             groups = self._grouped(decodes) if self.batch_decodes else []
-            numbers = {chunk: number for number, group in enumerate(groups) for chunk in group}
-            own = [numbers.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
+            pass_ids = {chunk: pass_id for pass_id, group in enumerate(groups) for chunk in group}
+            local_ids = [pass_ids.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
             agreed = defaultdict(list)
-            for chunk, key in zip(decodes, self._all_gather(own).T.tolist(), strict=True):
+            for chunk, key in zip(decodes, self._all_gather(local_ids).T.tolist(), strict=True):
                 agreed[tuple(key)].append(chunk)
             passes[-1:] = agreed.values()
         return passes
 
     def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
-        """The order of a batch's rows would depend on when this rank last had to dissolve it."""
+        """Batch the chunks by request id, so that the rows have the same order on all ranks."""
         chunks = sorted(chunks, key=lambda chunk: chunk.request)
         _, caches = self.kv_cache.batch_of([chunk.request for chunk in chunks], in_order=True)
         return chunks, caches

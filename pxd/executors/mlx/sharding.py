@@ -1,5 +1,8 @@
-"""Narrows a model's layers to one rank's shard with mlx-lm's own `shard()`, and finds out by a dry
-run which shares that allows."""
+"""Narrows a model's layers to one rank's shard, with mlx-lm's own `shard()`.
+
+A dry run of `shard()` notes each count that it divides. Their greatest common divisor is the number
+of units that ranks can share out.
+"""
 
 import logging
 import math
@@ -37,13 +40,15 @@ CHECKED = frozenset(
 """The modules of mlx-lm whose shards compute what the whole model does (`test_mlx_shards.py`)."""
 
 
-def shard_layers(model: nn.Module, model_files: ModelFiles, own: range, group: ShardGroup) -> None:
-    """Narrow the `own` layers of a model whose weights are not read yet. Raises `ModelRefused`."""
+def shard_layers(
+    model: nn.Module, model_files: ModelFiles, layer_range: range, group: ShardGroup
+) -> None:
+    """Narrow the layers in `layer_range` before their weights are read. Raises `ModelRefused`."""
     try:
-        _shard(model, model_files, own, group, group.own_part)
+        _shard(model, model_files, layer_range, group, group.own_part)
     except ValueError as error:
         raise ModelRefused(f"{model_files.architecture} cannot have this share: {error}") from error
-    for layer in model.layers[own.start : own.stop]:
+    for layer in model.layers[layer_range.start : layer_range.stop]:
         # A slice would keep the whole tensor in memory.
         layer.update(tree_map(mx.contiguous, layer.parameters()))
         for module in layer.modules():
@@ -52,7 +57,7 @@ def shard_layers(model: nn.Module, model_files: ModelFiles, own: range, group: S
 
 
 def _uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
-    """A compiled function would keep the all-reduce of its first call, which was none."""
+    """Run `call` uncompiled, or it would keep the graph of its first call, without all-reduce."""
     mx.disable_compile()
     try:
         return call(x)
@@ -61,13 +66,14 @@ def _uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
 
 
 def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Config) -> Sharding:
-    """How the model can be divided. The `skeleton` is of no further use."""
-    group, group_sizes = ShardGroup(), _group_sizes(config)
+    """Return how the model can be divided among ranks. This leaves `skeleton` unusable."""
+    group = ShardGroup()
+    group_sizes = _group_sizes(config)
     counts = group.size().divided
 
     def note_cut(array: mx.array, axis: int) -> mx.array:
         if array.ndim > 1 and axis == -1:
-            # Weights are quantised in groups along their rows, if these have a length that fits.
+            # Weights are quantized in groups along their rows, if these have a length that fits.
             columns = array.shape[-1]
             counts.extend(columns // size for size in group_sizes if columns % size == 0)
         return group.own_part(array, axis)
@@ -78,22 +84,29 @@ def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Conf
     except ModelRefused as refusal:
         return Sharding(refusal=str(refusal))
     except Exception:
-        # Some do not expect all settings that their models allow, as having no shared experts.
+        # Some `shard()` methods fail on valid settings, such as having no shared experts.
         log.exception("the dry run of shard() failed")
         return Sharding(refusal=f"mlx-lm cannot shard this variant of {model_files.architecture}")
-    if (units := math.gcd(*counts)) < 2:
+    units = math.gcd(*counts)
+    if units < 2:
         columns = "groups of quantized weights" if group_sizes else "MLP columns"
         return Sharding(refusal=f"its KV heads and its {columns} have no common divisor")
     layers = zip(before, skeleton.layers, model_files.layer_bytes, strict=True)
     return Sharding(
         units=units,
-        replicated_bytes=tuple(_replicated_bytes(*each) for each in layers),
+        replicated_bytes=tuple(
+            _replicated_bytes(parameters, layer, nbytes) for parameters, layer, nbytes in layers
+        ),
         replicated_kv=any("embed_q" in module for module in skeleton.modules()),
     )
 
 
 def _replicated_bytes(before: Sequence[Any], layer: nn.Module, stored_bytes: int) -> int:
-    """What `shard()` has left of the parameters `before`, whose matrices may be quantised."""
+    """Estimate how much of a layer's `stored_bytes` every rank holds in full.
+
+    These are the parameters from `before` that `shard()` has not replaced. Matrices may be stored
+    quantized, so they count with the layer's mean bytes per value.
+    """
     kept = {id(array) for _, array in tree_flatten(layer.parameters())}
     per_value = stored_bytes / sum(array.size for _, array in before)
     sizes = (
@@ -105,7 +118,7 @@ def _replicated_bytes(before: Sequence[Any], layer: nn.Module, stored_bytes: int
 
 
 def _group_sizes(config: Config) -> set[int]:
-    """The sizes that groups of quantised weights may have once they are loaded."""
+    """Return the sizes that groups of quantized weights may have once they are loaded."""
     if isinstance(config.get("quantization"), dict):
         return {size for _, _, size in mlx_config(config["quantization"]).packings.values()}
     if (settings := config.get("quantization_config")) is None:
@@ -117,13 +130,14 @@ def _group_sizes(config: Config) -> set[int]:
 def _shard(
     model: nn.Module,
     model_files: ModelFiles,
-    own: range,
+    layer_range: range,
     group: ShardGroup,
     cut: Callable[[mx.array, int], mx.array],
 ) -> None:
+    """Call the model's `shard()` on `layer_range` only; ``cut(array, axis)`` slices each weight."""
     owner = _language_model(model, model_files.architecture)
     layers = find_layers(model).layers
-    every = list(layers)
+    all_layers = list(layers)
 
     def split(original: Any, array: mx.array, parts: Any, axis: int = 0) -> Any:
         if parts is group.size():
@@ -131,21 +145,23 @@ def _shard(
         return original(array, parts, axis)
 
     with patches.splitting_with(split), ExitStack() as undo:
-        if hasattr(args := getattr(owner, "language_model", owner).args, "tie_word_embeddings"):
+        args = getattr(owner, "language_model", owner).args
+        if hasattr(args, "tie_word_embeddings"):
             # Qwen3.5 would also divide `lm_head`, which only rank 0 has.
             undo.callback(setattr, args, "tie_word_embeddings", args.tie_word_embeddings)
             args.tie_word_embeddings = True
-        undo.callback(layers.__setitem__, slice(None), every)
-        layers[:] = every[own.start : own.stop]
+        undo.callback(layers.__setitem__, slice(None), all_layers)
+        layers[:] = all_layers[layer_range.start : layer_range.stop]
         owner.shard(group)
 
 
 def _language_model(model: nn.Module, architecture: str) -> Any:
-    """The part of the model that has `shard()`. Raises `ModelRefused`."""
+    """Return the part of the model that has `shard()`. Raises `ModelRefused`."""
     owner = model if hasattr(model, "shard") else getattr(model, "language_model", None)
     if not hasattr(owner, "shard"):
         raise ModelRefused(f"mlx-lm cannot shard {architecture} models")
-    modules = (kind.__module__.rpartition(".") for kind in type(owner).__mro__)
-    if next((name for at, _, name in modules if at == "mlx_lm.models"), "") not in CHECKED:
+    modules = (base.__module__.rpartition(".") for base in type(owner).__mro__)
+    module_name = next((name for package, _, name in modules if package == "mlx_lm.models"), "")
+    if module_name not in CHECKED:
         raise ModelRefused(f"shards of {architecture} models are not checked on MLX")
     return owner

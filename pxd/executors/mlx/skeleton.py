@@ -25,40 +25,41 @@ _UNUSABLE = (
 
 
 def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
-    """mlx-lm's or mlx-vlm's classes for the model and its arguments.
+    """Return mlx-lm's or mlx-vlm's classes for the model and its arguments.
 
     Raises `ExecutorError` if there are none or the configuration lacks what they need.
     """
     if needs_vlm(config):
         return vlm_classes(config)
-    kind = config.get("model_type")
+    model_type = config.get("model_type")
     try:
-        model, arguments = mlx_lm_classes(config)
+        model_class, args_class = mlx_lm_classes(config)
     except (ValueError, KeyError, AttributeError) as error:
         raise ExecutorError(
-            f"this pxd cannot run {kind} models: mlx-lm {version('mlx-lm')} has no code for "
+            f"this pxd cannot run {model_type} models: mlx-lm {version('mlx-lm')} has no code for "
             "them; try a newer release or another model"
         ) from error
     except SystemExit as error:
         # One module exits the process if a package that it needs is not installed.
         raise ExecutorError(
-            f"mlx-lm cannot run {kind} models here: its code needs a package that is not installed"
+            f"mlx-lm cannot run {model_type} models here: its code needs a package that is not "
+            "installed"
         ) from error
-    absent = [name for name in _required(arguments) if name not in config]
+    absent = [name for name in _required_settings(args_class) if name not in config]
     if absent:
         raise ExecutorError(
-            f"config.json lacks {', '.join(absent)}, which {kind} models need; "
+            f"config.json lacks {', '.join(absent)}, which {model_type} models need; "
             "get a complete config.json from the model's source"
         )
-    return model, arguments
+    return model_class, args_class
 
 
-def _required(arguments: Any) -> list[str]:
-    """The settings that a configuration must have, if the arguments class reads it unchanged."""
-    own_way = "from_dict" in vars(arguments)
-    if own_way or not dataclasses.is_dataclass(arguments):
+def _required_settings(args_class: Any) -> list[str]:
+    """Return the settings that a config must have, if `args_class` reads it unchanged."""
+    has_custom_parser = "from_dict" in vars(args_class)
+    if has_custom_parser or not dataclasses.is_dataclass(args_class):
         return []
-    fields = dataclasses.fields(arguments)
+    fields = dataclasses.fields(args_class)
     return [f.name for f in fields if f.default is f.default_factory is dataclasses.MISSING]
 
 

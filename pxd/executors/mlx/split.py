@@ -23,13 +23,14 @@ from pxd.executors.mlx.cut_values import (
     CarriedValue,
     arguments_of,
     arrays_in,
-    copied,
+    copy_arguments,
 )
 from pxd.executors.mlx.layers import CannotSplit, LayerList, Standin, find_layers
 
 DRY_RUN_TOKENS = 3
-BATCH, TOKENS = 37, 41
-"""Sizes of a run that identifies the axes of carried values: no model uses them otherwise."""
+# Sizes of the run that identifies the axes of carried values: no model uses them otherwise.
+BATCH = 37
+TOKENS = 41
 
 CacheKind = tuple[Any, ...]
 
@@ -45,15 +46,15 @@ class MlxSplitPlan:
     splits: tuple[int, ...] = ()  # layers before which the model may be cut
     kinds: tuple[CacheKind, ...] = ()  # kinds of the model's caches; equal ones make equal masks
     cache_of: dict[int, int] = field(default_factory=dict)  # by layer, the index of its cache
-    tuples: int | None = None  # how many values a layer returns; None for the hidden state alone
+    tuple_length: int | None = None  # of what a layer returns; None for a bare hidden state
     hidden_at: Any = 0  # the layer argument that holds the hidden state
-    carried: dict[int, tuple[CarriedValue, ...]] = field(
-        default_factory=dict
-    )  # extra values, by cut
+    # By cut, the values that cross it beside the hidden state.
+    carried: dict[int, tuple[CarriedValue, ...]] = field(default_factory=dict)
     arguments: dict[int, Arguments] = field(default_factory=dict)  # by layer, if any are carried
 
 
 def cache_kind(cache: Any) -> CacheKind:
+    """Return a key that is equal for caches that make the same attention masks."""
     name = type(cache).__name__
     if name == "CacheList":
         return (name, *(cache_kind(part) for part in cache.caches))
@@ -66,35 +67,34 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
 
     Errors from the model itself are passed on, because it would also fail in use.
     """
-    # Random keys of start values depend on those of all models made before; cut that chain.
+    # The random keys of initial weights depend on those of all earlier models; cut that chain.
     mx.eval(mx.random.state)
-    found = find_layers(model)
-    if len(found.layers) != count:
-        raise CannotSplit(f"its code has {len(found.layers)} layers, its configuration {count}")
+    layer_list = find_layers(model)
+    if len(layer_list.layers) != count:
+        raise CannotSplit(
+            f"its code has {len(layer_list.layers)} layers, its configuration {count}"
+        )
     caches = make_prompt_cache(model)
     tokens = mx.zeros((1, DRY_RUN_TOKENS), mx.int32)
-    calls, logits = _dry_run(model, found, caches, tokens)
+    calls, logits = _dry_run(model, layer_list, caches, tokens)
     if [call.layer for call in calls] != list(range(count)):
         raise CannotSplit("its layers are not called once each and in order")
-    tuples = {None if isinstance(c.output, mx.array) else len(c.output) for c in calls}
+    tuple_lengths = {
+        None if isinstance(call.output, mx.array) else len(call.output) for call in calls
+    }
     shapes = {(call.hidden.shape, call.hidden.dtype) for call in calls}
-    if len(tuples) > 1 or len(shapes) > 1:
+    if len(tuple_lengths) > 1 or len(shapes) > 1:
         raise CannotSplit("its layers do not all return the same kind of hidden state")
     shape = calls[0].hidden.shape
-    stated = getattr(model, "splits", None)
-    if (len(shape) != 3 and stated is None) or shape[:2] != (1, DRY_RUN_TOKENS):
+    declared_splits = getattr(model, "splits", None)
+    if (len(shape) != 3 and declared_splits is None) or shape[:2] != (1, DRY_RUN_TOKENS):
         raise CannotSplit(f"its hidden state has the unusual shape {shape}")
-    indices = {id(cache): index for index, cache in enumerate(caches)}
-    cache_of = {
-        call.layer: indices[id(argument)]
-        for call in calls
-        for argument in (*call.arguments.values(), *call.filled)
-        if id(argument) in indices
-    }
-    if stated is None:
-        carried = _carried(model, found, calls, CutAnalysis(calls, tokens, logits))
+    cache_of = _find_cache_indices(calls, caches)
+    if declared_splits is None:
+        carried = _find_carried(model, layer_list, calls, CutAnalysis(calls, tokens, logits))
     else:
-        carried = dict.fromkeys(stated, ())
+        carried = dict.fromkeys(declared_splits, ())
+    # Layers that share a cache must stay in one stage.
     for index in set(cache_of.values()):
         users = [layer for layer, used in cache_of.items() if used == index]
         for cut in range(min(users) + 1, max(users) + 1):
@@ -107,29 +107,42 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
         splits=tuple(carried),
         kinds=tuple(cache_kind(cache) for cache in caches),
         cache_of=cache_of,
-        tuples=tuples.pop(),
+        tuple_length=tuple_lengths.pop(),
         hidden_at=_hidden_at(calls),
         carried=carried,
         arguments={call.layer: call.arguments for call in calls} if any(carried.values()) else {},
     )
 
 
+def _find_cache_indices(calls: list[LayerCall], caches: list[Any]) -> dict[int, int]:
+    """Return for each layer that uses a cache the index of that cache in `caches`."""
+    indices = {id(cache): index for index, cache in enumerate(caches)}
+    cache_of = {}
+    for call in calls:
+        for argument in (*call.arguments.values(), *call.filled):
+            if id(argument) in indices:
+                cache_of[call.layer] = indices[id(argument)]
+    return cache_of
+
+
 def _dry_run(
-    model: nn.Module, found: LayerList, caches: list[Any], tokens: mx.array
+    model: nn.Module, layer_list: LayerList, caches: list[Any], tokens: mx.array
 ) -> tuple[list[LayerCall], mx.array]:
+    """Run the model without evaluating anything. Return its layers' calls, and the logits."""
     calls: list[LayerCall] = []
 
-    def probe(number: int, layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    def probe(index: int, layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
         empty = [cache for cache in caches if cache.empty()]
         passed = arguments_of(args, kwargs)
         # Copy them now, because layers may change their arguments.
-        arguments, arrays = copied(passed), arrays_in(passed)
+        arguments = copy_arguments(passed)
+        arrays = arrays_in(passed)
         output = layer(*args, **kwargs)
         hidden = output if isinstance(output, mx.array) else output[0]
         fresh = mx.zeros(hidden.shape, hidden.dtype)
         calls.append(
             LayerCall(
-                layer=number,
+                layer=index,
                 arguments=arguments,
                 arrays=arrays,
                 made=list(arrays_in(passed).values()),
@@ -143,20 +156,22 @@ def _dry_run(
         )
         return fresh if isinstance(output, mx.array) else (fresh, *output[1:])
 
-    layers = list(found.layers)
+    layers = list(layer_list.layers)
     # Without this, all calls of one compiled function would look like the same graph node.
     mx.disable_compile()
-    found.layers[:] = [Standin(layer, partial(probe, i, layer)) for i, layer in enumerate(layers)]
+    layer_list.layers[:] = [
+        Standin(layer, partial(probe, i, layer)) for i, layer in enumerate(layers)
+    ]
     try:
         logits = model(tokens, cache=caches)
     finally:
-        found.layers[:] = layers
+        layer_list.layers[:] = layers
         mx.enable_compile()
     return calls, logits
 
 
 def _hidden_at(calls: list[LayerCall]) -> Any:
-    """Where layers receive the hidden state: usually as the first argument, under any name."""
+    """Return the position or keyword of the argument in which layers get the hidden state."""
     for before, after in pairwise(calls):
         for key, value in after.arguments.items():
             if value is before.handed_on:
@@ -164,23 +179,23 @@ def _hidden_at(calls: list[LayerCall]) -> Any:
     return next(iter(calls[0].arguments))
 
 
-def _carried(
-    model: nn.Module, found: LayerList, calls: list[LayerCall], analysis: CutAnalysis
+def _find_carried(
+    model: nn.Module, layer_list: LayerList, calls: list[LayerCall], analysis: CutAnalysis
 ) -> dict[int, tuple[CarriedValue, ...]]:
-    """What crosses each cut besides the hidden state; cuts that are not listed are not allowed."""
-    values = {cut: analysis.carried(cut) for cut in range(1, len(calls))}
-    wanted = frozenset().union(*(each for each in values.values() if each))
-    known = _described(model, found, calls, analysis, sorted(wanted)) if wanted else {}
+    """Return the allowed cuts, each with the values that cross it beside the hidden state."""
+    crossing = {cut: analysis.carried(cut) for cut in range(1, len(calls))}
+    wanted = frozenset().union(*(value_ids for value_ids in crossing.values() if value_ids))
+    specs = _describe_values(model, layer_list, calls, analysis, sorted(wanted)) if wanted else {}
     return {
-        cut: tuple(known[value] for value in sorted(each))
-        for cut, each in values.items()
-        if each is not None and each <= known.keys()
+        cut: tuple(specs[value] for value in sorted(value_ids))
+        for cut, value_ids in crossing.items()
+        if value_ids is not None and value_ids <= specs.keys()
     }
 
 
-def _described(
+def _describe_values(
     model: nn.Module,
-    found: LayerList,
+    layer_list: LayerList,
     calls: list[LayerCall],
     analysis: CutAnalysis,
     wanted: Sequence[int],
@@ -193,28 +208,30 @@ def _described(
     model.set_dtype(mx.bfloat16)
     caches = make_prompt_cache(model)
     try:
-        _dry_run(model, found, caches, mx.zeros((BATCH, 1), mx.int32))
-        later, _ = _dry_run(model, found, caches, mx.zeros((BATCH, TOKENS), mx.int32))
+        _dry_run(model, layer_list, caches, mx.zeros((BATCH, 1), mx.int32))
+        later, _ = _dry_run(model, layer_list, caches, mx.zeros((BATCH, TOKENS), mx.int32))
     finally:
         model.update(parameters)
-    known = {}
+    specs = {}
     for value in wanted:
         layer, path = analysis.uses[value][0]
         array = later[layer].arrays[path]
         order = axes_of(calls[layer].arrays[path].shape, array.shape)
         if order is not None:
-            known[value] = CarriedValue(
+            specs[value] = CarriedValue(
                 uses=tuple(analysis.uses[value]),
                 order=order,
                 rest=tuple(array.shape[axis] for axis in order[2:]),
                 dtype=None if array.dtype == later[layer].hidden.dtype else array.dtype,
             )
-    return known
+    return specs
 
 
 def axes_of(first: tuple[int, ...], later: tuple[int, ...]) -> tuple[int, ...] | None:
-    """Return the axes of a value, batch and position first, from its shapes in two dry runs. None
-    if its shape changed in any other way, for example because it grows with the context."""
+    """Return the axes of a value, batch and position first, from its shapes in two dry runs.
+
+    Return None if the shape changed in any other way, for example by growing with the context.
+    """
     if later.count(BATCH) != 1 or later.count(TOKENS) != 1:
         return None
     before = {BATCH: 1, TOKENS: DRY_RUN_TOKENS}

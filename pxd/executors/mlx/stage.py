@@ -20,10 +20,10 @@ from pxd.executors.mlx.cut_values import (
     CarriedValue,
     Path,
     arguments_of,
-    at,
     columns,
+    get_at_path,
     pack,
-    replaced,
+    replace_at_path,
     unpack,
 )
 from pxd.executors.mlx.layers import CannotSplit, Standin, find_layers
@@ -34,41 +34,41 @@ Caches = list[Any]
 
 
 def vocab_size_of(model: nn.Module) -> int:
-    """How many logits a model computes for each position; nothing is evaluated."""
+    """Return how many logits a model computes for each position; nothing is evaluated."""
     logits = model(mx.zeros((1, 1), mx.int32), cache=make_prompt_cache(model))
     return int(logits.shape[-1])
 
 
 class MlxStage:
-    """The whole model, whatever its architecture."""
+    """A stage that is the whole model, and so works for any architecture."""
 
     first = last = True
     unpack_bytes = 0
-    """What a layer takes for a moment, for each position of a pass's context, to dequantise KV."""
+    """The temporary bytes with which a layer dequantizes its KV, for each position of context."""
 
     def __init__(self, model: nn.Module, hidden_size: int, vocab_size: int) -> None:
         self.model = model
         self.own_layers: list[Any] = [model]
         """What this stage runs besides the model's ends. `tap` takes some of it out of `model`."""
-        self.hidden_size, self.vocab_size = hidden_size, vocab_size
+        self.hidden_size = hidden_size
+        self.vocab_size = vocab_size
         self._normed: list[mx.array] | None = None
 
     def width(self, dtype: mx.Dtype, *, incoming: bool) -> int:
-        """Columns of the incoming or outgoing hidden states, including carried values."""
+        """Return the columns of the incoming or outgoing hidden states, with carried values."""
         del dtype, incoming
         return self.hidden_size
 
     def make_caches(self) -> Caches:
-        """Caches for one request; mlx-lm's merge and extend make batches of them."""
+        """Create the caches of one request. mlx-lm's `merge` and `extend` make batches of them."""
         return make_prompt_cache(self.model)
 
     def without_shadows(self, caches: Caches) -> Caches:
-        """Those of a request's caches that its own layers use."""
+        """Return the caches that this stage's layers use; see `PartialMlxStage` for shadows."""
         return caches
 
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
-        """Build the graph for int32 token ids ``(batch, n)`` or hidden states ``(batch, n,
-        width)``.
+        """Build the graph for int32 tokens ``(batch, n)`` or hidden states ``(batch, n, width)``.
 
         Returns hidden states ``(batch, n, width)``, or from the last stage logits ``(batch, n,
         vocab)``, in the model's dtype. Nothing is evaluated.
@@ -80,7 +80,7 @@ class MlxStage:
         check_skip((), 0, len(self.model.layers), layer)
 
     def watch_norm(self) -> None:
-        """Let `forward_normed` work. Call it on a last stage, after loading."""
+        """Hook into the inner model, for `forward_normed`. Call it on a loaded last stage."""
         with suppress(CannotSplit):
             owner = find_layers(self.model).prefix.rstrip(".").rpartition(".")[0]
             inner = dict(self.model.named_modules()).get(owner)
@@ -88,19 +88,21 @@ class MlxStage:
                 self._watch(inner)
 
     def _watch(self, inner: nn.Module) -> None:
-        kind: Any = type(inner)
+        base: Any = type(inner)
 
         def call(module: Any, *args: Any, **kwargs: Any) -> Any:
-            output = kind.__call__(module, *args, **kwargs)
+            output = base.__call__(module, *args, **kwargs)
             if self._normed is not None and isinstance(output, mx.array):
                 self._normed.append(output)
             return output
 
-        inner.__class__ = type(kind.__name__, (kind,), {"__call__": call})
+        inner.__class__ = type(base.__name__, (base,), {"__call__": call})
 
     def forward_normed(self, inputs: mx.array, caches: Caches) -> tuple[mx.array, mx.array | None]:
-        """Like `forward`, and also return the input of `lm_head`, ``(batch, n, hidden)`` in the
-        model's dtype; None if the model's code does not expose it."""
+        """Run `forward`, and also return the input of `lm_head`.
+
+        That is ``(batch, n, hidden)`` in the model's dtype; None if the model does not expose it.
+        """
         # Kept only here: whoever holds them makes MLX copy the caches instead of extending them.
         normed: list[mx.array] = []
         self._normed = normed
@@ -123,11 +125,15 @@ class PartialMlxStage(MlxStage):
         self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int, rank: int = 0
     ) -> None:
         super().__init__(model, plan.hidden_size, plan.vocab_size)
-        self.first, self.last = start == 0, end == plan.layers and not rank
-        self._plan, self.start, self._end = plan, start, end
-        found = find_layers(model)
-        self.layer_prefix, self._layers = found.prefix, found.layers
-        self._all_layers = list(found.layers)
+        self.first = start == 0
+        self.last = end == plan.layers and not rank
+        self._plan = plan
+        self.start = start  # the first loaded layer
+        self._end = end
+        layer_list = find_layers(model)
+        self.layer_prefix = layer_list.prefix
+        self._layers = layer_list.layers
+        self._all_layers = list(layer_list.layers)
         # During a forward pass: the hidden state on its way in or out, and the carried values.
         self._hidden: Any = None
         self._values: dict[CarriedValue, mx.array] = {}
@@ -135,21 +141,25 @@ class PartialMlxStage(MlxStage):
 
     def _cut(self, start: int) -> None:
         """Replace all layers but [start, end) with stand-ins."""
-        plan, end = self._plan, self._end
-        self._start, self.own_layers = start, self._all_layers[start:end]
-        self._incoming, self._outgoing = plan.carried.get(start, ()), plan.carried.get(end, ())
+        plan = self._plan
+        end = self._end
+        self._start = start  # the first layer that runs; see `skip_to`
+        self.own_layers = self._all_layers[start:end]
+        self._incoming = plan.carried.get(start, ())
+        self._outgoing = plan.carried.get(end, ())
         self._choose_caches()
-        taken: defaultdict[int, dict[Path, CarriedValue]] = defaultdict(dict)
-        for one in self._outgoing:
-            if one not in self._incoming:
-                # Take a value once: later layers may not get it, as this one returns nothing.
-                user, path = next(use for use in one.uses if use[0] >= end)
-                taken[user][path] = one
+        # Outgoing values are captured from the arguments of the later layers' stand-ins.
+        to_capture: defaultdict[int, dict[Path, CarriedValue]] = defaultdict(dict)
+        for carried in self._outgoing:
+            if carried not in self._incoming:
+                # Use the first of them: later ones may not get the value, as stand-ins drop it.
+                consumer, path = next(use for use in carried.uses if use[0] >= end)
+                to_capture[consumer][path] = carried
         self._layers[:] = self._all_layers
-        for number, layer in enumerate(self._all_layers):
-            if not start <= number < end:
-                self._layers[number] = Standin(
-                    layer, partial(self._skip_layer, number, taken[number])
+        for layer_index, layer in enumerate(self._all_layers):
+            if not start <= layer_index < end:
+                self._layers[layer_index] = Standin(
+                    layer, partial(self._skip_layer, layer_index, to_capture[layer_index])
                 )
 
     def skip_to(self, layer: int) -> None:
@@ -158,48 +168,62 @@ class PartialMlxStage(MlxStage):
         self.tap()
 
     def tap(self) -> None:
-        """Start to capture the outgoing hidden state, and to feed carried values to layers. The
-        layers involved leave the parameter tree."""
-        for number, layer in enumerate(self.own_layers, self._start):
-            fed = {path: one for one in self._incoming for user, path in one.uses if user == number}
-            if fed or (number == self._end - 1 and not self.last):
-                self._layers[number] = Standin(layer, partial(self._run_own, number, layer, fed))
+        """Wrap the layers that get carried values or produce the outgoing hidden state.
+
+        Those layers leave the parameter tree, so their weights must be assigned already.
+        """
+        for layer_index, layer in enumerate(self.own_layers, self._start):
+            to_feed: dict[Path, CarriedValue] = {}
+            for carried in self._incoming:
+                to_feed |= {
+                    path: carried for consumer, path in carried.uses if consumer == layer_index
+                }
+            sends_output = layer_index == self._end - 1 and not self.last
+            if to_feed or sends_output:
+                self._layers[layer_index] = Standin(
+                    layer, partial(self._run_own, layer_index, layer, to_feed)
+                )
 
     def _skip_layer(
-        self, number: int, taken: Mapping[Path, CarriedValue], *args: Any, **kwargs: Any
+        self, layer_index: int, to_capture: Mapping[Path, CarriedValue], *args: Any, **kwargs: Any
     ) -> Any:
         """Stand in for another stage's layer: pass the input on, or insert the hidden state.
 
         Also captures values for later stages.
         """
         arguments = arguments_of(args, kwargs)
-        self._values |= {one: at(path, arguments) for path, one in taken.items()}
+        self._values |= {
+            carried: get_at_path(path, arguments) for path, carried in to_capture.items()
+        }
         hidden = arguments[self._plan.hidden_at]
-        if number == self._start - 1:
-            hidden, self._hidden = self._hidden, None
+        if layer_index == self._start - 1:
+            hidden = self._hidden
+            self._hidden = None
             if self._plan.streams:
                 hidden = mx.unflatten(hidden, 2, (*self._plan.streams, -1))
-        extras = (None,) * ((self._plan.tuples or 1) - 1)
-        return hidden if self._plan.tuples is None else (hidden, *extras)
+        if self._plan.tuple_length is None:
+            return hidden
+        extras = (None,) * (self._plan.tuple_length - 1)
+        return (hidden, *extras)
 
     def _run_own(
         self,
-        number: int,
+        layer_index: int,
         layer: nn.Module,
-        fed: Mapping[Path, CarriedValue],
+        to_feed: Mapping[Path, CarriedValue],
         *args: Any,
         **kwargs: Any,
     ) -> Any:
         """Run a layer, with carried values in place of the model's own arguments."""
         arguments = arguments_of(args, kwargs)
-        arguments |= {key: self._plan.arguments[number][key] for key, *_ in fed}
-        for (key, *steps), one in fed.items():
-            arguments[key] = replaced(arguments[key], steps, self._values[one])
+        arguments |= {key: self._plan.arguments[layer_index][key] for key, *_ in to_feed}
+        for (key, *steps), carried in to_feed.items():
+            arguments[key] = replace_at_path(arguments[key], steps, self._values[carried])
         output = layer(
             *(arguments[index] for index in range(len(args))),
             **{name: arguments[name] for name in kwargs},
         )
-        if number == self._end - 1:
+        if layer_index == self._end - 1:
             self._hidden = output if isinstance(output, mx.array) else output[0]
         return output
 
@@ -207,33 +231,37 @@ class PartialMlxStage(MlxStage):
         return self.hidden_size + columns(self._incoming if incoming else self._outgoing, dtype)
 
     def _choose_caches(self) -> None:
+        """Choose which of the model's caches a request holds: its layers', then the shadows."""
         plan = self._plan
-        own = {plan.cache_of[i] for i in range(self._start, self._end) if i in plan.cache_of}
+        used_indices = {
+            plan.cache_of[i] for i in range(self._start, self._end) if i in plan.cache_of
+        }
         if self.first:  # caches that no layer uses belong to the embedding
-            own |= set(range(len(plan.kinds))) - set(plan.cache_of.values())
-        self._cache_indices = sorted(own)  # indices of the request's caches in the model's list
-        self._own = len(own)
+            used_indices |= set(range(len(plan.kinds))) - set(plan.cache_of.values())
+        # For each of a request's caches, its index in the model's list.
+        self._cache_indices = sorted(used_indices)
+        self._num_layer_caches = len(used_indices)
         # Index in the model's list -> index in the request's list; the others get a fresh cache.
-        self._held = {index: i for i, index in enumerate(self._cache_indices)}
-        by_kind = {plan.kinds[index]: i for index, i in reversed(self._held.items())}
+        self._cache_slots = {index: i for i, index in enumerate(self._cache_indices)}
+        by_kind = {plan.kinds[index]: i for index, i in reversed(self._cache_slots.items())}
         for index, kind in enumerate(plan.kinds):
-            if index in own:
+            if index in used_indices:
                 continue
             if kind not in by_kind and kind[0] in ("KVCache", "RotatingKVCache"):
                 by_kind[kind] = len(self._cache_indices)
                 self._cache_indices.append(index)
             if kind in by_kind:
-                self._held[index] = by_kind[kind]
+                self._cache_slots[index] = by_kind[kind]
 
     def make_caches(self) -> Caches:
         full = make_prompt_cache(self.model)
         return [full[index] for index in self._cache_indices]
 
     def without_shadows(self, caches: Caches) -> Caches:
-        return caches[: self._own]
+        return caches[: self._num_layer_caches]
 
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
-        """The shapes and dtypes are those of `MlxStage.forward`."""
+        """Run this stage's layers, with the shapes and dtypes of `MlxStage.forward`."""
         batch, count = inputs.shape[:2]
         tokens = inputs
         if not self.first:
@@ -241,19 +269,22 @@ class PartialMlxStage(MlxStage):
             self._values = dict(zip(self._incoming, values, strict=True))
             tokens = mx.zeros((batch, count), mx.int32)
         # A cache that is never evaluated must not accumulate a graph, so use new ones each time.
-        fresh = make_prompt_cache(self.model) if len(self._held) < len(self._plan.kinds) else []
+        needs_fresh = len(self._cache_slots) < len(self._plan.kinds)
+        fresh = make_prompt_cache(self.model) if needs_fresh else []
         logits = self.model(
             tokens,
             cache=[
-                caches[self._held[index]] if index in self._held else fresh[index]
+                caches[self._cache_slots[index]] if index in self._cache_slots else fresh[index]
                 for index in range(len(self._plan.kinds))
             ],
         )
-        for shadow in caches[self._own :]:
+        for shadow in caches[self._num_layer_caches :]:
             dummy = mx.zeros((batch, 1, count, 1))
             shadow.update_and_fetch(dummy, dummy)
-        hidden, values = self._hidden, [self._values[one] for one in self._outgoing]
-        self._hidden, self._values = None, {}
+        hidden = self._hidden
+        values = [self._values[carried] for carried in self._outgoing]
+        self._hidden = None
+        self._values = {}
         if self.last:
             return logits
         if hidden is None:
@@ -262,8 +293,10 @@ class PartialMlxStage(MlxStage):
 
 
 def dummy_inputs(stage: MlxStage, length: int, dtype: mx.Dtype) -> mx.array:
-    """Fixed inputs: int32 ``(1, length)`` for a first stage, else ``(1, length, width)`` of
-    `dtype`."""
+    """Return fixed random inputs for a stage.
+
+    They are int32 ``(1, length)`` for a first stage, and else ``(1, length, width)`` of `dtype`.
+    """
     key = mx.random.key(length)
     if stage.first:
         return mx.random.randint(0, stage.vocab_size, (1, length), key=key)

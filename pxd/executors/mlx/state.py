@@ -31,7 +31,7 @@ class ArraySpec(NamedTuple):
 
 
 def leaves(caches: Caches) -> Iterator[Any]:
-    """The caches, with each `CacheList` replaced by its parts."""
+    """Yield the caches, with each `CacheList` replaced by its parts."""
     for cache in caches:
         if type(cache) is CacheList:
             yield from leaves(list(cache.caches))
@@ -40,7 +40,7 @@ def leaves(caches: Caches) -> Iterator[Any]:
 
 
 def kv_of(caches: Caches) -> Caches:
-    """The caches of a request or batch that keep every position."""
+    """Return the caches of a request or batch that keep every position."""
     return [cache for cache in leaves(caches) if type(cache) in (KVCache, BatchKVCache)]
 
 
@@ -64,11 +64,16 @@ class CacheLayout(NamedTuple):
 
 
 def layout_of(stage: MlxStage, dtype: mx.Dtype) -> CacheLayout | None:
-    """Find the layout by a dry run; None if some cache is neither plain KV nor state of a fixed
-    size. Prefixes can then not be cached, nor draft tokens rolled back."""
-    caches, length, layouts = stage.make_caches(), 0, []
+    """Find the layout of a request's caches by a dry run.
+
+    Return None if a cache is neither plain KV nor state of a fixed size. Such a model can neither
+    cache prefixes nor roll back draft tokens.
+    """
+    caches = stage.make_caches()
+    length = 0
+    layouts = []
     attributes = [set(vars(cache)) for cache in leaves(caches)]
-    if not all(map(_is_known, leaves(caches))):
+    if not all(map(_is_supported, leaves(caches))):
         return None
     for count in _EXAMPLE_CHUNKS:
         stage.forward(dummy_inputs(stage, count, dtype), caches)
@@ -77,44 +82,58 @@ def layout_of(stage: MlxStage, dtype: mx.Dtype) -> CacheLayout | None:
             # A model that adds attributes keeps something there that would not be saved.
             if set(vars(cache)) != known or getattr(cache, "offset", length) != length:
                 return None
-        kv = [spec for cache in kv_of(caches) for spec in _positions(cache, 1)]
-        layouts.append(CacheLayout(kv, [s for cache in _state_of(caches) for s in _specs(cache)]))
+        kv = [spec for cache in kv_of(caches) for spec in _kv_specs(cache, 1)]
+        state = [spec for cache in _state_of(caches) for spec in _state_specs(cache)]
+        layouts.append(CacheLayout(kv, state))
     return layouts[0] if all(layout == layouts[0] for layout in layouts) else None
 
 
 def sizes_of(caches: Caches) -> tuple[int, int]:
-    """The bytes that used caches take for each token, and as state. Windows that are no state count
-    in full, which promises too little but holds for any mix of requests."""
+    """Return the bytes per token and the bytes of state, of caches that have been used.
+
+    A window that is not saved as state counts per token. That overestimates its memory, but holds
+    for any mix of requests.
+    """
     token_bytes = state_bytes = 0
     for cache in leaves(caches):
         held = getattr(cache, "keys", None), getattr(cache, "values", None)
-        arrays = [a for a in held if isinstance(a, mx.array) and a.ndim == 4 and a.shape[2]]
-        if isinstance(cache, ArraysCache) or (arrays and _state_of([cache]) and _is_known(cache)):
-            state_bytes += sum(spec.nbytes for spec in _specs(cache) if spec)
+        arrays = [
+            array
+            for array in held
+            if isinstance(array, mx.array) and array.ndim == 4 and array.shape[2]
+        ]
+        is_state_window = type(cache) is RotatingKVCache and _is_supported(cache)
+        if isinstance(cache, ArraysCache) or (arrays and is_state_window):
+            state_bytes += sum(spec.nbytes for spec in _state_specs(cache) if spec)
         else:
             token_bytes += sum(array.nbytes // array.shape[2] for array in arrays)
     return token_bytes, state_bytes
 
 
-def _is_known(cache: Any) -> bool:
+def _is_supported(cache: Any) -> bool:
+    """Whether pxd can save and restore this kind of cache."""
     if type(cache) is RotatingKVCache:
         return not cache.keep
     return type(cache) in (KVCache, ArraysCache)
 
 
-def _positions(cache: Any, count: int) -> list[ArraySpec]:
+def _kv_specs(cache: Any, count: int) -> list[ArraySpec]:
+    """Return the specs of the keys and values of `count` positions."""
     arrays = cache.keys, cache.values
     return [ArraySpec((1, array.shape[1], count, array.shape[3]), array.dtype) for array in arrays]
 
 
-def _specs(cache: Any) -> Sequence[ArraySpec | None]:
+def _state_specs(cache: Any) -> Sequence[ArraySpec | None]:
     if type(cache) is RotatingKVCache:
-        return _positions(cache, cache.max_size)
-    return [None if a is None else ArraySpec(tuple(a.shape), a.dtype) for a in cache.cache]
+        return _kv_specs(cache, cache.max_size)
+    return [
+        None if array is None else ArraySpec(tuple(array.shape), array.dtype)
+        for array in cache.cache
+    ]
 
 
 def _window(cache: RotatingKVCache) -> list[mx.array]:
-    """The window's keys and values, oldest first: ``(1, kv_heads, positions, head_dim)``."""
+    """Return the window's keys and values, oldest first: ``(1, kv_heads, positions, head_dim)``."""
     # mlx-lm has no public way to undo the rotation.
     ordered = map(cache._temporal_order, (cache.keys, cache.values))
     return [array[..., -cache.size() :, :] for array in ordered]
@@ -126,12 +145,16 @@ def _set_window(cache: RotatingKVCache, arrays: Sequence[mx.array], length: int)
 
 
 def compact(caches: Caches) -> None:
-    """Let a request's state take only the memory that is counted for it: a window would keep a
-    whole prefill chunk, and a row of a batch the whole batch."""
+    """Copy a request's state out of larger arrays, so that it takes only the memory counted.
+
+    Otherwise a window would keep a whole prefill chunk alive, and a row its whole batch.
+    """
     for cache in leaves(caches):
         if type(cache) is ArraysCache:
-            cache.cache = [a if a is None else mx.contiguous(a) for a in cache.cache]
-        elif type(cache) is RotatingKVCache and _is_known(cache) and _is_overfull(cache):
+            cache.cache = [
+                array if array is None else mx.contiguous(array) for array in cache.cache
+            ]
+        elif type(cache) is RotatingKVCache and _is_supported(cache) and _is_overfull(cache):
             _set_window(cache, _window(cache), cache.offset)
 
 
@@ -140,8 +163,9 @@ def _is_overfull(cache: RotatingKVCache) -> bool:
 
 
 def to_bytes(arrays: Sequence[mx.array], specs: Sequence[ArraySpec]) -> bytearray:
-    """The bytes of arrays, one after the other. Raises `ValueError` for an unexpected shape."""
-    shapes, wanted = [tuple(array.shape) for array in arrays], [spec.shape for spec in specs]
+    """Concatenate the bytes of arrays. Raises `ValueError` unless their shapes match `specs`."""
+    shapes = [tuple(array.shape) for array in arrays]
+    wanted = [spec.shape for spec in specs]
     if shapes != wanted:
         raise ValueError(f"the caches have shapes {shapes}, not {wanted}")
     flat = [
@@ -155,7 +179,8 @@ def to_bytes(arrays: Sequence[mx.array], specs: Sequence[ArraySpec]) -> bytearra
 
 def from_bytes(data: Buffer, specs: Sequence[ArraySpec]) -> list[mx.array]:
     """Undo `to_bytes`: arrays with the shapes and dtypes of `specs`. `data` may be padded."""
-    arrays, start = [], 0
+    arrays = []
+    start = 0
     for spec in specs:
         if spec.nbytes:
             raw = mx.array(np.frombuffer(data, np.uint8, spec.nbytes, start))
@@ -167,7 +192,7 @@ def from_bytes(data: Buffer, specs: Sequence[ArraySpec]) -> list[mx.array]:
 
 
 def read_state(caches: Caches, layout: CacheLayout) -> bytearray:
-    """A request's state as bytes. A window that is not full yet is padded at its end."""
+    """Return a request's state as bytes. A window that is not full yet is padded at its end."""
     arrays: list[mx.array] = []
     for cache in _state_of(caches):
         if type(cache) is RotatingKVCache:
@@ -180,8 +205,8 @@ def read_state(caches: Caches, layout: CacheLayout) -> bytearray:
 
 def write_state(caches: Caches, layout: CacheLayout, data: Buffer, length: int) -> None:
     """Undo `read_state`, for a request of `length` tokens."""
-    found = iter(from_bytes(data, list(filter(None, layout.state))))
-    arrays: Iterator[Any] = (spec and next(found) for spec in layout.state)
+    decoded = iter(from_bytes(data, list(filter(None, layout.state))))
+    arrays: Iterator[Any] = (None if spec is None else next(decoded) for spec in layout.state)
     for cache in _state_of(caches):
         if type(cache) is RotatingKVCache:
             _set_window(cache, [array[..., :length, :] for array in islice(arrays, 2)], length)
@@ -191,7 +216,7 @@ def write_state(caches: Caches, layout: CacheLayout, data: Buffer, length: int) 
 
 
 def snapshot(caches: Caches) -> list[dict[str, Any]]:
-    """A request's state. MLX copies an array's memory only when it is about to be overwritten."""
+    """Save a request's state for `restore`. MLX copies memory only before it is overwritten."""
     return [tree_map(copy.copy, vars(cache)) for cache in _state_of(caches)]
 
 
@@ -201,10 +226,10 @@ def restore(caches: Caches, saved: list[dict[str, Any]]) -> None:
 
 
 def undo_token(caches: Caches) -> Callable[[], None]:
-    """Return a function that takes back the next token of a request or batch.
+    """Return a function that rolls back the next token of a request or batch.
 
-    Keys and values are not kept, or MLX would copy them. The token's stay where the next one's will
-    go. In a full window that is the oldest position, which no later token attends to.
+    Keys and values are not saved, or MLX would copy them. The token's KV stays in the slot that
+    the next token overwrites. In a full window that is the oldest, which no later token attends to.
     """
     saved = [
         (cache, {name: held for name, held in vars(cache).items() if name not in _KV_ARRAYS})

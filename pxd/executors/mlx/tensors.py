@@ -16,28 +16,26 @@ _NUMPY: dict[DType, str] = {"bf16": "<u2", "f16": "<f2", "f32": "<f4", "i32": "<
 
 
 def from_wire(tensor: Tensor, body: Buffer) -> mx.array:
-    """Decode to the shape and dtype of `tensor`. `body` must have the size that `tensor` gives; the
-    wire checks that."""
+    """Decode `body` to the shape and dtype of `tensor`. `pxd.wire` has checked its size."""
     array = mx.array(np.frombuffer(body, _NUMPY[tensor.dtype]).reshape(tensor.shape))
     return array.view(mx.bfloat16) if tensor.dtype == "bf16" else array
 
 
 def mlx_dtype(dtype: DType) -> mx.Dtype:
-    """Raises `KeyError` for integers, which are never hidden states."""
+    """Return MLX's dtype for hidden states. Raises `KeyError` for integers."""
     return _TO_MLX[dtype]
 
 
 def upcast(weights: dict[str, mx.array]) -> dict[str, mx.array]:
-    """The same with floats of 16 bits as float32. Nothing is evaluated."""
+    """Return `weights` with 16-bit floats converted to float32. Nothing is evaluated."""
     return {
-        name: each.astype(mx.float32) if each.dtype in (mx.float16, mx.bfloat16) else each
-        for name, each in weights.items()
+        name: array.astype(mx.float32) if array.dtype in (mx.float16, mx.bfloat16) else array
+        for name, array in weights.items()
     }
 
 
 def dtype_of(array: mx.array) -> DType:
-    """The wire dtype of a float array of any shape. Raises `TypeError` for a type that the wire
-    format does not support."""
+    """Return the wire dtype of a float array of any shape. Raises `TypeError` if there is none."""
     dtype = _FROM_MLX.get(array.dtype)
     if dtype is None:
         raise TypeError(f"values of type {array.dtype} cannot be sent")
@@ -46,10 +44,10 @@ def dtype_of(array: mx.array) -> DType:
 
 def to_wire(array: mx.array) -> tuple[Tensor, memoryview]:
     """Encode float ``(tokens, hidden)``. Raises `TypeError` like `dtype_of`."""
-    dtype, shape = dtype_of(array), tuple(array.shape)
+    dtype = dtype_of(array)
+    shape = tuple(array.shape)
     # A view as integers would be another operation, and another wait for the GPU.
     mx.eval(array)
     data = memoryview(array)  # type: ignore[arg-type]
-    return Tensor(dtype, shape), np.frombuffer(
-        data if data.c_contiguous else bytes(data), "u1"
-    ).data
+    contiguous = data if data.c_contiguous else bytes(data)
+    return Tensor(dtype, shape), np.frombuffer(contiguous, "u1").data

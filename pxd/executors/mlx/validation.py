@@ -32,45 +32,50 @@ def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
     if _chooses_blocks(stage) or not getattr(stage.model, "can_batch", True):
         log.info("requests will decode one by one: padding would move the blocks they attend to")
         return False
-    return _passes(Validator.check_batched_decoding, stage, dtype, "batched-decode")
+    return _validate_fast_path(Validator.check_batched_decoding, stage, dtype, "batched-decode")
 
 
 def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether several tokens in one pass get the same results as one by one."""
-    return _passes(Validator.check_draft_tokens, stage, dtype, "mlx-speculation")
+    return _validate_fast_path(Validator.check_draft_tokens, stage, dtype, "mlx-speculation")
 
 
-def _passes(
+def _validate_fast_path(
     check: Callable[[Validator, Forward], None],
     stage: MlxStage,
     dtype: mx.Dtype,
     name: FastPathName,
 ) -> bool:
+    """Validate the fast path `name` with `check`, and return whether it may be used."""
     spec = CacheSpec(Capabilities())
     kv_cache = MlxKVCache(stage, dtype, spec, limited=False)
     runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
-    trial = partial(check, Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
-    return try_fast_path(name, partial(check_once, name, trial))
+    validate = partial(check, Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
+    return try_fast_path(name, partial(check_once, name, validate))
 
 
 def _forward_nudged(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> ForwardOutput:
     """Run a batch after moving each float in its caches by about its last bit in `dtype`."""
 
-    def nudged(held: Any) -> Any:
-        if not isinstance(held, mx.array) or not mx.issubdtype(held.dtype, mx.floating):
-            return held
-        signs = 2 * mx.random.bernoulli(shape=held.shape, key=mx.random.key(0)) - 1
-        return (held * (1 + signs * mx.finfo(dtype).eps)).astype(held.dtype)
+    def nudged(value: Any) -> Any:
+        if not isinstance(value, mx.array) or not mx.issubdtype(value.dtype, mx.floating):
+            return value
+        signs = 2 * mx.random.bernoulli(shape=value.shape, key=mx.random.key(0)) - 1
+        return (value * (1 + signs * mx.finfo(dtype).eps)).astype(value.dtype)
 
     for row in batch.rows:
-        for cache in runner.kv_cache.caches_of(row.request) if row.position else ():
+        if row.position == 0:
+            continue
+        for cache in runner.kv_cache.caches_of(row.request):
             cache.state = tree_map(nudged, cache.state)
     return runner.forward(batch)
 
 
 def _chooses_blocks(stage: MlxStage) -> bool:
-    """Whether attention selects blocks of a cache by position, which padding would shift. The error
-    shows only in contexts too long for validation."""
+    """Whether attention selects blocks of a cache by position, which padding would shift.
+
+    That error shows only in contexts too long for validation.
+    """
     modules = (module for layer in stage.own_layers for module in layer.modules())
     return any(getattr(module, "index_block_size", None) for module in modules)

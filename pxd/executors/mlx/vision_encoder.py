@@ -37,45 +37,51 @@ _UNUSED = re.compile(r"^head\.|(position_ids|inv_freq|put_min|put_max)$")
 
 
 class MlxVisionEncoder:
-    """Shares with the stage only the evaluated weights of the token embedding. MLX gives each
-    thread a stream of its own, so forward passes run between the blocks of an encoder."""
+    """Encodes images, possibly on another thread than the stage's forward passes.
+
+    It shares only the evaluated token embedding with the stage. MLX gives each thread a stream of
+    its own, so forward passes run between the encoder's blocks.
+    """
 
     def __init__(self, config: Config, effects: ImageEffects) -> None:
-        """Build it without weights; see `assign` and `load`. Raises `ExecutorError`."""
+        """Build the encoder without weights; see `assign` and `load`. Raises `ExecutorError`."""
         self._config = config
-        self._code = import_vlm("pxd.executors.mlx.vision_models", "vision")
+        self._vision_models = import_vlm("pxd.executors.mlx.vision_models", "vision")
         # A copy of the module, since forward passes hook into the stage's.
-        self._embedding, self._scale = copy.copy(effects.embedding), effects.embedding_scale
+        self._embedding = copy.copy(effects.embedding)
+        self._scale = effects.embedding_scale
         try:
-            self._model, self._blocks = self._code.build_vision_model(config, self._embed_tokens)
+            self._model, self._blocks = self._vision_models.build_vision_model(
+                config, self._embed_tokens
+            )
         except UNREADABLE as error:
             raise ModelRefused(
                 f"mlx-vlm cannot build its vision encoder: {error!r:.300}"
             ) from error
         self.started = self.finished = 0
-        """How many images it has begun and ended."""
+        """The numbers of images whose encoding has started and finished."""
 
     @property
     def weights(self) -> Weights:
         return dict(tree_flatten(self._model.parameters()))
 
     def check(self, directory: Path, model_files: ModelFiles) -> None:
-        """Raises `ExecutorError` if the tensors do not fit, as far as the files at hand tell."""
-        if not _absent(model_files):
+        """Raise `ExecutorError` if the tensors do not fit, as far as the files at hand tell."""
+        if not _absent_tensors(model_files):
             self.assign(directory, model_files)
             return
-        # By their modules, since the parts of quantised weights have other names.
-        stored = {_short(name).rpartition(".")[0] for name in _files(model_files)}
-        names = [*map(_short, self.weights)]
+        # Compare module names, since the parts of quantized weights have other names.
+        stored = {_short_name(name).rpartition(".")[0] for name in _tensor_files(model_files)}
+        names = [*map(_short_name, self.weights)]
         if lacking := [name for name in names if name.rpartition(".")[0] not in stored]:
             raise ModelRefused(f"its vision encoder lacks {listed(lacking)}")
 
     def assign(self, directory: Path, model_files: ModelFiles) -> None:
-        """Give it its weights, none of them read yet. Raises `ExecutorError`."""
-        if absent := _absent(model_files):
+        """Assign the encoder's weights without reading them. Raises `ExecutorError`."""
+        if absent := _absent_tensors(model_files):
             raise ModelRefused(f"this node's copy of it lacks {listed(absent)}")
         try:
-            _assign(self._model, _read(directory, model_files, self._config))
+            _assign(self._model, _read_weights(directory, model_files, self._config))
         except UNREADABLE as error:
             raise ModelRefused(f"its vision encoder cannot be read: {error!r:.300}") from error
 
@@ -83,21 +89,23 @@ class MlxVisionEncoder:
         """Read the weights. Attention may take `scratch_bytes`."""
         mx.eval(self.weights, self._embedding.parameters())
         self._scratch_bytes = scratch_bytes
-        norms = (each for _, each in tree_flatten(self._blocks[0].parameters()) if each.ndim == 1)
+        parameters = tree_flatten(self._blocks[0].parameters())
+        norms = (array for _, array in parameters if array.ndim == 1)
         dtype = next(norms).dtype
         if mx.default_device() == mx.cpu:  # where 16 bits are slow, and their sums inexact
-            multiply_in_float32(self._model, dtype := mx.float32)
+            dtype = mx.float32
+            multiply_in_float32(self._model, dtype)
         for block in self._blocks:
             add_hook(block, partial(_run_block, dtype))
 
     def _embed_tokens(self, tokens: mx.array) -> mx.array:
         # Gemma 3's placeholder may lie beyond the embedding.
-        known = mx.minimum(tokens, len(self._embedding.weight) - 1)
-        return self._embedding(known).astype(mx.float32) * self._scale
+        clamped = mx.minimum(tokens, len(self._embedding.weight) - 1)
+        return self._embedding(clamped).astype(mx.float32) * self._scale
 
     def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
-        """An `EncodeImage`."""
-        self._code.max_score_bytes.set(self._scratch_bytes)
+        """Return an image's embeddings, float32 ``(1 + DeepStack layers, tokens, hidden)``."""
+        self._vision_models.max_score_bytes.set(self._scratch_bytes)
         self.started += 1
         try:
             return self._encode(inputs)
@@ -106,16 +114,18 @@ class MlxVisionEncoder:
             self.finished += 1
 
     def _encode(self, inputs: ImageInputs) -> ImageEmbeddings:
-        arrays = {name: mx.array(_narrow(each.numpy())) for name, each in inputs.arrays.items()}
-        found = self._model.get_input_embeddings(mx.array([inputs.tokens]), **arrays)
-        deep = found.deepstack_visual_embeds or ()
-        embeddings = mx.stack([each.astype(mx.float32) for each in (found.inputs_embeds[0], *deep)])
+        arrays = {name: mx.array(_narrow(array.numpy())) for name, array in inputs.arrays.items()}
+        features = self._model.get_input_embeddings(mx.array([inputs.tokens]), **arrays)
+        deepstack = features.deepstack_visual_embeds or ()
+        embeddings = mx.stack(
+            [array.astype(mx.float32) for array in (features.inputs_embeds[0], *deepstack)]
+        )
         mx.eval(embeddings)
         return np.array(embeddings)
 
 
 def _narrow(array: np.ndarray) -> np.ndarray:
-    """Metal lacks some operations on int64."""
+    """Convert int64 to int32, because Metal lacks some operations on int64."""
     return array.astype(np.int32) if array.dtype == np.int64 else array
 
 
@@ -128,40 +138,41 @@ def _run_block(
     return output
 
 
-def _short(name: str) -> str:
+def _short_name(name: str) -> str:
     return _WRAPPERS.sub("", name)
 
 
-def _files(model_files: ModelFiles) -> dict[str, str]:
-    """The file of each of the encoder's tensors."""
+def _tensor_files(model_files: ModelFiles) -> dict[str, str]:
+    """Return the file of each of the encoder's tensors."""
     return {name: file for name, file in model_files.shards.items() if is_vision_tensor(name)}
 
 
-def _absent(model_files: ModelFiles) -> list[str]:
-    files = _files(model_files).items()
+def _absent_tensors(model_files: ModelFiles) -> list[str]:
+    """Return the names of the encoder's tensors whose data this node lacks."""
+    files = _tensor_files(model_files).items()
     return [
         name for name, file in files if name in model_files.absent or file in model_files.missing
     ]
 
 
-def _read(directory: Path, model_files: ModelFiles, config: Config) -> Weights:
-    """The encoder's tensors, lazily, by their short names."""
-    files = _files(model_files)
+def _read_weights(directory: Path, model_files: ModelFiles, config: Config) -> Weights:
+    """Return the encoder's tensors, lazily, by their short names."""
+    files = _tensor_files(model_files)
     loaded: dict[str, Any] = {file: mx.load(str(directory / file)) for file in {*files.values()}}
     weights = {name: loaded[file][name] for name, file in files.items()}
-    if (other := format_of(config)) is not None:
+    if (repack_format := format_of(config)) is not None:
         infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
-        weights = convert(weights, infos, other, getattr(mx, model_files.dtype), dict, ())
+        weights = convert(weights, infos, repack_format, getattr(mx, model_files.dtype), dict, ())
     elif model_files.upcast:
         weights = upcast(weights)
-    return {_short(name): value for name, value in weights.items()}
+    return {_short_name(name): value for name, value in weights.items()}
 
 
 def _assign(model: nn.Module, stored: Weights) -> None:
-    """Raises `ModelRefused` unless the tensors are those that the model needs."""
+    """Load `stored` into the model. Raises `ModelRefused` unless they are the tensors it needs."""
 
-    def packing(path: str, module: nn.Module) -> Any:
-        name = _short(path)
+    def quantization_of(path: str, module: nn.Module) -> Any:
+        name = _short_name(path)
         if f"{name}.scales" not in stored or not hasattr(module, "to_quantized"):
             return False
         options = infer_quant_config(name, module, stored)
@@ -172,22 +183,26 @@ def _assign(model: nn.Module, stored: Weights) -> None:
         stored[f"{name}.weight"] = mx.dequantize(*parts, **options)
         return False
 
-    nn.quantize(model, class_predicate=packing)
-    wanted = dict(tree_flatten(model.parameters()))
-    found = {path: stored.pop(_short(path)) for path in wanted if _short(path) in stored}
-    for path, value in found.items():
-        if value.ndim > 3 and value.moveaxis(1, -1).shape == wanted[path].shape:
-            found[path] = mx.contiguous(value.moveaxis(1, -1))  # MLX has the channels last.
+    nn.quantize(model, class_predicate=quantization_of)
+    expected = dict(tree_flatten(model.parameters()))
+    matched = {
+        path: stored.pop(_short_name(path)) for path in expected if _short_name(path) in stored
+    }
+    for path, value in matched.items():
+        if value.ndim > 3 and value.moveaxis(1, -1).shape == expected[path].shape:
+            matched[path] = mx.contiguous(value.moveaxis(1, -1))  # MLX has the channels last.
     problems = {
-        "lacks": wanted.keys() - found.keys(),
-        "has the wrong shape or type of": [k for k in found if _form(found[k]) != _form(wanted[k])],
+        "lacks": expected.keys() - matched.keys(),
+        "has the wrong shape or type of": [
+            k for k in matched if _shape_and_kind(matched[k]) != _shape_and_kind(expected[k])
+        ],
         "has the unknown": [name for name in stored if not _UNUSED.search(name)],
     }
     for problem, names in problems.items():
         if names:
-            raise ModelRefused(f"its vision encoder {problem} {listed([*map(_short, names)])}")
-    model.load_weights([*found.items()])
+            raise ModelRefused(f"its vision encoder {problem} {listed([*map(_short_name, names)])}")
+    model.load_weights([*matched.items()])
 
 
-def _form(array: mx.array) -> tuple[Any, bool]:
+def _shape_and_kind(array: mx.array) -> tuple[Any, bool]:
     return array.shape, mx.issubdtype(array.dtype, mx.floating)

@@ -1,5 +1,7 @@
-"""Builds mlx-vlm's models without their language models, and corrects them where they would not
-compute what transformers does, or would take much memory."""
+"""Builds mlx-vlm's vision models without their language models.
+
+Each family is corrected where it would differ from transformers, or take too much memory.
+"""
 
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -37,25 +39,30 @@ _ACTIVATIONS: dict[str, Call] = {
 class _TokenEmbedding:
     """Stands in for a language model, of which `get_input_embeddings` needs only this."""
 
-    embed_scale, hidden_size_per_layer_input = 1.0, 0
+    embed_scale = 1.0
+    hidden_size_per_layer_input = 0
 
     def __init__(self, config: Any, *_: Any, **__: Any) -> None:
-        self.embed_tokens, self.model = config.embed_tokens, self
+        self.embed_tokens = config.embed_tokens
+        self.model = self
 
     def get_rope_index(self, *_: Any) -> tuple[None, None]:
         return None, None
 
 
 def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]:
-    """Return the model, without weights, and the blocks of its vision encoder. `embed_tokens` gives
-    the embeddings of tokens, after any scaling. Raises `ModelRefused`, and what mlx-vlm raises."""
+    """Return the model, without weights, and the blocks of its vision encoder.
+
+    `embed_tokens` returns the embeddings of tokens, after any scaling. Raises `ModelRefused`, and
+    passes on mlx-vlm's errors.
+    """
     package, vision_type, correct = _FAMILIES[config["model_type"]]
-    code = patches.import_vision_package(package)
+    module = patches.import_vision_package(package)
     patches.replace_language_model(package, _TokenEmbedding)
     vision = config["vision_config"] | {"model_type": vision_type}
     if config["model_type"].startswith("qwen3_5"):
         vision["deepstack_visual_indexes"] = []
-    if package == "mistral3":  # transformers' has its own values for these.
+    if package == "mistral3":  # transformers derives or fixes these settings.
         vision["head_dim"] = vision["hidden_size"] // vision["num_attention_heads"]
         vision |= {"rms_norm_eps": 1e-5, "rope_theta": vision["rope_parameters"]["rope_theta"]}
     # mlx-vlm's classes for the other settings would refuse language models that pxd runs.
@@ -70,7 +77,7 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
         "image_token_index": config["image_token_id"],
         "video_token_index": config.get("video_token_id"),
     }
-    model = code.Model(SimpleNamespace(**settings))
+    model = module.Model(SimpleNamespace(**settings))
     patches.replace_vision_attention(package, _attend)
     return model.eval(), correct(model, vision)
 
@@ -86,7 +93,7 @@ def _activation(name: str) -> Call:
 
 
 def _set_activation(mlps: list[nn.Module], name: str) -> None:
-    """mlx-vlm takes one activation, whatever the configuration says."""
+    """Make the MLPs use the activation `name`. mlx-vlm ignores the one in the config."""
     activation = _activation(name)
 
     def gated(mlp: nn.Module, _: Call, x: mx.array) -> mx.array:
@@ -130,9 +137,9 @@ def _correct_gemma4(model: nn.Module, vision: Config) -> Blocks:
         for norm in (attention.q_norm, attention.k_norm, attention._v_norm):
             norm.eps = vision["rms_norm_eps"]
     patches.look_up_gemma4_positions()
-    # Its results can exceed the range of float16.
+    # The pooler's results can exceed the range of float16.
     add_hook(
-        tower.pooler, lambda call, x, *rest, **named: call(x.astype(mx.float32), *rest, **named)
+        tower.pooler, lambda call, x, *args, **kwargs: call(x.astype(mx.float32), *args, **kwargs)
     )
     return blocks
 
@@ -148,15 +155,16 @@ def _correct_qwen(model: nn.Module, vision: Config) -> Blocks:
 
 
 def _correct_mistral3(model: nn.Module, vision: Config) -> Blocks:
-    tower, chosen = model.vision_tower.vision_model, model.vision_feature_layer
+    tower = model.vision_tower.vision_model
+    feature_layer = model.vision_feature_layer
     blocks = tower.transformer.layers
-    if not isinstance(chosen, int):
+    if not isinstance(feature_layer, int):
         raise ModelRefused("mlx-vlm cannot join the outputs of several vision_feature_layer")
     _set_activation([block.feed_forward for block in blocks], vision["hidden_act"])
     model.multi_modal_projector.gelu = _activation(model.config.projector_hidden_act)
-    mx.eval(tower.patch_positional_embedding.inv_freq)  # Another thread could not.
+    mx.eval(tower.patch_positional_embedding.inv_freq)  # Only this thread can evaluate it.
     patches.drop_pixtral_mask()
-    if chosen == -1:  # It would keep every layer's output.
+    if feature_layer == -1:  # It would keep every layer's output.
         add_hook(tower, lambda call, x, image_sizes, **_: [call(x, False, image_sizes)[:1]])
     return blocks
 

@@ -1,4 +1,4 @@
-"""Finds the models that mlx-lm has no code for in mlx-vlm, which is optional."""
+"""Imports models from mlx-vlm, an optional dependency, where mlx-lm has no code for them."""
 
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
@@ -11,7 +11,7 @@ from pxd.install_advice import how_to_add
 from pxd.models.config import Config
 
 [RELEASE] = patches.CHECKED_ON["mlx-vlm"]
-"""pxd relies on how its layers use their caches, and on what they pass to each other."""
+"""The only supported mlx-vlm: pxd relies on how its layers use caches and pass values on."""
 
 _MODELS = {
     "deepseek_v4": "VlmDeepseekV4",
@@ -36,14 +36,14 @@ def has_vlm() -> bool:
 
 
 def vlm_classes(config: Config) -> tuple[Any, Any]:
-    """The model and its arguments, as mlx-lm's loader expects them. Raises `ExecutorError`."""
+    """Return the classes of a model and its arguments, for mlx-lm. Raises `ExecutorError`."""
     kind = config["model_type"]
     models = import_vlm("pxd.executors.mlx.vlm_models", kind)
     return getattr(models, _MODELS[kind]), SimpleNamespace(from_dict=dict)
 
 
 def import_vlm(module: str, kind: str) -> Any:
-    """Import a module that needs mlx-vlm, for a model of a `kind`. Raises `ExecutorError`."""
+    """Import a module that needs mlx-vlm. Raises `ExecutorError`, naming the model's `kind`."""
     if not has_vlm():
         raise ExecutorError(
             f"MLX needs mlx-vlm {RELEASE} for this {kind} model; "

@@ -24,19 +24,22 @@ from pxd.planning.cost.tensors import IGNORED
 Weights = dict[str, mx.array]
 
 
-def _module(name: str) -> Any:
+def _vlm_module(name: str) -> Any:
     return import_module(f"mlx_vlm.models.{name}")
 
 
 class VlmLanguageModel(nn.Module):
-    """The constructors of subclasses raise `ValueError` for settings that mlx-vlm would ignore."""
+    """Wraps a language model of mlx-vlm's.
+
+    The constructors of subclasses raise `ValueError` for settings that mlx-vlm would ignore.
+    """
 
     can_batch = False  # Padding would move the positions that are pooled together.
 
     def __init__(self, package: str, args: Any) -> None:
         super().__init__()
         self.args = args
-        self.language_model = _module(f"{package}.language").LanguageModel(args)
+        self.language_model = _vlm_module(f"{package}.language").LanguageModel(args)
 
     @property
     def layers(self) -> list[Any]:
@@ -48,17 +51,20 @@ class VlmLanguageModel(nn.Module):
 
     @property
     def splits(self) -> tuple[int, ...]:
-        """The layers before which only the hidden state crosses. A short dry run would miss what
-        indexers choose in long contexts, and token ids that are evaluated early."""
-        needed = [self.first_needed(number) for number in range(len(self.layers))]
+        """The layers before which the model may be cut, as only the hidden state crosses there.
+
+        They are declared because a short dry run would miss what indexers choose in long contexts,
+        and token ids that are evaluated early.
+        """
+        needed = [self.first_needed(index) for index in range(len(self.layers))]
         return tuple(cut for cut in range(1, len(needed)) if min(needed[cut:]) >= cut)
 
-    def first_needed(self, number: int) -> int:
-        """The first layer that must be in a stage with layer `number`."""
+    def first_needed(self, index: int) -> int:
+        """Return the first layer that must be in the same stage as layer `index`."""
         raise NotImplementedError
 
     def views(self, caches: list[Any]) -> list[Any]:
-        """The caches as mlx-vlm's code expects them."""
+        """Return the caches as mlx-vlm's code expects them."""
         return caches
 
     def __call__(self, tokens: mx.array, cache: list[Any]) -> mx.array:
@@ -69,8 +75,8 @@ class VlmLanguageModel(nn.Module):
         return outer.get("lm_head", outer.model.embed_tokens.as_linear)(hidden)
 
 
-def _inside(weights: Weights, prefix: str) -> Weights:
-    """The language model's tensors, with those of its inner model under `prefix`."""
+def _language_weights(weights: Weights, prefix: str) -> Weights:
+    """Return the language model's tensors, with those of its inner model under `prefix`."""
     named = {}
     for name, value in weights.items():
         short = name.removeprefix("language_model.")
@@ -81,12 +87,12 @@ def _inside(weights: Weights, prefix: str) -> Weights:
     return named
 
 
-def _indexer_of(layers: list[Any], number: int) -> int:
-    """The layer whose indexer chooses positions for layer `number`; itself if it needs none."""
+def _indexer_of(layers: list[Any], index: int) -> int:
+    """Return the layer whose indexer chooses positions for layer `index`, which may be itself."""
     shares = [getattr(layer.self_attn, "skip_topk", None) for layer in layers]
-    if not shares[number]:
-        return number
-    return max(earlier for earlier in range(number) if shares[earlier] is False)
+    if not shares[index]:
+        return index
+    return max(earlier for earlier in range(index) if shares[earlier] is False)
 
 
 class VlmGlmDsa(VlmLanguageModel):
@@ -95,8 +101,8 @@ class VlmGlmDsa(VlmLanguageModel):
     can_batch = True
 
     def __init__(self, config: Config) -> None:
-        usual = {"topk_method": "noaux_tc", "scoring_func": "sigmoid", "moe_layer_freq": 1}
-        args = _module("glm_moe_dsa.config").ModelConfig.from_dict(usual | config)
+        defaults = {"topk_method": "noaux_tc", "scoring_func": "sigmoid", "moe_layer_freq": 1}
+        args = _vlm_module("glm_moe_dsa.config").ModelConfig.from_dict(defaults | config)
         super().__init__("glm_moe_dsa", args)
         for layer in self.layers:
             if layer.self_attn.indexer is not None:
@@ -104,17 +110,17 @@ class VlmGlmDsa(VlmLanguageModel):
 
     @property
     def cast_predicate(self) -> Any:
-        return None  # mlx-vlm's fails.
+        return None  # mlx-vlm's predicate fails for this model.
 
-    def first_needed(self, number: int) -> int:
-        return _indexer_of(self.layers, number)
+    def first_needed(self, index: int) -> int:
+        return _indexer_of(self.layers, index)
 
     def make_cache(self) -> list[Any]:
-        own = self.language_model.make_cache()
-        return [CacheList(*(KVCache() for _ in cache.caches)) for cache in own]
+        vlm_caches = self.language_model.make_cache()
+        return [CacheList(*(KVCache() for _ in cache.caches)) for cache in vlm_caches]
 
     def sanitize(self, weights: Weights) -> Weights:
-        return _module("glm_moe_dsa.glm_moe_dsa").Model.sanitize(self, weights)
+        return _vlm_module("glm_moe_dsa.glm_moe_dsa").Model.sanitize(self, weights)
 
 
 def _attend_in_slices(
@@ -126,11 +132,17 @@ def _attend_in_slices(
     chosen: mx.array,
     *rest: Any,
 ) -> tuple[mx.array, mx.array]:
-    """Attend with float ``(1, heads, n, head_dim)`` to the int32 ``(1, n, k)`` chosen of ``(1, 1,
-    positions, rank)``. Returns float ``(1, n, heads * head_dim)``, and `chosen`.
+    """Run GLM-5.3's sparse attention for a few queries at a time.
 
-    For more than a few queries, mlx-vlm first expands every position for every head: 2 GB at
-    30,000 tokens.
+    For more queries, mlx-vlm first expands every position for every head: 2 GB at 30,000 tokens.
+
+    Args:
+        queries: Float ``(1, heads, n, head_dim)``.
+        latents: Float ``(1, 1, positions, rank)``.
+        chosen: The positions that each query attends to, int32 ``(1, n, k)``.
+
+    Returns:
+        Float ``(1, n, heads * head_dim)``, and `chosen`.
     """
     count = queries.shape[2]
     size = DECODE_BLOCK_SIZE if latents.shape[2] > chosen.shape[2] else count
@@ -146,24 +158,24 @@ class VlmGlmNext(VlmLanguageModel):
     """GLM-5.3."""
 
     def __init__(self, config: Config) -> None:
-        args = _module("glm5_next.config").TextConfig.from_dict(text_of(config))
+        args = _vlm_module("glm5_next.config").TextConfig.from_dict(text_of(config))
         super().__init__("glm5_next", args)
         patches.wrap_glm_attention(_attend_in_slices)
 
-    def first_needed(self, number: int) -> int:
-        return _indexer_of(self.layers, number)
+    def first_needed(self, index: int) -> int:
+        return _indexer_of(self.layers, index)
 
     def make_cache(self) -> list[Any]:
-        def of(layer: Any) -> Any:
+        def make_layer_cache(layer: Any) -> Any:
             if layer.is_linear:
                 return ArraysCache(2)
             indexer = () if layer.self_attn.skip_topk else (KVCache(), *pooling_caches())
             return CacheList(KVCache(), *indexer)
 
-        return [*map(of, self.layers)]
+        return [*map(make_layer_cache, self.layers)]
 
     def views(self, caches: list[Any]) -> list[Any]:
-        def of(cache: Any) -> Any:
+        def make_view(cache: Any) -> Any:
             if type(cache) is ArraysCache:
                 return recurrent_view(cache)
             # The last cache would keep keys and values for every head: 64 times the latents.
@@ -171,10 +183,10 @@ class VlmGlmNext(VlmLanguageModel):
                 return cache[0], None
             return cache[0], cache[1], PoolingView(cache[2], cache[3], self.args.index_kpool), None
 
-        return [*map(of, caches)]
+        return [*map(make_view, caches)]
 
     def sanitize(self, weights: Weights) -> Weights:
-        return self.language_model.sanitize(_inside(weights, "language_model.model."))
+        return self.language_model.sanitize(_language_weights(weights, "language_model.model."))
 
 
 class VlmQwenExp(VlmLanguageModel):
@@ -190,21 +202,21 @@ class VlmQwenExp(VlmLanguageModel):
         rope = {"mrope_section": [11, 11, 10], "partial_rotary_factor": 1.0}
         text = text | {"rope_parameters": rope | text["rope_parameters"]}
         text["output_gate_type"] = text.get("output_gate_type") or text["hidden_act"]
-        super().__init__("qwen4_exp", _module("qwen4_exp.config").TextConfig.from_dict(text))
+        super().__init__("qwen4_exp", _vlm_module("qwen4_exp.config").TextConfig.from_dict(text))
         self.config = SimpleNamespace(text_config=self.args)
         patches.keep_delta_rule_lazy()
         patches.bound_qwen_mask()
 
-    def first_needed(self, number: int) -> int:
-        return 0 if number + 1 in self.args.ple_layer_ids else number  # It embeds token ids.
+    def first_needed(self, index: int) -> int:
+        return 0 if index + 1 in self.args.ple_layer_ids else index  # It embeds token ids.
 
     def make_cache(self) -> list[Any]:
-        def of(number: int, layer: Any) -> Any:
+        def make_layer_cache(index: int, layer: Any) -> Any:
             if layer.is_linear:
-                return ArraysCache(4 if number + 1 in self.args.ple_layer_ids else 2)
+                return ArraysCache(4 if index + 1 in self.args.ple_layer_ids else 2)
             return CacheList(KVCache(), KVCache())
 
-        return [*starmap(of, enumerate(self.layers))]
+        return [*starmap(make_layer_cache, enumerate(self.layers))]
 
     def views(self, caches: list[Any]) -> list[Any]:
         return [
@@ -213,8 +225,8 @@ class VlmQwenExp(VlmLanguageModel):
         ]
 
     def sanitize(self, weights: Weights) -> Weights:
-        named = _inside(weights, "model.language_model.")
-        return _module("qwen4_exp.qwen4_exp").Model.sanitize(self, named)
+        named = _language_weights(weights, "model.language_model.")
+        return _vlm_module("qwen4_exp.qwen4_exp").Model.sanitize(self, named)
 
 
 _RATIOS = {"compressed_sparse_attention": 4, "heavily_compressed_attention": 128}
@@ -238,28 +250,30 @@ class VlmDeepseekV4(VlmLanguageModel):
             "index_block": 0,  # or it would only estimate which entries score highest
             "vision_n_layers": 0,
         }
-        args = _module("deepseek_v4.config").ModelConfig.from_dict(config | settings)
+        args = _vlm_module("deepseek_v4.config").ModelConfig.from_dict(config | settings)
         super().__init__("deepseek_v4", args)
 
-    def first_needed(self, number: int) -> int:
-        return 0 if number < self.args.num_hash_layers else number  # Token ids choose experts.
+    def first_needed(self, index: int) -> int:
+        return 0 if index < self.args.num_hash_layers else index  # Token ids choose experts.
 
     def make_cache(self) -> list[Any]:
-        def of(ratio: int) -> Any:
+        def make_layer_cache(ratio: int) -> Any:
             window = RotatingKVCache(self.args.sliding_window)
             if not ratio:
                 return CacheList(window)
-            return CacheList(window, *pooling_caches(), *(pooling_caches() if ratio == 4 else ()))
+            if ratio == 4:  # Sparse attention has an indexer, with a compressor of its own.
+                return CacheList(window, *pooling_caches(), *pooling_caches())
+            return CacheList(window, *pooling_caches())
 
-        return [*map(of, self.args.compress_ratios)]
+        return [*map(make_layer_cache, self.args.compress_ratios)]
 
     def views(self, caches: list[Any]) -> list[Any]:
-        def of(ratio: int, cache: Any) -> Any:
+        def make_view(ratio: int, cache: Any) -> Any:
             pairs = zip(cache.caches[1::2], cache.caches[2::2], strict=True)
             pools = (PoolingView(kv, state, ratio, overlap=ratio == 4) for kv, state in pairs)
             return vlm.CacheList(cache[0], *pools) if ratio else cache[0]
 
-        views = [*map(of, self.args.compress_ratios, caches)]
+        views = [*map(make_view, self.args.compress_ratios, caches)]
         # The mask of all layers comes from the first window, which a later stage leaves empty.
         filled = max((cache[0] for cache in caches), key=lambda window: window.offset)
         return views if caches[0][0].offset == filled.offset else [filled, *views[1:]]
@@ -267,4 +281,4 @@ class VlmDeepseekV4(VlmLanguageModel):
     def sanitize(self, weights: Weights) -> Weights:
         for old, new in _SAVED_BY_TRANSFORMERS.items():
             weights = {name.replace(old, new): value for name, value in weights.items()}
-        return _module("deepseek_v4.deepseek_v4").Model.sanitize(self, weights)
+        return _vlm_module("deepseek_v4.deepseek_v4").Model.sanitize(self, weights)
