@@ -32,12 +32,12 @@ DOUBLING_CONTEXT = 4096
 
 
 def work_at(position: int) -> float:
-    """How long the token at `position` takes to compute, if the first one of a prompt takes 1."""
+    """Return the cost of the token at `position`, relative to a prompt's first token."""
     return 1 + position / DOUBLING_CONTEXT
 
 
 def work_of(rows: Iterable[Row]) -> float:
-    """How long rows take to compute, if the first token of a prompt takes 1."""
+    """Return the cost of computing `rows`, relative to a prompt's first token."""
     return sum(row.count * work_at(row.position) for row in rows)
 
 
@@ -76,16 +76,16 @@ class PlannedStep:
 
     def announce(self, sequence: Sequence) -> None:
         """Send the stages what they do not know yet: the request, and its new blocks."""
-        number, request = sequence.number, sequence.request
+        number = sequence.number
         if not sequence.announced:
             sequence.announced = True
-            cached, history = sequence.num_sent, sequence.history()
+            request = sequence.request
             new_request = NewRequest(
                 number,
                 request.sampling,
-                cached,
-                sequence.hits,
-                history,
+                cached=sequence.num_sent,
+                hits=sequence.hits,
+                history=sequence.history(),
                 task=request.task,
                 state_blocks=tuple(sequence.restore_from) if sequence.must_load_checkpoint else (),
                 images=sequence.images,
@@ -98,14 +98,18 @@ class PlannedStep:
             sequence.num_announced_blocks = len(sequence.blocks)
 
     def add_row(self, sequence: Sequence, count: int, draft_tokens: Items[int] = ()) -> None:
-        """Run the next `count` tokens of an announced sequence, and then `draft_tokens`.
+        """Add a row with the next `count` tokens of an announced sequence, then `draft_tokens`.
 
-        It samples after the sequence's last token, if it gets there, and after each draft token.
+        A row that reaches the sequence's last token samples after it, and after each draft token.
         """
-        start, total = sequence.num_sent, count + len(draft_tokens)
-        num_samples = 1 + len(draft_tokens) if start + count == len(sequence.tokens) else 0
-        self.num_scored += num_samples if sequence.unscored else 0
-        self.num_vectors += num_samples if _gives_vector(sequence) else 0
+        start = sequence.num_sent
+        total = count + len(draft_tokens)
+        reaches_end = start + count == len(sequence.tokens)
+        num_samples = 1 + len(draft_tokens) if reaches_end else 0
+        if sequence.unscored:
+            self.num_scored += num_samples
+        if _gives_vector(sequence):
+            self.num_vectors += num_samples
         self.rows.append(Row(sequence.number, start, total, num_samples))
         self.tokens += sequence.tokens[start : start + count]
         self.tokens += draft_tokens
@@ -114,7 +118,7 @@ class PlannedStep:
         sequence.awaiting_token = num_samples > 0
 
     def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
-        """The step in the form that stages receive."""
+        """Return the message for the first stage, and its payload: the token ids as int32."""
         needs_ids = self.mtp_tokens is not None or any(row.num_samples > 1 for row in self.rows)
         step = Step(
             pipeline=pipeline,
@@ -143,9 +147,10 @@ def _gives_vector(sequence: Sequence) -> bool:
 
 
 def _max_bytes(new_request: NewRequest) -> int:
-    """The max encoded size of a `NewRequest` beyond its fixed part."""
-    sampling, history = new_request.sampling, new_request.history or History()
-    lists = (
+    """Return an upper bound on the msgpack size of a `NewRequest`'s variable-length fields."""
+    sampling = new_request.sampling
+    history = new_request.history or History()
+    int_lists = (
         new_request.hits,
         new_request.state_blocks,
         sampling.suppressed,
@@ -153,5 +158,6 @@ def _max_bytes(new_request: NewRequest) -> int:
         history.prompt,
         history.output,
     )
-    structs = 15 * len(sampling.logit_bias) + 56 * len(new_request.images)
-    return 5 * sum(map(len, lists)) + structs + len(sampling.grammar)
+    int_bytes = 5 * sum(map(len, int_lists))
+    struct_bytes = 15 * len(sampling.logit_bias) + 56 * len(new_request.images)
+    return int_bytes + struct_bytes + len(sampling.grammar)

@@ -1,8 +1,12 @@
 """Allocates logical KV blocks, counts their references, and finds blocks with a cached prefix.
 
 The pipeline's head allocates blocks by number, and every stage uses these numbers in its own
-storage. Free blocks with a hash stay cached until they are evicted, least recently used first.
-Modelled on vLLM's block pool and prefix cache.
+storage. Modeled on vLLM's block pool and prefix cache.
+
+A block is in one of three states:
+- *held*: a request or a copy has a reference to it.
+- *idle*: free, but cached under its hash. Idle blocks are evicted least recently used first.
+- *blank*: free, with no content worth keeping.
 """
 
 import hashlib
@@ -14,6 +18,7 @@ from itertools import islice
 
 import msgspec
 
+from pxd.units import cdiv
 from pxd.wire import ImageSpan
 
 BlockHash = bytes
@@ -36,7 +41,8 @@ class BlockHashes:
         self._root = hashlib.sha256(b"pxd block root 1" + root).digest()
         if salt:
             self._root = hashlib.sha256(b"pxd block salt 1" + self._root + salt).digest()
-        self._block_tokens, self._images = block_tokens, images
+        self._block_tokens = block_tokens
+        self._images = images
         self._hashes: list[BlockHash] = []
 
     def of(self, tokens: Sequence[int], count: int) -> list[BlockHash]:
@@ -53,7 +59,7 @@ class BlockHashes:
         return self._hashes[:count]
 
     def at(self, tokens: Sequence[int], index: int) -> BlockHash:
-        """Like `of`, for the one block at `index`."""
+        """Return the hash of the block at `index`; `tokens` must extend those of earlier calls."""
         if index >= len(self._hashes):
             self.of(tokens, index + 1)
         return self._hashes[index]
@@ -67,7 +73,7 @@ so short requests would waste too much memory with larger ones."""
 
 
 def blocks_for(tokens: int) -> int:
-    return -(-tokens // BLOCK_TOKENS)
+    return cdiv(tokens, BLOCK_TOKENS)
 
 
 def whole_blocks(tokens: int) -> int:
@@ -90,7 +96,7 @@ class BlockPool:
         self.excess: set[int] = set()
         """Blocks beyond the capacity that are still held after `resize`."""
         self.blanked: set[int] = set()
-        """Blank blocks that have held something. Whoever passes them on removes them."""
+        """Blank blocks that once had content. The caller removes those it reports to the stages."""
         # A heap of the blank blocks below `_next`. The others are blank unless held or idle.
         self._blank: list[int] = []
         self._next = first
@@ -161,27 +167,38 @@ class BlockPool:
     ) -> dict[int, int]:
         """Change the capacity, and evict the least recently used blocks that no longer fit.
 
-        Up to `max_moves` blocks beyond it, except `fixed` ones, move to blank blocks; returns where
-        to. The others lose their hashes, and are never allocated again.
+        Up to `max_moves` blocks beyond the capacity, except `fixed` ones, move to blank blocks. The
+        rest lose their hashes, and are never allocated again. Returns {old block: new block}.
         """
         while self._idle and len(self._ref_counts) + len(self._idle) > capacity:
-            self.evict(self._hash_of[next(iter(self._idle))])
-        self.capacity, self._next = capacity, min(self._next, capacity)
+            oldest = next(iter(self._idle))
+            self.evict(self._hash_of[oldest])
+        self.capacity = capacity
+        self._next = min(self._next, capacity)
         self._blank = sorted(block for block in self._blank if block < capacity)
+
         taken = [*self._ref_counts, *self._idle]
         movable = [block for block in taken if block >= capacity and block not in fixed]
-        count = min(capacity - sum(block < capacity for block in taken), max_moves)
-        moves = {block: self._take_blank() for block in movable[:count]}
-        self.blanked.difference_update(moves.values())
-        self._ref_counts = {moves.get(block, block): n for block, n in self._ref_counts.items()}
-        self._idle = OrderedDict.fromkeys(moves.get(block, block) for block in self._idle)
-        self._hash_of = {moves.get(block, block): each for block, each in self._hash_of.items()}
-        self._by_hash = {block_hash: block for block, block_hash in self._hash_of.items()}
+        num_blank = capacity - sum(1 for block in taken if block < capacity)
+        num_moves = min(num_blank, max_moves)
+        moves = {block: self._take_blank() for block in movable[:num_moves]}
+        self._renumber(moves)
+
         self.excess = {block for block in self._ref_counts if block >= capacity}
         for block in [block for block in self._hash_of if block >= capacity]:
             self._idle.pop(block, None)
             self.forget(block)
         return moves
+
+    def _renumber(self, moves: Mapping[int, int]) -> None:
+        """Give moved blocks their new numbers. They keep their place in the order of eviction."""
+        self.blanked.difference_update(moves.values())
+        self._ref_counts = {moves.get(block, block): n for block, n in self._ref_counts.items()}
+        self._idle = OrderedDict.fromkeys(moves.get(block, block) for block in self._idle)
+        self._hash_of = {
+            moves.get(block, block): block_hash for block, block_hash in self._hash_of.items()
+        }
+        self._by_hash = {block_hash: block for block, block_hash in self._hash_of.items()}
 
     def block_of(self, block_hash: BlockHash) -> int | None:
         return self._by_hash.get(block_hash)
@@ -193,13 +210,13 @@ class BlockPool:
 
     def find(self, hashes: Iterable[BlockHash]) -> list[int]:
         """The blocks of the longest known prefix of `hashes`."""
-        found = []
+        blocks = []
         for block_hash in hashes:
             block = self._by_hash.get(block_hash)
             if block is None:
                 break
-            found.append(block)
-        return found
+            blocks.append(block)
+        return blocks
 
     def hold(self, block: int) -> None:
         """Add a reference to a block that is held or cached."""
@@ -227,7 +244,7 @@ class BlockPool:
                     self._make_blank(block)
 
     def register(self, block: int, block_hash: BlockHash) -> None:
-        """Cache a held block, once every stage has filled it. The first of equals stays."""
+        """Cache a held block that every stage has filled, unless its hash is already cached."""
         if block not in self._ref_counts:
             raise ValueError(f"nobody holds block {block}")
         is_new = block_hash not in self._by_hash and block not in self._hash_of
@@ -263,11 +280,11 @@ class BlockPool:
         self.drop(blocks)
 
     def restore(self, hashes: Mapping[int, BlockHash]) -> None:
-        """Cache blocks in a new pool, because they have kept their content. The first ones
-        are evicted first."""
+        """Fill a new pool's cache with blocks that kept their content, in order of eviction."""
         for block, block_hash in hashes.items():
             if block_hash not in self._by_hash:
-                self._by_hash[block_hash], self._hash_of[block] = block, block_hash
+                self._by_hash[block_hash] = block
+                self._hash_of[block] = block_hash
                 self._idle[block] = None
 
     def forget(self, block: int) -> None:

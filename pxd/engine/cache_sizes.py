@@ -13,27 +13,31 @@ MAX_RUNNING = 255
 
 
 class CacheSizes(NamedTuple):
-    """What a stage's layers keep: `token_bytes` of KV for each token, and `state_bytes` for each
-    request, whatever its length."""
+    """The sizes that determine how much cache memory a stage's layers need."""
 
-    token_bytes: int
-    state_bytes: int
+    token_bytes: int  # KV for each token
+    state_bytes: int  # recurrent or sliding-window state for each request, whatever its length
     hidden_size: int
 
     @property
     def block_bytes(self) -> int:
-        """A stage without attention needs blocks for checkpoints. It counts a token as a hidden
-        state of 16 bits, which is near the KV of one layer: so its state fills about as many blocks
-        as that of other stages."""
+        """The size of one block.
+
+        A stage without attention has no KV, but needs blocks for checkpoints. It counts a token as
+        a 16-bit hidden state, roughly one layer's KV, so that its state fills about as many blocks
+        as that of other stages.
+        """
         return BLOCK_TOKENS * (self.token_bytes or 2 * self.hidden_size)
 
     def bytes_for(self, tokens: int) -> int:
-        """The `kv_bytes` that hold at least so many tokens."""
-        kv = blocks_for(tokens) * self.block_bytes
-        return kv + max(self.state_bytes, kv // 4) if self.state_bytes else kv
+        """Return the cache memory needed for `tokens`. If there is state, it gets at least 1/5."""
+        paged_bytes = blocks_for(tokens) * self.block_bytes
+        if not self.state_bytes:
+            return paged_bytes
+        return paged_bytes + max(self.state_bytes, paged_bytes // 4)
 
     def tokens_for(self, kv_bytes: int) -> int:
-        """The inverse of `bytes_for`. `num_blocks` may be more, since it counts whole states."""
+        """Invert `bytes_for`. `num_blocks` may give more, since it reserves only whole states."""
         if self.state_bytes:
             kv_bytes = min(kv_bytes - self.state_bytes, kv_bytes * 4 // 5)
         return max(0, kv_bytes) // self.block_bytes * BLOCK_TOKENS
@@ -45,5 +49,6 @@ class CacheSizes(NamedTuple):
         return min(max(1, kv_bytes // 5 // self.state_bytes), MAX_RUNNING)
 
     def num_blocks(self, kv_bytes: int) -> int:
-        """How many blocks fit beside these states."""
-        return max(0, kv_bytes - self.max_requests(kv_bytes) * self.state_bytes) // self.block_bytes
+        """Return how many blocks fit in `kv_bytes` beside the states of `max_requests` requests."""
+        reserved_bytes = self.max_requests(kv_bytes) * self.state_bytes
+        return max(0, kv_bytes - reserved_bytes) // self.block_bytes

@@ -1,5 +1,8 @@
-"""What a loaded stage can do. It travels whole: from the executor into the stage's report, from
-there into the pipeline's status, and on to the scheduler."""
+"""Describes what a loaded stage can do.
+
+The executor produces the `Capabilities`. They go into the stage's report, are combined in the
+pipeline's status, and configure the scheduler.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Self, get_type_hints
@@ -10,13 +13,15 @@ from pxd.wire import Count
 
 
 def lowest_limit(limits: Iterable[int]) -> int:
-    """0 stands for no limit."""
+    """Return the lowest of `limits`, where 0 stands for no limit."""
     return min(filter(None, limits), default=0)
 
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Of a stage, or of a pipeline. Each field's annotation ends with the function that makes the
-    pipeline's value from those of its stages."""
+    """The features and limits of a stage, or of a whole pipeline.
+
+    Each field's annotation ends with the function that `combine` applies to the stages' values.
+    """
 
     kv_tokens: Annotated[Count, min] = 0
     """The token positions that the KV cache holds."""
@@ -30,10 +35,10 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     has_mtp: Annotated[bool, any] = False
     """Whether the last stage can draft with the model's MTP head."""
     samples_with_prefill: Annotated[bool, all] = False
-    """Whether a prompt's last token runs with the chunk before it, as in llama.cpp. Else it is a
-    decode, as in mlx-lm. So a request computes what it would on the engine alone."""
+    """Whether a prompt's last token runs with the chunk before it, as in llama.cpp, or as a decode,
+    as in mlx-lm. Following the engine here keeps the output equal to that of the engine alone."""
     offload_slots: Annotated[Count, min] = 0
-    """How many blocks it can offload. Offloading needs the prefix cache."""
+    """How many blocks can be offloaded. Offloading needs the prefix cache."""
     slot_bytes: Annotated[Count, max] = 0
     """The size of an offloaded block on a stage."""
     state_blocks: Annotated[Count, max] = 0
@@ -53,16 +58,17 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     step_tokens: Annotated[Count, lowest_limit] = 0
     """The max tokens of a step that the working memory allows; 0 for no limit."""
     step_samples: Annotated[Count, lowest_limit] = 0
-    """The same for the tokens that a step samples or scores, each of which needs its logits."""
+    """The max tokens that a step samples or scores, each of which needs logits; 0 for no limit."""
     takes_images: Annotated[bool, all] = False
-    """Whether it runs requests with images."""
+    """Whether requests may contain images."""
 
     @classmethod
     def combine(cls, stages: Sequence[Self]) -> Self:
-        """What a pipeline of these stages or ranks can do. There must be at least one."""
-        return cls(
-            **{name: rule(getattr(each, name) for each in stages) for name, rule in _RULES.items()}
-        )
+        """Return the capabilities of a pipeline of `stages`, which must not be empty."""
+        combined = {}
+        for name, rule in _RULES.items():
+            combined[name] = rule(getattr(stage, name) for stage in stages)
+        return cls(**combined)
 
 
 _RULES = {

@@ -12,7 +12,7 @@ from pxd.wire import bidirectional_around
 def prefill_chunks(
     prompts: Items[Sequence], work: float, tokens: int, max_chunk: int
 ) -> list[tuple[Sequence, int]]:
-    """How many tokens of each prompt to run, within a budget of `work` and of `tokens`.
+    """Return how many tokens of each prompt to run, within a budget of `work` and of `tokens`.
 
     There is always enough work for one block. The shortest prompts go first, but half of the budget
     is kept for the oldest, so that new ones never starve it.
@@ -25,18 +25,26 @@ def prefill_chunks(
     work = max(work, BLOCK_TOKENS * max(work_at(sequence.num_sent) for sequence in prompts))
     counts: dict[Sequence, int] = {}
     oldest = min(prompts, key=lambda sequence: sequence.admission_order)
-    shortest = sorted(prompts, key=lambda sequence: sequence.prompt_left)
-    for sequence, share in ((oldest, 0.5), *((each, 1.0) for each in shortest)):
-        before, per_token = counts.get(sequence, 0), work_at(sequence.num_sent)
-        wanted = min(sequence.max_chunk, max_chunk) - before
-        count = int(min(wanted, math.ceil(tokens * share), work * share / per_token))
-        start = sequence.num_sent + before
-        if count > 0 and (span := bidirectional_around(sequence.images, start + count)):
-            finishes = span.start <= start and (not counts or span.end - start <= tokens)
-            count = (span.end if finishes else span.start) - start
+    shortest_first = sorted(prompts, key=lambda sequence: sequence.prompt_left)
+    # Each turn may take a share of the remaining budget. The oldest prompt gets two turns.
+    turns = [(oldest, 0.5)] + [(sequence, 1.0) for sequence in shortest_first]
+    for sequence, share in turns:
+        num_planned = counts.get(sequence, 0)
+        work_per_token = work_at(sequence.num_sent)
+        num_wanted = min(sequence.max_chunk, max_chunk) - num_planned
+        count = int(min(num_wanted, math.ceil(tokens * share), work * share / work_per_token))
+        if count <= 0:
+            continue
+        start = sequence.num_sent + num_planned
+        if image := bidirectional_around(sequence.images, start + count):
+            # Run to the end of the image, or stop before it.
+            image_fits = not counts or image.end - start <= tokens
+            end = image.end if image.start <= start and image_fits else image.start
+            count = end - start
         if count > 0:
-            counts[sequence] = before + count
-            work, tokens = work - count * per_token, tokens - count
+            counts[sequence] = num_planned + count
+            work -= count * work_per_token
+            tokens -= count
     return list(counts.items())
 
 
@@ -45,7 +53,10 @@ def aligned(sequence: Sequence, count: int) -> int:
     and llama.cpp in batches of 512: a few tokens more would cost another."""
     if sequence.images or count == sequence.max_chunk:
         return count
-    count = next((count - count % size for size in (512, BLOCK_TOKENS) if count >= size), count)
+    for multiple in (512, BLOCK_TOKENS):
+        if count >= multiple:
+            count -= count % multiple
+            break
     return without_short_rest(count, sequence.max_chunk)
 
 

@@ -8,11 +8,11 @@ from pxd.engine.requests import EngineRequest
 
 class Deadlines:
     def __init__(self) -> None:
-        self._entries: list[tuple[float, int]] = []
+        self._entries: list[tuple[float, int]] = []  # (deadline, request number), sorted
 
     @property
     def earliest(self) -> float:
-        """Infinity if there is none."""
+        """The earliest deadline, or infinity if there is none."""
         return self._entries[0][0] if self._entries else math.inf
 
     def add(self, request: EngineRequest) -> None:

@@ -11,21 +11,25 @@ SHARED_DECODES = 16
 
 
 def for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
-    """The sequences that the next step may serve while several sources use the pipeline.
+    """Return the sequences that the next step may serve while several sources use the pipeline.
 
-    A source's only sequence gets steps of its own for its first token, if its prompt is short.
-    Otherwise no source may make the step long with its decodes. Keeps the order of `running`.
+    If a source's only sequence is close to its first token, it is served ahead of the others.
+    Otherwise each source is limited to `SHARED_DECODES` decodes. Keeps the order of `running`.
     """
     sequences = list(running)
-    counts = Counter(each.request.source for each in sequences)
-    if first := [each for each in sequences if counts[each.request.source] == 1 and _is_new(each)]:
-        return first
-    decodes: Counter[str] = Counter()
+    num_running = Counter(seq.request.source for seq in sequences)
+    newcomers = [seq for seq in sequences if num_running[seq.request.source] == 1 and _is_new(seq)]
+    if newcomers:
+        return newcomers
+    num_decodes: Counter[str] = Counter()
     served = []
-    for each in sequences:
-        decodes[each.request.source] += each.can_decode
-        if not each.can_decode or decodes[each.request.source] <= SHARED_DECODES:
-            served.append(each)
+    for sequence in sequences:
+        if sequence.can_decode:
+            source = sequence.request.source
+            num_decodes[source] += 1
+            if num_decodes[source] > SHARED_DECODES:
+                continue
+        served.append(sequence)
     return served
 
 
@@ -43,26 +47,25 @@ class PromptCredit:
     def debtors(self, running: Iterable[Sequence]) -> Container[str]:
         """The sources whose prompts have to wait. Debts that delay nobody are forgiven."""
         decoding = {
-            each.request.source
-            for each in running
-            if (each.awaiting_token or each.can_decode) and not each.unscored
+            seq.request.source
+            for seq in running
+            if (seq.awaiting_token or seq.can_decode) and not seq.unscored
         }
-        self._debts = {name: debt for name, debt in self._debts.items() if decoding - {name}}
+        self._debts = {source: debt for source, debt in self._debts.items() if decoding - {source}}
         return self._debts
 
     def charge(self, work: Mapping[str, float], budget: float) -> None:
-        """Record a step with so much `work` on the prompts of each source."""
-        names = self._debts.keys() | work.keys()
-        debts = {name: self._debts.get(name, 0) + work.get(name, 0) - budget for name in names}
-        self._debts = {name: debt for name, debt in debts.items() if debt > 0}
+        """Charge each source for its prefill `work` in one step, and credit it with `budget`."""
+        sources = self._debts.keys() | work.keys()
+        debts = {
+            source: self._debts.get(source, 0) + work.get(source, 0) - budget for source in sources
+        }
+        self._debts = {source: debt for source, debt in debts.items() if debt > 0}
 
 
 def _is_new(sequence: Sequence) -> bool:
-    """Whether it is ready to run, and at most two short steps from its first token."""
-    if (
-        len(sequence.tokens) > len(sequence.request.tokens)
-        or sequence.unscored
-        or not sequence.blocks
-    ):
+    """Whether a sequence is ready to run, and at most two short steps from its first token."""
+    has_output = len(sequence.tokens) > len(sequence.request.tokens)
+    if has_output or sequence.unscored or not sequence.blocks:
         return False
     return sequence.can_decode or 0 < sequence.prefill_left <= BLOCK_TOKENS

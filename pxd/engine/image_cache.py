@@ -2,12 +2,13 @@
 
 Images are encoded one at a time, beside the steps, and only a little ahead of their requests'
 prefill. Encodings stay until they are evicted, least recently used first, because a prefix hit may
-end inside an image. Modelled on vLLM's `EncoderCacheManager`.
+end inside an image. Modeled on vLLM's `EncoderCacheManager`.
 """
 
 import hashlib
 from array import array
 from collections import OrderedDict
+from collections.abc import Iterable
 from collections.abc import Sequence as Items
 from itertools import count, takewhile
 
@@ -18,12 +19,14 @@ from pxd.wire import ImageSpan
 
 MAX_ENCODINGS = 1024
 LOOKAHEAD = 2
-"""A request has at most so many images encoded ahead of its prefill."""
+"""A request has at most this many images encoded ahead of its prefill."""
 
 
 class ImageJob(msgspec.Struct, frozen=True):
-    """The image at `index` in `request`, to be encoded and stored as `key`. The first stage may
-    drop all encodings but those to `keep`, once the steps so far have run."""
+    """An order to encode the image at `index` in `request`, and store it as `key`.
+
+    Once the steps sent so far have run, the first stage may drop all encodings not in `keep`.
+    """
 
     request: EngineRequest
     index: int
@@ -63,30 +66,44 @@ class ImageCache:
         self._next_ticket = count()
 
     def next_job(self, sequences: Items[Sequence]) -> ImageJob | None:
-        """The image to encode now, if any; `done` or `failed` must follow. `sequences` have images
-        left, and wait for nothing else. Sources take turns, within them clients, and then requests.
+        """Return the image to encode now, if any. A call to `done` or `failed` must follow.
+
+        `sequences` are those that have images left, and wait for nothing else.
         """
-        reachable: dict[bytes, None] = {}
+        reachable: dict[bytes, None] = {}  # an ordered set of keys
         wanted: dict[Sequence, ImageSpan] = {}
         for sequence in sequences:
             keys = [span.digest for span in sequence.images_left]
-            ready = list(takewhile(self.sizes.__contains__, keys))
+            ready = list(takewhile(lambda key: key in self.sizes, keys))
             reachable.update(dict.fromkeys(ready))
             if len(ready) < min(len(keys), LOOKAHEAD):
                 wanted[sequence] = sequence.images_left[len(ready)]
         for key in reachable:
             self.sizes.move_to_end(key)
-        parties = dict.fromkeys(party for each in wanted for party in _parties(each.request))
-        self._tickets = {each: self._tickets.get(each, next(self._next_ticket)) for each in parties}
-        needed = sum(self.sizes[key] for key in reachable)
-        if self._job or not wanted or not self._fits(needed, len(reachable)):
+        self._update_tickets(wanted)
+
+        reachable_bytes = sum(self.sizes[key] for key in reachable)
+        if self._job or not wanted or not self._fits(reachable_bytes, len(reachable)):
             return None
-        first = min(wanted, key=lambda each: [*map(self._tickets.get, _parties(each.request))])
-        later = {span.digest for sequence in sequences for span in sequence.images_left}
-        self._evict(sorted(self.sizes, key=lambda key: (key in reachable, key in later)))
+        first = min(wanted, key=self._tickets_of)
+        needed_later = {span.digest for sequence in sequences for span in sequence.images_left}
+        self._evict(sorted(self.sizes, key=lambda key: (key in reachable, key in needed_later)))
         span = wanted[first]
-        self._job = ImageJob(first.request, first.images.index(span), span.digest, (*self.sizes,))
+        self._job = ImageJob(
+            first.request, index=first.images.index(span), key=span.digest, keep=tuple(self.sizes)
+        )
         return self._job
+
+    def _update_tickets(self, waiting: Iterable[Sequence]) -> None:
+        """Give tickets to parties that begin to wait, and drop those that no longer do."""
+        parties = dict.fromkeys(party for seq in waiting for party in _parties(seq.request))
+        self._tickets = {
+            party: self._tickets.get(party, next(self._next_ticket)) for party in parties
+        }
+
+    def _tickets_of(self, sequence: Sequence) -> list[int]:
+        """Return the sort key by which sources take turns, then their clients, then requests."""
+        return [self._tickets[party] for party in _parties(sequence.request)]
 
     def done(self, size: int) -> None:
         """Record that the first stage holds the job's encoding, of `size` bytes."""
@@ -97,7 +114,8 @@ class ImageCache:
         self._end_job()
 
     def _end_job(self) -> ImageJob:
-        job, self._job = self._job, None
+        job = self._job
+        self._job = None
         if job is None:
             raise ValueError("no image is being encoded")
         for party in _parties(job.request):
@@ -117,5 +135,6 @@ class ImageCache:
 
 
 def _parties(request: EngineRequest) -> list[tuple[object, ...]]:
+    """Return keys for those that take turns: the request's source, its client, and itself."""
     path = request.source, request.client, request.number
     return [path[:1], path[:2], path]

@@ -6,6 +6,8 @@ through `allocate`, then `append_slot`, `rollback` and `commit` with each step, 
 If the model has state, a sequence can start only from a checkpoint (`state_checkpoints.py`). These
 are blocks with hashes of their own, so they are evicted and offloaded like KV. They come from the
 same pool, or from a second one if the stages keep checkpoints on their hosts.
+
+Unless named otherwise, positions and lengths in this module count blocks, not tokens.
 """
 
 from collections import Counter, defaultdict
@@ -32,10 +34,10 @@ IDLE_STORE_BYTES = 32 << 20
 """How much an idle pipeline offloads per step; a new request waits for that step."""
 
 MAX_STEP_BLOCKS = 256
-"""Small blocks cost time by their number."""
+"""The max blocks copied in a step, however small they are: each has a fixed cost."""
 
 STORED_CHECKPOINTS = 2
-"""So many of a conversation's last checkpoints are offloaded, beside that of its system prompt."""
+"""How many of a conversation's last checkpoints are offloaded, besides its system prompt's."""
 
 MAX_PADDING_SHARE = 0.25
 """Cached prefixes give up at most this share of the pool for the padding of batches."""
@@ -45,16 +47,20 @@ FIRST_HOST_BLOCK = 1 << 30
 
 
 class KVCacheManager:
-    """A block becomes a prefix hit only after every stage has computed all of it, and never holds
-    the KV of a rejected draft token. Once all sequences are freed and all copies are done, every
-    block is free."""
+    """Allocates, caches and offloads the blocks of a scheduler's sequences.
+
+    A block becomes a prefix hit only after every stage has computed all of it, and never holds the
+    KV of a rejected draft token. Once all sequences are freed and all copies are done, every block
+    is free.
+    """
 
     def __init__(self, config: SchedulerConfig) -> None:
-        self._config, self._capabilities = config, config.capabilities
+        self._config = config
+        self._capabilities = config.capabilities
         self.pool = BlockPool(config.capabilities.kv_tokens // BLOCK_TOKENS)
         self.checkpoint_pool = self.pool
-        if count := config.capabilities.host_checkpoints:
-            num_blocks = count * self._checkpoint_size(self.pool.capacity)
+        if num_checkpoints := config.capabilities.host_checkpoints:
+            num_blocks = num_checkpoints * self._checkpoint_size(self.pool.capacity)
             self.checkpoint_pool = BlockPool(num_blocks, FIRST_HOST_BLOCK)
         slots = config.capabilities.offload_slots if config.capabilities.prefix_cache else 0
         self.offload = OffloadManager(
@@ -66,7 +72,7 @@ class KVCacheManager:
         # The sequence that is about to compute a block.
         self._computing: dict[BlockHash, Sequence] = {}
         self.unsent_moves: dict[int, int] = {}
-        """By block, where the stages still have its content."""
+        """{new block: old block} for the moves that the stages have not been sent yet."""
         # Whether an allocation has failed in this step.
         self._exhausted = False
         # Whether this step may offload, and the blocks that it must offload to make room.
@@ -86,9 +92,11 @@ class KVCacheManager:
         return min(self.pool.capacity * BLOCK_TOKENS, MAX_CONTEXT)
 
     def resize(self, num_blocks: int, running: Collection[Sequence]) -> None:
-        """Change the capacity. What lies beyond it moves, as far as there is room."""
+        """Change the capacity. Blocks beyond it move to blank blocks, while there are any."""
         fixed = self.offload.held_blocks()
-        fixed.update(*(each.restore_from for each in running if each.must_load_checkpoint))
+        for sequence in running:
+            if sequence.must_load_checkpoint:
+                fixed.update(sequence.restore_from)
         moves = self.pool.resize(num_blocks, fixed, MAX_MOVES - len(self.unsent_moves))
         for source, target in moves.items():
             self.unsent_moves[target] = self.unsent_moves.pop(source, source)
@@ -99,7 +107,7 @@ class KVCacheManager:
 
     def holds_excess(self, sequence: Sequence) -> bool:
         """Whether a sequence holds blocks beyond the capacity, since the pool has shrunk."""
-        return any(map(self.pool.excess.intersection, sequence.held))
+        return any(self.pool.excess.intersection(blocks) for blocks in sequence.held)
 
     def hashes(self, salt: bytes, images: tuple[ImageSpan, ...] = ()) -> BlockHashes:
         return BlockHashes(self._config.root, BLOCK_TOKENS, salt, images)
@@ -112,7 +120,7 @@ class KVCacheManager:
         """Give a sequence the blocks for its known tokens, starting with its prefix hits.
 
         Returns False, and allocates nothing, if fewer than `watermark` blocks would stay free, or
-        if it `awaits_store`.
+        if the blocks to evict must be offloaded first (`awaits_store`).
         """
         pool = self.pool
         matched = self.longest_prefix(sequence)
@@ -124,6 +132,8 @@ class KVCacheManager:
             if start and not checkpoint:
                 num_to_load = self._checkpoint_size(start)
         hits = [] if self._capabilities.whole_checkpoints else matched[:start]
+
+        # Stages that cannot share blocks copy the hits that are in use into fresh blocks.
         copied = []
         if not self._capabilities.shares_blocks:
             copied = [block for block in hits if pool.ref_count(block) > 0]
@@ -132,6 +142,7 @@ class KVCacheManager:
         if not self._hold_if_room(hits, checkpoint, num_fresh, num_to_load, watermark):
             self._exhausted = True
             return False
+
         fresh = pool.allocate(num_fresh)
         sequence.blocks = [block if block in in_place else fresh.pop() for block in hits]
         sequence.blocks += reversed(fresh)
@@ -147,7 +158,8 @@ class KVCacheManager:
             sequence.must_load_checkpoint = num_to_load > 0
             sequence.restore_from = checkpoint or self.checkpoint_pool.allocate(num_to_load)
             self._plan_checkpoints(sequence)
-        if self._next_load(sequence, 1)[1]:
+        _, offloaded_slots = self._next_load(sequence, limit=1)
+        if offloaded_slots:
             self._queue_load(sequence)
         return True
 
@@ -159,8 +171,10 @@ class KVCacheManager:
         num_to_load: int,
         watermark: int,
     ) -> bool:
-        """Hold `hits` and `checkpoint`, if `num_fresh` blocks for KV and `num_to_load` for a
-        checkpoint can be allocated beside them now."""
+        """Hold `hits` and `checkpoint` if the sequence's other blocks can be allocated now.
+
+        Those are `num_fresh` for KV and `num_to_load` for a checkpoint. Returns whether they can.
+        """
         cached = ((self.pool, hits), (self.checkpoint_pool, checkpoint))
         # Both pools may be the same one.
         allocated = Counter({self.pool: num_fresh}) + Counter({self.checkpoint_pool: num_to_load})
@@ -204,11 +218,13 @@ class KVCacheManager:
         return checkpoint_hashes(prefix, self._checkpoint_size(position), count)
 
     def _find_checkpoint(self, sequence: Sequence, matched: int) -> tuple[int, list[int]]:
-        """The position of the last checkpoint whose KV is cached or offloaded, 0 if there is none;
-        and its blocks, unless it has to be loaded."""
+        """Find the last checkpoint whose preceding KV is cached or offloaded.
+
+        Returns its position, 0 if there is none, and its blocks, empty if it must be loaded.
+        """
         num_blocks = blocks_for(sequence.num_known) + self._capabilities.state_blocks
         if self.checkpoint_pool is self.pool and num_blocks > self.pool.capacity:
-            return 0, []  # It could never hold a checkpoint as well.
+            return 0, []  # The pool is too small for both the sequence and a checkpoint.
         hashes = self._prefix_hashes(sequence)
         last = len(hashes)
         if not self._capabilities.whole_checkpoints:
@@ -228,6 +244,7 @@ class KVCacheManager:
         return blocks if len(blocks) == self._checkpoint_size(position) else []
 
     def _plan_checkpoints(self, sequence: Sequence) -> None:
+        """Choose the positions at which a newly allocated sequence saves its state."""
         ends = sequence.request.message_ends
         start = sequence.restore_at
         length = len(self._prefix_hashes(sequence))
@@ -237,18 +254,22 @@ class KVCacheManager:
                 sequence.tokens, ends, start=start, matched=sequence.num_matched, state_blocks=size
             )
             sequence.save_at = outside_images(positions, sequence.images, start)
-        # The next conversation will need this one, so it must outlive those of earlier turns.
-        if 0 < (system := first_message_end(sequence.tokens, ends)) < start:
-            self.checkpoint_pool.touch(self._checkpoint_in(self.checkpoint_pool, sequence, system))
+        # The next conversation needs the system prompt's checkpoint, so it must outlive the others.
+        system_end = first_message_end(sequence.tokens, ends)
+        if 0 < system_end < start:
+            blocks = self._checkpoint_in(self.checkpoint_pool, sequence, system_end)
+            self.checkpoint_pool.touch(blocks)
 
     def awaits_prefix(self, sequence: Sequence) -> bool:
         """Whether a new sequence should wait because another one is computing its prefix.
 
-        If more of its prefix has been cached since `allocate`, it is allocated again.
+        This has side effects. If more of its prefix has been cached since `allocate`, the sequence
+        is allocated again. It also claims the missing blocks that no other sequence is computing.
         """
         if sequence.announced or sequence.loading:
             return False
-        hashes, matched = self._prefix_hashes(sequence), sequence.num_matched
+        hashes = self._prefix_hashes(sequence)
+        matched = sequence.num_matched
         more_cached = bool(self.pool.find(hashes[matched : matched + 1]))
         if more_cached or not sequence.blocks:
             self.free(sequence)
@@ -262,12 +283,14 @@ class KVCacheManager:
     def knows_start(self, sequence: Sequence) -> bool:
         """Whether a sequence will compute all that follows `num_sent`: it loads no blocks, and
         `awaits_prefix` has found none to wait for."""
-        if sequence.loading or sequence.announced:
-            return not sequence.loading
+        if sequence.loading:
+            return False
+        if sequence.announced:
+            return True
         missing = self._prefix_hashes(sequence)[sequence.num_matched :]
-        return bool(sequence.blocks) and (
-            not missing or self._computing.get(missing[0]) is sequence
-        )
+        if not sequence.blocks:
+            return False
+        return not missing or self._computing.get(missing[0]) is sequence
 
     def append_slot(self, sequence: Sequence) -> bool:
         """Make sure that a sequence has a slot for its next token; False if no block is free."""
@@ -322,13 +345,14 @@ class KVCacheManager:
         if pool is not self.pool and size > pool.blank:
             self._replace_checkpoints(sequence, position)
         if size <= pool.free:
-            blocks = sequence.saving[position] = pool.allocate(size)
+            blocks = pool.allocate(size)
+            sequence.saving[position] = blocks
             step.saves.append(StateCheckpoint(sequence.number, sequence.num_sent, tuple(blocks)))
 
     def _replaced_by(self, sequence: Sequence, position: int) -> list[int]:
         """The positions of the sequence's own host checkpoints that make room for a new one.
 
-        The pool may hold only a few. So a conversation takes at most half of it from others.
+        The pool may hold only a few, so a conversation that would fill over half replaces its own.
         """
         pool = self.checkpoint_pool
         saved = [
@@ -336,11 +360,11 @@ class KVCacheManager:
             for earlier in range(1, position)
             if earlier in sequence.saving or self._checkpoint_in(pool, sequence, earlier)
         ]
-        system = first_message_end(sequence.tokens, sequence.request.message_ends)
-        saved.sort(key=lambda earlier: earlier == system)
+        system_end = first_message_end(sequence.tokens, sequence.request.message_ends)
+        saved.sort(key=lambda earlier: earlier == system_end)  # The system prompt's goes last.
         size = self._checkpoint_size(position)
-        share = size + sum(map(self._checkpoint_size, saved))
-        excess = min(size - pool.blank, share - pool.capacity // 2)
+        num_owned = size + sum(map(self._checkpoint_size, saved))
+        excess = min(size - pool.blank, num_owned - pool.capacity // 2)
         replaced = []
         while saved and excess > 0:
             replaced.append(saved.pop(0))
@@ -364,22 +388,27 @@ class KVCacheManager:
         sequence.num_sent -= count
 
     def commit(self, sequence: Sequence, num_computed: int) -> None:
-        """Record that all stages hold the KV of so many tokens, and cache the full blocks."""
+        """Record that all stages hold the KV of `num_computed` tokens, and cache full blocks."""
         sequence.num_computed = num_computed
-        first, full = sequence.num_committed_blocks, num_computed // BLOCK_TOKENS
-        if self._capabilities.prefix_cache and full > first:
-            hashes = sequence.hashes.of(sequence.tokens, full)
-            for index in range(first, full):
+        first = sequence.num_committed_blocks
+        num_full = num_computed // BLOCK_TOKENS
+        if self._capabilities.prefix_cache and num_full > first:
+            hashes = sequence.hashes.of(sequence.tokens, num_full)
+            for index in range(first, num_full):
                 self._register(sequence.blocks[index], hashes[index])
                 self._limit_branches(index, hashes[index])
             self._stop_computing(sequence, hashes[first:])
-            sequence.num_committed_blocks = full
+            sequence.num_committed_blocks = num_full
+        self._commit_checkpoints(sequence, num_full)
+
+    def _commit_checkpoints(self, sequence: Sequence, position: int) -> None:
+        """Release the checkpoint that a row restored, and cache the one it saved at `position`."""
         if sequence.restored_at:
             sequence.restored_at = 0
             self.checkpoint_pool.drop(sequence.restore_from)
             sequence.restore_from = []
-        if blocks := sequence.saving.pop(full, []):
-            hashes = self._checkpoint_hashes(sequence, full)
+        if blocks := sequence.saving.pop(position, []):
+            hashes = self._checkpoint_hashes(sequence, position)
             for block, block_hash in zip(blocks, hashes, strict=True):
                 # What is left of an earlier save must not become a part of this one.
                 self.checkpoint_pool.discard(block_hash)
@@ -388,7 +417,8 @@ class KVCacheManager:
 
     def _limit_branches(self, position: int, block_hash: BlockHash) -> None:
         """Count a block that is cached at `position`, and keep to `Capabilities.max_branches`."""
-        if not (limit := self._capabilities.max_branches):
+        limit = self._capabilities.max_branches
+        if not limit:
             return
         hashes = self._branches[position]
         hashes -= {cached for cached in hashes if self.pool.block_of(cached) is None}
@@ -421,15 +451,18 @@ class KVCacheManager:
         self._loading.pop(sequence.number, None)
         self.pool.drop(sequence.pinned)
         self.pool.drop(sequence.blocks)
-        sequence.pinned, sequence.blocks = [], []
+        sequence.pinned = []
+        sequence.blocks = []
         for blocks in (sequence.restore_from, *sequence.saving.values()):
             self.checkpoint_pool.drop(blocks)
-        sequence.restore_from, sequence.saving, sequence.save_at = [], {}, []
+        sequence.restore_from = []
+        sequence.saving = {}
+        sequence.save_at = []
         sequence.restore_at = sequence.restored_at = 0
         sequence.must_load_checkpoint = False
 
     def _offer_for_offloading(self, sequence: Sequence) -> None:
-        """Have the blocks stored that the conversation's next turn will look for."""
+        """Mark for offloading the blocks that the conversation's next turn will look for."""
         length = sequence.num_committed_blocks
         hashes = sequence.hashes.of(sequence.tokens, length)
         if not self._capabilities.state_blocks:
@@ -441,11 +474,11 @@ class KVCacheManager:
             for position in range(1, length + 1)
             if any(self._checkpoint_in(pool, sequence, position) for pool in pools)
         ]
-        system = first_message_end(sequence.tokens, sequence.request.message_ends)
+        system_end = first_message_end(sequence.tokens, sequence.request.message_ends)
         needed: list[BlockHash] = []
         start = 0
         for position in saved:
-            if position != system and position not in saved[-STORED_CHECKPOINTS:]:
+            if position != system_end and position not in saved[-STORED_CHECKPOINTS:]:
                 self.offload.skip(self._checkpoint_hashes(sequence, position))
                 continue
             if not self._capabilities.whole_checkpoints:
@@ -459,15 +492,16 @@ class KVCacheManager:
 
     def begin_step(self, step: PlannedStep, running: Collection[Sequence], stores: Stores) -> None:
         """Offload blocks that will be evicted next. Call it before allocating any."""
-        blank, may_store = self._padding(running), stores != "nothing"
-        for _, block_hash in self.pool.next_evicted(blank):
+        num_padding = self._padding(running)
+        may_store = stores != "nothing"
+        for _, block_hash in self.pool.next_evicted(num_padding):
             if may_store and self.offload.stores_before_eviction(block_hash):
                 break
             self.pool.evict(block_hash)
         if may_store:
-            ahead = blocks_for(self._config.step_tokens)
-            limit = min(ahead, self._blocks_in(MAX_COPY_BYTES))
-            step.store = self.offload.store(limit, ahead + blank)
+            step_blocks = blocks_for(self._config.step_tokens)
+            limit = min(step_blocks, self._blocks_in(MAX_COPY_BYTES))
+            step.store = self.offload.store(limit, step_blocks + num_padding)
         self._exhausted = False
         self._may_store = may_store and not self.offload.restoring
         self._victims = []
@@ -478,9 +512,14 @@ class KVCacheManager:
         if self._capabilities.shares_blocks or len(running) < 2:
             return 0
         sizes = [len(sequence.blocks) for sequence in running]
-        width, limit = max(sizes) + 1, int(MAX_PADDING_SHARE * self.pool.capacity)
-        # One that is far shorter than the longest will be in another batch.
-        return min(sum(width - size if width - size <= limit else 2 for size in sizes), limit)
+        width = max(sizes) + 1
+        limit = int(MAX_PADDING_SHARE * self.pool.capacity)
+        num_padding = 0
+        for size in sizes:
+            gap = width - size
+            # A sequence that is far shorter than the longest will be in another batch.
+            num_padding += gap if gap <= limit else 2
+        return min(num_padding, limit)
 
     def add_evicted(self, step: PlannedStep) -> None:
         """Add the blocks that have become blank to a step that will be sent, if they would
@@ -492,10 +531,11 @@ class KVCacheManager:
     def start_loads(self, step: PlannedStep) -> list[Sequence]:
         """Load offloaded blocks with `step`. Sequences with nothing more to load may run.
 
-        Returns those that can no longer reach their checkpoint, which must be preempted.
+        Returns the sequences that can no longer reach their checkpoint, which must be preempted.
         """
         budget = self._blocks_in(MAX_COPY_BYTES) - self.offload.num_loading()
-        parts, stranded = [], []
+        parts = []
+        stranded = []
         for sequence in list(self._to_load.values()):
             if budget <= 0:
                 break
@@ -516,9 +556,12 @@ class KVCacheManager:
         return stranded
 
     def _next_load(self, sequence: Sequence, limit: int) -> tuple[list[int], list[int]]:
-        """The blocks to load next, and their slots: up to `limit` of KV, and at last the whole
-        checkpoint."""
-        hashes, first = self._prefix_hashes(sequence), sequence.num_computed // BLOCK_TOKENS
+        """Return the blocks to load next, and the slots to load them from.
+
+        KV comes first, up to `limit` blocks at a time. The checkpoint comes last, in one piece.
+        """
+        hashes = self._prefix_hashes(sequence)
+        first = sequence.num_computed // BLOCK_TOKENS
         if self._capabilities.state_blocks:
             hashes = hashes[: sequence.restore_at]
         if first == sequence.restore_at and sequence.must_load_checkpoint:
@@ -532,8 +575,8 @@ class KVCacheManager:
         if self._victims and not step.store:
             step.store = self.offload.store_victims(self._victims, self._blocks_in(MAX_COPY_BYTES))
         if step.rows or self._exhausted:
-            # Avoid resending these in a step of their own: a stage in trouble would fail it again
-            # at once.
+            # Avoid resending lost copies in a step of their own: a stage in trouble would fail it
+            # again at once.
             step.store = step.store or self.offload.resend("store")
             step.load = step.load or self.offload.resend("load")
         if idle and step.is_empty:
@@ -585,9 +628,9 @@ class KVCacheManager:
                 del self._computing[block_hash]
 
 
-def _skip_cached(sequence: Sequence, blocks: int) -> None:
-    """Start a sequence after its first `blocks` blocks, which come from the cache."""
-    sequence.num_sent = sequence.num_computed = blocks * BLOCK_TOKENS
+def _skip_cached(sequence: Sequence, num_blocks: int) -> None:
+    """Start a sequence after its first `num_blocks` blocks, which come from the cache."""
+    sequence.num_sent = sequence.num_computed = num_blocks * BLOCK_TOKENS
     # After a preemption it finds what it has computed itself, which is no cache hit to report.
     if not sequence.preemptions:
         sequence.num_cached = sequence.num_computed

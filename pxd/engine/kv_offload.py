@@ -2,7 +2,7 @@
 
 The head decides, and each stage copies its own layers' part of a block. Slots have the same numbers
 on every stage. A copy is one event, done when all stages have reported it; its blocks and slots are
-held until then. Modelled on vLLM's simple CPU offload scheduler.
+held until then. Modeled on vLLM's simple CPU offload scheduler.
 
 The blocks of ended requests are stored while the pipeline is idle, the latest request's first. A
 busy one stores only blocks that are about to be evicted, and only if they belong to a long
@@ -19,7 +19,7 @@ from pxd.engine.blocks import BlockHash, BlockPool
 from pxd.wire import BlockCopy
 
 LONG_CONVERSATION_BLOCKS = 32
-"""A conversation of so many blocks takes far longer to compute again than to store."""
+"""A conversation of this many blocks takes far longer to compute again than to store."""
 
 
 class LoadPart(msgspec.Struct, frozen=True):
@@ -32,8 +32,7 @@ class LoadPart(msgspec.Struct, frozen=True):
 
 
 class _Event:
-    """A copy in flight. `waiting` stages must still report. A load has `parts`. The blocks of a
-    store may be `leaving` the device."""
+    """A copy in flight."""
 
     __slots__ = ("copy", "failed", "leaving", "parts", "waiting")
 
@@ -41,16 +40,24 @@ class _Event:
         self, copy: BlockCopy, parts: Sequence[LoadPart] = (), *, leaving: bool = False
     ) -> None:
         self.copy = copy
-        self.parts, self.leaving = parts, leaving
-        self.waiting: set[int] = set()
-        self.failed: set[int] = set()
+        self.parts = parts  # only for a load
+        self.leaving = leaving  # whether a store's blocks are about to be evicted
+        self.waiting: set[int] = set()  # the stages that have yet to report
+        self.failed: set[int] = set()  # the slots that some stage could not copy
+
+    @property
+    def is_store(self) -> bool:
+        return bool(self.copy.hashes)
 
 
 class OffloadManager:
-    """Manages `slots` slots on each of `stages` stages, for the blocks of `device`
-    and of the pool of `host` checkpoints.
+    """Tracks which block each disk slot holds, and the copies in flight.
 
-    With no slots, nothing is done.
+    Args:
+        device: The pool of KV blocks.
+        host: The pool of checkpoints, if they have their own.
+        slots: The number of slots on each stage. 0 turns offloading off.
+        stages: The number of stages.
     """
 
     def __init__(
@@ -61,14 +68,14 @@ class OffloadManager:
         self._host = host or device
         self._stages = range(stages)
         # What each stage's slots held when the session began; all report before anything is stored.
-        self._found: dict[int, Mapping[int, BlockHash]] = {}
+        self._initial_slots: dict[int, Mapping[int, BlockHash]] = {}
         # The blocks that were used since the last idle time, in the order of eviction from slots.
         self._recent: dict[BlockHash, None] = {}
         # Those of them that wait for a slot, and whether even a busy pipeline stores them.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
         self.num_written = 0
-        """How many blocks have got a slot. Whoever accounts for them resets it."""
+        """How many blocks were given a slot. The caller resets this once it has counted them."""
         self._events: dict[int, _Event] = {}
         self._lost: list[_Event] = []
         self._next_event = 0
@@ -91,30 +98,31 @@ class OffloadManager:
     @property
     def restoring(self) -> bool:
         """Whether a stage has yet to say what its slots hold from earlier sessions."""
-        return bool(self.slots.capacity) and len(self._found) < len(self._stages)
+        return bool(self.slots.capacity) and len(self._initial_slots) < len(self._stages)
 
     def found(self, stage: int, hashes: Mapping[int, BlockHash]) -> None:
         """Record what a stage's slots hold from earlier sessions, the least recently written first.
 
         Slots in which all stages have the same block can be loaded.
         """
-        if stage in self._found or stage not in self._stages:
+        if stage in self._initial_slots or stage not in self._stages:
             return
-        self._found[stage] = hashes
-        if len(self._found) == len(self._stages):
-            own, *others = self._found.values()
-            self.slots.restore(
-                {
-                    slot: block_hash
-                    for slot, block_hash in own.items()
-                    if slot < self.slots.capacity
-                    and all(each.get(slot) == block_hash for each in others)
-                }
-            )
+        self._initial_slots[stage] = hashes
+        if len(self._initial_slots) < len(self._stages):
+            return
+        first_report, *other_reports = self._initial_slots.values()
+        loadable = {}
+        for slot, block_hash in first_report.items():
+            all_agree = all(report.get(slot) == block_hash for report in other_reports)
+            if all_agree and slot < self.slots.capacity:
+                loadable[slot] = block_hash
+        self.slots.restore(loadable)
 
     def used(self, hashes: Sequence[BlockHash], length: int = 0) -> None:
-        """Note the blocks of a request that has ended, each before those that need it. `length` is
-        the request's length, in blocks."""
+        """Make the blocks of an ended request candidates for storing.
+
+        In `hashes`, a block precedes those that depend on it. `length` is the request's, in blocks.
+        """
         hashes = hashes[: self.slots.capacity]
         self.touch(hashes)
         for block_hash in reversed(hashes):
@@ -123,7 +131,8 @@ class OffloadManager:
             if self.slots.block_of(block_hash) is None:
                 is_reused = self._unstored.pop(block_hash, None) is not None
                 self._unstored[block_hash] = is_reused or length >= LONG_CONVERSATION_BLOCKS
-        self.skip([*islice(self._recent, max(0, len(self._recent) - self.slots.capacity))])
+        num_excess = max(0, len(self._recent) - self.slots.capacity)
+        self.skip(list(islice(self._recent, num_excess)))
 
     def skip(self, hashes: Iterable[BlockHash]) -> None:
         """Do not store these blocks, unless a request uses them again."""
@@ -141,10 +150,12 @@ class OffloadManager:
         return self.slots.find(hashes)
 
     def store(self, limit: int, allocated: int) -> BlockCopy | None:
-        """Choose blocks to store with the next step, among those that allocating so many would
-        evict; call it before allocating any. At most `limit` are being stored at a time."""
-        near = (block_hash for _, block_hash in self._device.next_evicted(allocated))
-        wanted = filter(self.stores_before_eviction, near)
+        """Choose blocks to store, among those that allocating `allocated` blocks would evict.
+
+        Call this before the step allocates any. At most `limit` blocks are being stored at a time.
+        """
+        next_evicted = (block_hash for _, block_hash in self._device.next_evicted(allocated))
+        wanted = filter(self.stores_before_eviction, next_evicted)
         return self._store(wanted, limit - len(self._storing), leaving=True)
 
     def stores_before_eviction(self, block_hash: BlockHash) -> bool:
@@ -184,8 +195,10 @@ class OffloadManager:
         return self._send_store(chosen[::-1], is_refresh=True)
 
     def _store(self, hashes: Iterable[BlockHash], limit: int, *, leaving: bool) -> BlockCopy | None:
+        if self.restoring:
+            return None
         chosen: list[tuple[int, int, BlockHash]] = []
-        for block_hash in () if self.restoring else hashes:
+        for block_hash in hashes:
             if len(chosen) >= limit or not self.slots.free:
                 break
             del self._unstored[block_hash]
@@ -202,7 +215,7 @@ class OffloadManager:
         leaving: bool = False,
         is_refresh: bool = False,
     ) -> BlockCopy | None:
-        """`chosen` has blocks, each with its held slot and its hash."""
+        """Start a store of the `chosen` (block, slot, hash). The slots must already be held."""
         if not chosen:
             return None
         blocks, slots, hashes = zip(*chosen, strict=True)
@@ -223,11 +236,13 @@ class OffloadManager:
 
     def held_blocks(self) -> set[int]:
         """The blocks that unfinished copies read or fill."""
-        return {block for entry in self._all() for block in entry.copy.blocks}
+        return {block for entry in self._unfinished_events() for block in entry.copy.blocks}
 
     def num_loading(self) -> int:
         """The number of blocks being loaded."""
-        return sum(len(e.copy.blocks) for e in self._all() if not e.copy.hashes)
+        return sum(
+            len(entry.copy.blocks) for entry in self._unfinished_events() if not entry.is_store
+        )
 
     def done(self, event: int, stage: int, failed: Iterable[int]) -> list[tuple[LoadPart, bool]]:
         """Record a stage's report. Returns a finished load's parts, and whether each worked."""
@@ -239,8 +254,8 @@ class OffloadManager:
         if entry.waiting:
             return []
         del self._events[event]
-        if entry.copy.hashes:
-            self._stored(entry)
+        if entry.is_store:
+            self._finish_store(entry)
             return []
         self._drop(entry.copy.blocks)
         if not entry.parts:
@@ -257,17 +272,19 @@ class OffloadManager:
         entry = self._events.pop(copy.event, None) if copy is not None else None
         if entry is None:
             return []
-        parts, entry.parts = entry.parts, ()
+        parts = entry.parts
+        entry.parts = ()
         self._lost.append(entry)
         return list(parts)
 
     def resend(self, kind: Literal["store", "load"]) -> BlockCopy | None:
         """Send a lost copy again, with the next step."""
-        entry = next((e for e in self._lost if bool(e.copy.hashes) == (kind == "store")), None)
-        if entry is None:
-            return None
-        self._lost.remove(entry)
-        return self._send(entry)
+        wants_store = kind == "store"
+        for entry in self._lost:
+            if entry.is_store == wants_store:
+                self._lost.remove(entry)
+                return self._send(entry)
+        return None
 
     def _pool_of(self, block: int) -> BlockPool:
         return self._host if block >= self._host.first else self._device
@@ -280,18 +297,19 @@ class OffloadManager:
         for block in reversed(blocks):
             self._pool_of(block).drop([block], soon=soon)
 
-    def _all(self) -> Iterator[_Event]:
+    def _unfinished_events(self) -> Iterator[_Event]:
         yield from self._events.values()
         yield from self._lost
 
     def _send(self, entry: _Event) -> BlockCopy:
+        """Give a copy the next event number, and wait for all stages to report it."""
         entry.copy = msgspec.structs.replace(entry.copy, event=self._next_event)
         entry.waiting = set(self._stages)
         self._events[self._next_event] = entry
         self._next_event += 1
         return entry.copy
 
-    def _stored(self, entry: _Event) -> None:
+    def _finish_store(self, entry: _Event) -> None:
         for slot, block_hash in zip(entry.copy.slots, entry.copy.hashes, strict=True):
             self._storing.discard(block_hash)
             if slot not in entry.failed:

@@ -1,7 +1,9 @@
 """Makes steps smaller after a stage has run out of memory, and larger again after a while."""
 
 MIN_STEP_TOKENS = 16
-EASE_STEPS, MAX_EASE_STEPS = 32, 4096
+EASE_STEPS = 32
+"""The successful steps after which the limits rise. Each `shrink` doubles the number."""
+MAX_EASE_STEPS = 4096
 
 
 class MemoryPressure:
@@ -9,15 +11,18 @@ class MemoryPressure:
 
     def __init__(self, max_tokens: int, max_running: int) -> None:
         """Start with the configured limits, which are never exceeded."""
-        self.max_tokens, self.max_running = max_tokens, max_running
-        self._configured = max_tokens, max_running
-        self._good_steps, self._steps_needed = 0, EASE_STEPS
+        self.max_tokens = max_tokens
+        self.max_running = max_running
+        self._configured_tokens = max_tokens
+        self._configured_running = max_running
+        self._good_steps = 0
+        self._steps_needed = EASE_STEPS
 
     def configure(self, max_running: int) -> None:
-        """Change the configured limit on running requests. One that `shrink` has lowered stays."""
-        lowered = self.max_running < self._configured[1]
-        self.max_running = min(self.max_running, max_running) if lowered else max_running
-        self._configured = self._configured[0], max_running
+        """Change the configured limit on running requests, without undoing a `shrink`."""
+        is_lowered = self.max_running < self._configured_running
+        self.max_running = min(self.max_running, max_running) if is_lowered else max_running
+        self._configured_running = max_running
 
     def shrink(self, tokens: int, running: int) -> bool:
         """Lower the limits: a step of `tokens` ran out of memory with `running` requests.
@@ -31,7 +36,8 @@ class MemoryPressure:
             self.max_running = min(self.max_running, running // 2)
         else:
             return False
-        self._good_steps, self._steps_needed = 0, min(2 * self._steps_needed, MAX_EASE_STEPS)
+        self._good_steps = 0
+        self._steps_needed = min(2 * self._steps_needed, MAX_EASE_STEPS)
         return True
 
     def ease(self) -> None:
@@ -39,10 +45,13 @@ class MemoryPressure:
 
         Every `shrink` doubles that number, so that a full device is tested ever less often.
         """
-        if (self.max_tokens, self.max_running) == self._configured:
+        if (
+            self.max_tokens == self._configured_tokens
+            and self.max_running == self._configured_running
+        ):
             return
         self._good_steps += 1
         if self._good_steps >= self._steps_needed:
             self._good_steps = 0
-            self.max_tokens = min(2 * self.max_tokens, self._configured[0])
-            self.max_running = min(2 * self.max_running, self._configured[1])
+            self.max_tokens = min(2 * self.max_tokens, self._configured_tokens)
+            self.max_running = min(2 * self.max_running, self._configured_running)

@@ -12,21 +12,26 @@ from pxd.engine.requests import Sequence
 
 
 def rank(sequence: Sequence) -> tuple[int, int]:
-    """The highest rank is preempted first. Every preemption lowers it, so that urgent requests
-    cannot starve a sequence."""
+    """Return the sort key for preemption: the highest rank goes first.
+
+    Every preemption lowers a sequence's rank, so that urgent requests cannot starve it.
+    """
     return sequence.request.priority - sequence.preemptions, sequence.admission_order
 
 
 def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence | None:
-    """Whom to preempt so that `sequence` gets another block; perhaps `sequence` itself. None if it
-    has to wait for steps in flight. Some sequence is never chosen, so it always finishes."""
+    """Choose a sequence to preempt so that `sequence` gets another block; perhaps itself.
+
+    Returns None if it has to wait for steps in flight. One sequence is always spared, so the
+    pipeline makes progress.
+    """
     sources = _by_source(running)
-    largest = max(sources.values(), key=_blocks)
+    largest = max(sources.values(), key=_count_blocks)
     if len(sources) > 1 and len(largest) > 1:
         candidates = largest[1:]
     else:
-        candidates = [each for each in running if rank(each) >= rank(sequence)]
-    return max((each for each in candidates if each.is_idle), key=rank, default=None)
+        candidates = [seq for seq in running if rank(seq) >= rank(sequence)]
+    return max((seq for seq in candidates if seq.is_idle), key=rank, default=None)
 
 
 def victims_for_admission(
@@ -38,24 +43,36 @@ def victims_for_admission(
     missing_slots: int,
     ref_count: Callable[[int], int],
 ) -> list[Sequence]:
-    """Whom to preempt for a new sequence of `source` that needs `blocks`. Empty unless they free
-    all that is missing. `ref_count` says how many sequences share a block."""
+    """Choose sequences to preempt for a new sequence of `source` that needs `blocks` blocks.
+
+    Returns none unless they free all that is missing. A slot is a place among the running
+    sequences. `ref_count` says how many sequences share a block.
+    """
     sources = _by_source(running)
-    own = sources.pop(source, [])
+    same_source = sources.pop(source, [])
     chosen: list[Sequence] = []
     while missing_blocks > 0 or missing_slots > 0:
-        size, wanted = (
-            (len, len(own) + 1) if missing_slots > 0 else (_blocks, _blocks(own) + blocks)
-        )
-        larger = [each for each in sources.values() if size(each) > wanted]
-        idle = [(size(each), one) for each in larger for one in each[1:] if one.is_idle]
-        if not idle:
+        # Shares are measured in whichever resource is missing.
+        share_of: Callable[[Items[Sequence]], int]
+        if missing_slots > 0:
+            share_of = len
+            wanted_share = len(same_source) + 1
+        else:
+            share_of = _count_blocks
+            wanted_share = _count_blocks(same_source) + blocks
+        candidates: list[tuple[int, Sequence]] = []
+        for sequences in sources.values():
+            share = share_of(sequences)
+            if share > wanted_share:
+                candidates += [(share, seq) for seq in sequences[1:] if seq.is_idle]
+        if not candidates:
             return []
-        _, victim = max(idle, key=lambda pair: (pair[0], rank(pair[1])))
+        _, victim = max(candidates, key=lambda pair: (pair[0], rank(pair[1])))
         sources[victim.request.source].remove(victim)
         chosen.append(victim)
+        num_freed = sum(1 for block in victim.blocks if ref_count(block) == 1)
         # Admission also leaves one block for each running sequence.
-        missing_blocks -= 1 + sum(ref_count(block) == 1 for block in victim.blocks)
+        missing_blocks -= num_freed + 1
         missing_slots -= 1
     return chosen
 
@@ -68,5 +85,5 @@ def _by_source(running: Iterable[Sequence]) -> dict[str, list[Sequence]]:
     return sources
 
 
-def _blocks(sequences: Items[Sequence]) -> int:
+def _count_blocks(sequences: Items[Sequence]) -> int:
     return sum(len(sequence.blocks) for sequence in sequences)

@@ -10,18 +10,20 @@ from collections.abc import Sequence
 
 from pxd.engine.speculation_policy import AcceptanceRate
 
-MIN_MATCH, MAX_MATCH = 2, 32
-"""In tokens. Longer matches count as `MAX_MATCH`."""
+MIN_MATCH = 2
+MAX_MATCH = 32
+"""A match of more tokens than this is treated as one of this length."""
 
 INITIAL_RATES = (0.3, 0.35, 0.55, 0.8, 0.9, 0.96)
 """The acceptance rates after matches of 1, 2, 4, 8, 16 and 32 tokens, until they are measured."""
 
-MIN_COPY, MAX_SKIP = 8, 64
+MIN_COPY = 8
+MAX_SKIP = 64
 """An edit interrupts a copy, which then goes on nearby. So when a match of `MIN_COPY` tokens ends,
 the next `MAX_SKIP` tokens there are searched first, and a single token is a match."""
 
 MAX_CATCH_UP = 256
-"""Of more new tokens than this, only the last is looked up: each may cost a search."""
+"""If more tokens than this are new, only the last is looked up: each may cost a search."""
 
 
 class PromptLookup:
@@ -34,51 +36,64 @@ class PromptLookup:
     def __init__(self) -> None:
         # A character for each token. `str.rfind` scans 30,000 in microseconds, without an index.
         self._text = ""
-        self._length = self._next = 0  # of the match, and the index after it
-        self._copy_end = 0
+        self._match_length = 0  # 0 if there is no match
+        self._match_end = 0  # the index after the match, where the draft tokens begin
+        self._copy_end = 0  # where the last match of at least `MIN_COPY` tokens ended
         self._rates = [AcceptanceRate(rate) for rate in INITIAL_RATES]
 
     def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
-        """Text that has begun to repeat itself is expected to go on repeating."""
-        new = [chr(token % sys.maxunicode) for token in tokens[len(self._text) :]]
-        if not self._text or len(new) > MAX_CATCH_UP:
-            self._text, self._copy_end = self._text + "".join(new), 0
+        """Return the `max_tokens` tokens that followed the best match; none without a match."""
+        new_chars = [chr(token % sys.maxunicode) for token in tokens[len(self._text) :]]
+        if not self._text or len(new_chars) > MAX_CATCH_UP:
+            self._text = self._text + "".join(new_chars)
+            self._copy_end = 0
             self._search()
         else:
-            for token in new:
+            for token in new_chars:
                 self._append(token)
-        start, period = self._next, len(tokens) - self._next
-        return [tokens[start + i % period] for i in range(max_tokens)] if self._length else []
+        if not self._match_length:
+            return []
+        # A draft that reaches the end wraps around: repeating text is expected to go on repeating.
+        start = self._match_end
+        period = len(tokens) - start
+        return [tokens[start + i % period] for i in range(max_tokens)]
 
     def acceptance_rates(self, count: int) -> list[float]:
-        return [self._rate(self._length + index).value for index in range(count)]
+        return [self._rate(self._match_length + index).value for index in range(count)]
 
     def _rate(self, length: int) -> AcceptanceRate:
         return self._rates[min(length, MAX_MATCH).bit_length() - 1]
 
     def _append(self, token: str) -> None:
         self._text += token
-        is_right = self._length > 0 and self._text[self._next] == token
-        if self._length:
-            self._rate(self._length).add(is_right)
-        if is_right and self._length >= MIN_COPY:
-            self._length, self._next = self._length + 1, self._next + 1
+        was_predicted = self._match_length > 0 and self._text[self._match_end] == token
+        if self._match_length:
+            self._rate(self._match_length).add(was_predicted)
+        if was_predicted and self._match_length >= MIN_COPY:
+            self._match_length += 1
+            self._match_end += 1
             return
-        if self._length >= MIN_COPY:
-            self._copy_end = self._next
+        if self._match_length >= MIN_COPY:
+            self._copy_end = self._match_end
         self._search()
 
     def _search(self) -> None:
         """Find the longest match: the one after the last copy, or else the latest."""
-        text, end = self._text, len(self._text) - 1
-        self._length = 0
+        text = self._text
+        end = len(self._text) - 1
+        self._match_length = 0
         for length in range(MIN_MATCH, min(MAX_MATCH, end) + 1):
             # A longer match cannot end after a shorter one, so this is one pass over the text.
-            if (start := text.rfind(text[-length:], 0, end)) < 0:
+            start = text.rfind(text[-length:], 0, end)
+            if start < 0:
                 break
-            self._length = length
-            self._next = end = start + length
+            self._match_length = length
+            end = start + length
+            self._match_end = end
         if self._copy_end:
-            length, end = max(self._length, 1), min(self._copy_end + MAX_SKIP, len(text) - 1)
-            if (start := text.find(text[-length:], max(self._copy_end - length, 0), end)) >= 0:
-                self._length, self._next = length, start + length
+            length = max(self._match_length, 1)
+            end = min(self._copy_end + MAX_SKIP, len(text) - 1)
+            start = text.find(text[-length:], max(self._copy_end - length, 0), end)
+            if start >= 0:
+                self._match_length = length
+                self._match_end = start + length

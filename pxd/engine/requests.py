@@ -25,47 +25,35 @@ from pxd.wire import (
 
 
 class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request for the scheduler. `number` is never used again.
+    """A request for the scheduler."""
 
-    `tokens` is the prompt. Its last `generated` tokens come from an earlier attempt, and up to
-    `max_new` more may follow. A lower `priority` goes first; sources take turns, and so do the
-    clients of one `source`. `deadline` is on the clock of `Scheduler.expire`. Only requests with
-    the same `cache_salt` share cached prefixes. All `images` end before the last of `tokens`.
-    """
-
-    number: int
-    tokens: Items[int]
-    max_new: int
+    number: int  # identifies the request, and is never reused
+    tokens: Items[int]  # the prompt
+    max_new: int  # how many tokens may follow `tokens`
     sampling: SamplingParams
     task: Task = Generate()
-    generated: int = 0
+    generated: int = 0  # how many of the last `tokens` are the output of an earlier attempt
     eos: frozenset[int] = frozenset()
-    message_ends: frozenset[int] = frozenset()
-    priority: int = 0
-    source: str = ""
-    client: str = ""
-    deadline: float = math.inf
-    cache_salt: bytes = b""
-    images: tuple[ImageSpan, ...] = ()
+    message_ends: frozenset[int] = frozenset()  # the token ids that close a chat message
+    priority: int = 0  # lower goes first
+    source: str = ""  # the tenant; sources take turns
+    client: str = ""  # the clients of one source take turns too
+    deadline: float = math.inf  # on the clock of `Scheduler.expire`
+    cache_salt: bytes = b""  # only requests with the same salt share cached prefixes
+    images: tuple[ImageSpan, ...] = ()  # all end before the last of `tokens`
 
 
 class Generated(msgspec.Struct, frozen=True):
-    """One step's result for a request: usually one token, more if draft tokens were accepted.
-
-    `tokens` never include an end-of-sequence token. `logprobs` has an entry for each of them if the
-    request asked for that. `cached` is how many positions of the prompt were in the KV cache; only
-    the first result says so. With a `failure`, the request has ended unfinished.
-    `vector` is the result of an `Embed` task. `drafts` are the MTP head's, for the next step.
-    """
+    """One step's result for a request: usually one token, more if draft tokens were accepted."""
 
     request: int
-    tokens: tuple[int, ...]
+    tokens: tuple[int, ...]  # never includes an EOS token
     finish: Finish | None
-    logprobs: tuple[Logprobs, ...] = ()
-    cached: int = 0
-    failure: Failure | None = None
-    vector: bytes = b""
-    drafts: Drafts | None = None
+    logprobs: tuple[Logprobs, ...] = ()  # one for each token, if the request asked for them
+    cached: int = 0  # prompt tokens that came from the prefix cache; only in the first result
+    failure: Failure | None = None  # if set, the request has ended unfinished
+    vector: bytes = b""  # the result of an `Embed` task
+    drafts: Drafts | None = None  # the MTP head's draft tokens for the next step
 
 
 @dataclass(slots=True, eq=False)
@@ -112,27 +100,30 @@ class Sequence:
         self.limit_to(MAX_CONTEXT)
 
     def limit_to(self, capacity: int) -> None:
-        """End it at `capacity` tokens, unless its request ends it earlier."""
+        """Cap the sequence at `capacity` tokens, unless its request ends it earlier."""
         self.max_length = min(len(self.request.tokens) + self.request.max_new, capacity)
 
     def reset(self) -> None:
-        """Forget all progress: no stage holds anything of it."""
+        """Forget all progress, once no stage holds anything of the sequence."""
         self.num_sent = self.num_computed = 0
         self.num_announced_blocks = self.num_committed_blocks = 0
         self.awaiting_token = self.announced = self.loading = self.has_snapshot = False
-        self.draft_tokens, self.blocks, self.hits, self.pinned = [], [], (), []
+        self.draft_tokens = []
+        self.blocks = []
+        self.hits = ()
+        self.pinned = []
 
     def history(self) -> History | None:
         """The tokens so far, for the last stage; None if it does not need them."""
         if scored := scored_tokens(self.request.task):
-            prompt = 1 + len(scored)
+            prompt_length = 1 + len(scored)
         else:
-            prompt = max(len(self.request.tokens) - self.request.generated, 0)
-        return history_of(self.request.sampling, [*self.tokens, *self.unscored], prompt)
+            prompt_length = max(len(self.request.tokens) - self.request.generated, 0)
+        return history_of(self.request.sampling, [*self.tokens, *self.unscored], prompt_length)
 
     @property
     def held(self) -> tuple[list[int], ...]:
-        """All its lists of blocks that it has a reference to."""
+        """The lists of all blocks that the sequence has a reference to."""
         return self.blocks, self.pinned, self.restore_from, *self.saving.values()
 
     @property
@@ -143,7 +134,7 @@ class Sequence:
 
     @property
     def num_known(self) -> int:
-        """How many tokens it is certain to have."""
+        """How many tokens the sequence is certain to have."""
         return len(self.tokens) + len(self.unscored)
 
     @property
@@ -155,7 +146,7 @@ class Sequence:
 
     @property
     def missing_image(self) -> ImageSpan | None:
-        """The first of those that is not encoded."""
+        """The first of `images_left` that is not encoded yet."""
         for span in self.images_left:
             if span.digest not in self.encoded:
                 return span
@@ -173,15 +164,21 @@ class Sequence:
     @property
     def prompt_left(self) -> int:
         """How many prompt tokens a step may run now, to prefill or else to score them."""
-        if (left := self.prefill_left) > 0:
-            return left
-        return 1 + len(unscored) if (unscored := self.unscored) and self.can_decode else 0
+        prefill_left = self.prefill_left
+        if prefill_left > 0:
+            return prefill_left
+        unscored = self.unscored
+        if unscored and self.can_decode:
+            return 1 + len(unscored)
+        return 0
 
     @property
     def max_chunk(self) -> int:
-        """How many of those fit into one row, which must end where the state is to be saved."""
-        left = self.prompt_left
-        return min(self.save_at[0] * BLOCK_TOKENS - self.num_sent, left) if self.save_at else left
+        """How much of `prompt_left` fits in one row, which must end at the next checkpoint."""
+        if not self.save_at:
+            return self.prompt_left
+        until_checkpoint = self.save_at[0] * BLOCK_TOKENS - self.num_sent
+        return min(until_checkpoint, self.prompt_left)
 
     @property
     def can_decode(self) -> bool:
@@ -190,7 +187,7 @@ class Sequence:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no step in flight has rows of it, and nothing is being copied into its blocks."""
+        """Whether the sequence has no rows in flight, and nothing is being loaded for it."""
         return not (self.awaiting_token or self.loading) and self.num_sent == self.num_computed
 
 

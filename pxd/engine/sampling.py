@@ -45,16 +45,16 @@ MIN_TEMPERATURE = 1e-5
 """Lower temperatures are greedy, as in vLLM: dividing by them could overflow."""
 
 HASH_MULTIPLIERS = 0x9E3779B1, 0x85EBCA6B, 0xC2B2AE35
-"""The golden ratio, and the two constants of MurmurHash3's finaliser."""
+"""The golden ratio, and the two constants of MurmurHash3's finalizer."""
 UNIFORM_SCALE = 2.0**-31 * (1 - 2.0**-24)
 """Maps 31 bits to [0, 1), so that even float32 never rounds up to 1."""
 
 
 class TokenCounts:
-    """Distinct `tokens` of prompt and output, and the `counts` of each in the output alone, both
-    int64 ``(n,)``. With a `window`, both cover that many last tokens, wherever the output begins.
+    """Counts a request's tokens for the penalties. Ids beyond the vocabulary are left out.
 
-    Ids beyond the vocabulary can never be sampled, so they are left out.
+    `tokens` are the distinct ids of prompt and output, and `counts` their frequencies in the output
+    alone, both int64 ``(n,)``. With a `window`, both cover that many last tokens instead.
     """
 
     __slots__ = ("_recent", "counts", "tokens")
@@ -63,26 +63,26 @@ class TokenCounts:
         self._recent = deque(history.prompt + history.output, window) if window else None
         seen = history.prompt + history.output if self._recent is None else self._recent
         tokens, indices = np.unique(np.array(seen, np.int64), return_inverse=True)
-        counts = np.bincount(indices[0 if window else len(history.prompt) :], minlength=tokens.size)
+        first_counted = 0 if window else len(history.prompt)
+        counts = np.bincount(indices[first_counted:], minlength=tokens.size)
         known = tokens < vocabulary
         self.tokens: Tokens = tokens[known]
         self.counts: Tokens = counts[known]
 
     def add(self, token: int) -> None:
         """Count one more token of the output."""
-        found = np.flatnonzero(self.tokens == token)
-        if found.size:
-            self.counts[found] += 1
+        indices = np.flatnonzero(self.tokens == token)
+        if indices.size:
+            self.counts[indices] += 1
         else:
             self.tokens = np.append(self.tokens, token)
             self.counts = np.append(self.counts, 1)
         if self._recent is not None:
             if len(self._recent) == self._recent.maxlen:
                 self.counts[self.tokens == self._recent[0]] -= 1
-                self.tokens, self.counts = (
-                    self.tokens[self.counts > 0],
-                    self.counts[self.counts > 0],
-                )
+                in_window = self.counts > 0
+                self.tokens = self.tokens[in_window]
+                self.counts = self.counts[in_window]
             self._recent.append(token)
 
 
@@ -113,7 +113,8 @@ class Pooler:
 
     def add(self, hidden: NDArray[np.floating[Any]], position: int) -> None:
         """Add the float hidden states ``(n, hidden)`` of the positions from `position` on."""
-        values, before = hidden.astype(np.float64), self._pooled
+        values = hidden.astype(np.float64)
+        before = self._pooled
         if self._pooling == "lasttoken":
             self._pooled = values[-1]
         elif self._pooling == "cls":
@@ -128,7 +129,7 @@ class Pooler:
             self._weights += weights.sum()
 
     def vector(self) -> bytes:
-        """The result, as `pxd.wire.Vector`. Raises `ConstraintError`."""
+        """Return the embedding as a `pxd.wire.Vector`. Raises `ConstraintError` if unusable."""
         if self._pooled is None:
             raise ConstraintError("this model's last engine cannot compute embeddings")
         power = 0.5 if self._pooling == "mean_sqrt_len_tokens" else 1.0
@@ -161,7 +162,8 @@ class SamplingState:
         mask: Mask | None = None,
         task: Task | None = None,
     ) -> None:
-        self.params, self.mask = params, mask
+        self.params = params
+        self.mask = mask
         self.is_greedy = params.temperature < MIN_TEMPERATURE
         self.top_k = params.top_k if params.top_k < vocab_size else 0
         bias: Counter[int] = Counter()
@@ -196,7 +198,8 @@ class SamplingState:
 
     def penalties(self) -> Floats:
         """The presence and frequency penalty of each of `counts.tokens`, float64 ``(n,)``."""
-        counts, params = self.counts.counts, self.params
+        counts = self.counts.counts
+        params = self.params
         return params.presence_penalty * (counts > 0) + params.frequency_penalty * counts
 
     def append(self, token: int) -> None:
@@ -216,9 +219,8 @@ def noise_key(seed: int, position: int) -> int:
 def gumbel_noise(seed: int, position: int, vocab_size: int) -> Floats:
     """Return standard Gumbel noise for each token id, float64 ``(vocab,)``."""
     first, second, third = HASH_MULTIPLIERS
-    bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32) * first + noise_key(
-        seed, position
-    ) % (1 << 32)
+    key = noise_key(seed, position) % (1 << 32)
+    bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32) * first + key
     bits = (bits ^ (bits >> 16)) * second
     bits = (bits ^ (bits >> 13)) * third
     uniform = ((bits >> 1) + 0.5) * UNIFORM_SCALE
@@ -231,20 +233,23 @@ def sample(logits: Logits, state: SamplingState, position: int) -> int:
     """Sample the token at `position` from float `logits` ``(vocab,)``, and append it to `state`.
 
     This is the reference implementation, in float64. Logits may be -inf, but not all of them. If
-    all that the grammar allows are, they become equally likely. If all but the suppressed tokens
-    are, nothing is suppressed. Raises `ConstraintError`.
+    every token that the grammar allows is -inf, those tokens become equally likely. If suppression
+    would leave no token, nothing is suppressed. Raises `ConstraintError` if the grammar fails.
     """
-    params, scores = state.params, logits.astype(np.float64)
+    params = state.params
+    scores = logits.astype(np.float64)
     if state.mask is not None:
         allowed = state.mask.allowed()
         scores[~allowed] = -np.inf
         if scores.max() == -np.inf:
             scores[allowed] = 0
-    others = scores.copy()
-    others[state.suppressed(position)] = -np.inf
-    scores = others if others.max() > -np.inf else scores
+    unsuppressed = scores.copy()
+    unsuppressed[state.suppressed(position)] = -np.inf
+    if unsuppressed.max() > -np.inf:
+        scores = unsuppressed
     scores[state.bias_tokens] += state.bias
-    seen, repetition = scores[state.counts.tokens], params.repetition_penalty
+    seen = scores[state.counts.tokens]
+    repetition = params.repetition_penalty
     seen = np.where(seen > 0, seen / repetition, seen * repetition)
     scores[state.counts.tokens] = seen - state.penalties()
     if not state.is_greedy:
@@ -265,5 +270,6 @@ def _filter(scores: Floats, state: SamplingState) -> Floats:
     if state.params.top_p < 1:
         cumulative = np.cumsum(np.exp(scores[order]))
         # A token stays if those before it do not reach top_p. The first always stays.
-        scores[order[1:][cumulative[:-1] >= state.params.top_p * cumulative[-1]]] = -np.inf
+        beyond_top_p = cumulative[:-1] >= state.params.top_p * cumulative[-1]
+        scores[order[1:][beyond_top_p]] = -np.inf
     return scores

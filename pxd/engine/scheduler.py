@@ -32,7 +32,7 @@ from pxd.wire import MAX_DRAFT_TOKENS, MAX_SCORED, CacheLimits, EncoderPass, Gen
 
 NO_LIMITS = StepLimits()
 MIN_ENCODER_TOKENS = 512
-"""An encoder's step may have so many tokens, however little is known of its speed."""
+"""An encoder's step may have this many tokens, however little is known of its speed."""
 
 
 class NeverFits(Exception):
@@ -40,10 +40,13 @@ class NeverFits(Exception):
 
 
 class Scheduler:
-    """Every added request ends exactly once: by a `Generated` with a finish or a failure, by
-    `cancel` returning True, or by being listed by `expire`, `resize` or `step_failed`. To abort all
-    requests at once, discard the scheduler; a new one starts a new session, which makes every stage
-    drop its requests and KV cache."""
+    """Plans steps with `schedule`, and learns their outcome from `step_done` or `step_failed`.
+
+    Every added request ends exactly once: by a `Generated` with a finish or a failure, by `cancel`
+    returning True, or by being listed by `expire`, `resize` or `step_failed`. To abort all requests
+    at once, discard the scheduler. A new one starts a new session, which makes every stage drop its
+    requests and KV cache.
+    """
 
     def __init__(
         self, config: SchedulerConfig, proposer: Callable[[], Proposer] = PromptLookup
@@ -59,15 +62,15 @@ class Scheduler:
         # By request number, in the order in which to serve them.
         self._running: dict[int, Sequence] = {}
         self._in_flight: dict[int, PlannedStep] = {}
-        self._releases: list[int] = []
-        self._lost_releases: list[int] = []
+        self._releases: list[int] = []  # the requests that the next step tells the stages to free
+        self._lost_releases: list[int] = []  # releases that were in a failed step
         # After a stage ran out of memory: the requests that restarted, the steps in flight that
         # include them and must fail, and whether to wait until nothing is in flight.
         self._restarted: set[int] = set()
         self._stale_steps: set[int] = set()
         self._draining = False
-        self._force_step = False
-        # What steps tell the stages. After `resize`, it is lowered only once it is true.
+        self._force_step = False  # whether to send the next step even if it is empty
+        # Sent with every step. After `resize`, the limits drop only once the requests are in them.
         self._cache_limits = CacheLimits(self.kv_cache.pool.capacity, config.max_running)
         self._resized = False
         self._num_steps = self._num_admitted = 0
@@ -93,13 +96,18 @@ class Scheduler:
 
     @property
     def prefill_progress(self) -> tuple[int, int]:
-        """The tokens of the running prompts, or else of the next one, from their cached prefixes
-        on, and the furthest position in them; zeros if any of them has left prefill."""
-        running = [*self._running.values()] or [*filter(None, [self._waiting.first()])]
-        if not (running and all(sequence.prefill_left > 0 for sequence in running)):
+        """The total tokens to prefill, without cached prefixes, and the furthest position reached.
+
+        This covers the running requests, or else the next waiting one. Both numbers are 0 if any of
+        these requests has left prefill.
+        """
+        sequences = list(self._running.values())
+        if not sequences and (next_waiting := self._waiting.first()):
+            sequences = [next_waiting]
+        if not sequences or any(seq.prefill_left <= 0 for seq in sequences):
             return 0, 0
-        tokens = sum(each.num_sent + each.prefill_left - each.num_cached for each in running)
-        return tokens, max(each.num_sent for each in running)
+        tokens = sum(seq.num_sent + seq.prefill_left - seq.num_cached for seq in sequences)
+        return tokens, max(seq.num_sent for seq in sequences)
 
     @property
     def next_deadline(self) -> float:
@@ -111,13 +119,18 @@ class Scheduler:
         self._force_step = True
 
     def add(self, request: EngineRequest) -> None:
-        """Queue a request. It ends with "length" after `max_new` tokens, or when it fills the KV
-        cache. Raises `QueueFull` and `NeverFits`."""
+        """Queue a request. It ends with "length" after `max_new` tokens, or on filling the cache.
+
+        Raises:
+            QueueFull: Too many requests are waiting.
+            NeverFits: The prompt alone fills the KV cache.
+        """
         if not request.tokens or request.max_new < 1:
             raise ValueError("a request needs at least one token, and must allow one more")
         hashes = self.kv_cache.hashes(request.cache_salt, request.images)
         sequence = Sequence(request, hashes, keyed_spans(request), self.image_cache.sizes)
-        known, capacity = sequence.num_known, self.kv_cache.capacity
+        known = sequence.num_known
+        capacity = self.kv_cache.capacity
         if known >= capacity:
             raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
         sequence.limit_to(capacity)
@@ -142,8 +155,11 @@ class Scheduler:
         return expired
 
     def resize(self, kv_tokens: int, max_requests: int) -> list[int]:
-        """Follow a change of the stages' capacity. Ends the requests that no longer fit even alone,
-        and returns them. Others are preempted only if they do not fit together."""
+        """Adapt to a change of the stages' capacity.
+
+        Ends the requests that no longer fit even alone, and returns their numbers. Others are
+        preempted only if they do not fit together.
+        """
         capabilities = msgspec.structs.replace(
             self.config.capabilities, kv_tokens=kv_tokens, max_requests=max_requests
         )
@@ -156,7 +172,8 @@ class Scheduler:
             max(self._cache_limits.max_running, max_running),
         )
         self._resized = True
-        ended, capacity = [], self.kv_cache.capacity
+        ended = []
+        capacity = self.kv_cache.capacity
         for sequence in (*self._running.values(), *self._waiting.sequences):
             sequence.limit_to(capacity)
             if sequence.num_known >= capacity:
@@ -168,10 +185,11 @@ class Scheduler:
         """Preempt what exceeds the capacity after `resize`, and then let the stages know. Returns
         False if steps in flight have to come back first."""
         ranked = sorted(self._running.values(), key=preemption.rank)
-        victims = [each for each in ranked if self.kv_cache.holds_excess(each)]
-        victims += [each for each in ranked if each not in victims][self.config.max_running :]
-        # One that is loading has its turn when it is done.
-        victims = [each for each in victims if not each.loading]
+        over_capacity = [seq for seq in ranked if self.kv_cache.holds_excess(seq)]
+        remaining = [seq for seq in ranked if seq not in over_capacity]
+        victims = over_capacity + remaining[self.config.max_running :]
+        # A sequence that is loading is preempted later, once the load is done.
+        victims = [seq for seq in victims if not seq.loading]
         if victims and self._in_flight:
             return False
         for victim in reversed(victims):
@@ -179,7 +197,8 @@ class Scheduler:
         pool = self.kv_cache.pool
         if not pool.excess and len(self._running) <= self.config.max_running:
             self._cache_limits = CacheLimits(pool.capacity, self.config.max_running)
-            self._resized, self._force_step = False, True
+            self._resized = False
+            self._force_step = True
         return True
 
     def schedule(self, limits: StepLimits = NO_LIMITS) -> PlannedStep | None:
@@ -215,8 +234,9 @@ class Scheduler:
     def next_image(self) -> ImageJob | None:
         """The image to encode now, if any. Ask once the steps of `schedule` are sent, and tell
         `image_cache` the result."""
-        running = (each for each in self._running.values() if each.images and each.images_left)
-        return self.image_cache.next_job([*filter(self.kv_cache.knows_start, running)])
+        with_images = (seq for seq in self._running.values() if seq.images and seq.images_left)
+        ready = [seq for seq in with_images if self.kv_cache.knows_start(seq)]
+        return self.image_cache.next_job(ready)
 
     def prefilled(self, number: int) -> int:
         """How many tokens of a request's prompt are computed or cached: at least 1 once it runs,
@@ -227,7 +247,7 @@ class Scheduler:
         return max(1, sequence.num_computed)
 
     def awaited_image(self, number: int) -> int:
-        """Which of its images, counted from 1, a request cannot go on without; 0 if none."""
+        """Return which of its images a request is waiting for, counted from 1; 0 if none."""
         sequence = self._running.get(number)
         if sequence is None or sequence.loading or sequence.prefill_left:
             return 0
@@ -235,9 +255,12 @@ class Scheduler:
         return sequence.images.index(span) + 1 if span else 0
 
     def _move_blocks(self) -> PlannedStep:
-        """A step that only moves blocks. No other follows until it is back: a stage that missed it
-        would take other blocks for them."""
-        sources, self.kv_cache.unsent_moves = self.kv_cache.unsent_moves, {}
+        """Plan a step that only moves blocks.
+
+        No step follows until it is back, because a stage that missed it would use the wrong blocks.
+        """
+        sources = self.kv_cache.unsent_moves
+        self.kv_cache.unsent_moves = {}
         self._draining = True
         moves = tuple((source, target) for target, source in sources.items())
         return PlannedStep(self._num_steps, cache_limits=self._cache_limits, moves=moves)
@@ -248,10 +271,12 @@ class Scheduler:
 
     def _send(self, step: PlannedStep) -> PlannedStep:
         self._force_step = False
-        releases, self._releases = self._releases, []
+        releases = self._releases
+        self._releases = []
         if not step.is_empty:
             # Resend these only with other work: a stage in trouble would fail them again at once.
-            releases, self._lost_releases = releases + self._lost_releases, []
+            releases += self._lost_releases
+            self._lost_releases = []
         step.releases = list(dict.fromkeys(releases))
         self.kv_cache.add_evicted(step)
         self._num_steps += 1
@@ -259,24 +284,25 @@ class Scheduler:
         return step
 
     def step_done(self, number: int, sampled: Iterable[SampledToken]) -> list[Generated]:
-        """Accept a step's tokens. Unknown steps and tokens that are not due are ignored."""
+        """Accept a step's tokens, and return the results. Ignores unexpected steps and tokens."""
         step = self._in_flight.pop(number, None)
         if step is None:
             return []
         by_request: dict[int, list[SampledToken]] = {}
-        for item in sampled:
-            by_request.setdefault(item.request, []).append(item)
+        for sample in sampled:
+            by_request.setdefault(sample.request, []).append(sample)
         results = []
         for row in step.rows:
             sequence = self._running.get(row.request)
             if sequence is None or row.position != sequence.num_computed:
                 continue
-            result, rejected = None, 0
+            result = None
+            num_rejected = 0
             if row.num_samples:
                 samples = by_request.get(row.request, [])
-                result, rejected = self._speculator.verify(sequence, samples)
-                self.kv_cache.rollback(sequence, rejected)
-            self.kv_cache.commit(sequence, row.position + row.count - rejected)
+                result, num_rejected = self._speculator.verify(sequence, samples)
+                self.kv_cache.rollback(sequence, num_rejected)
+            self.kv_cache.commit(sequence, row.position + row.count - num_rejected)
             if result is not None:
                 results.append(result)
                 if result.finish is not None or result.failure:
@@ -306,10 +332,11 @@ class Scheduler:
             self._lost_releases += step.releases
             lost += [n for n in step.releases if n in self._running and self._running[n].announced]
         sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
-        tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
-        if number in self._stale_steps or (
-            out_of_memory and tokens and self.pressure.shrink(tokens, len(self._running))
-        ):
+        num_tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
+        can_restart = number in self._stale_steps
+        if not can_restart and out_of_memory and num_tokens:
+            can_restart = self.pressure.shrink(num_tokens, len(self._running))
+        if can_restart:
             self._restart(number, sequences)
             return []
         for sequence in sequences:
@@ -337,7 +364,8 @@ class Scheduler:
                 victims = self._victims_for(sequence)
                 for victim in victims:
                     self._preempt(victim)
-                if (sequence is first and not victims) or not self._allocate(sequence):
+                nothing_changed = sequence is first and not victims
+                if nothing_changed or not self._allocate(sequence):
                     return
             self._waiting.take(sequence, in_turn=sequence is first)
             self._num_admitted += 1
@@ -351,49 +379,40 @@ class Scheduler:
     @property
     def _free_states(self) -> int:
         """How many more requests may run. A snapshot for draft tokens takes as much as one."""
-        running = self._running.values()
-        snapshots = (
-            sum(each.has_snapshot for each in running)
-            if self.config.capabilities.state_blocks
-            else 0
-        )
-        return self.pressure.max_running - len(running) - snapshots
+        num_free = self.pressure.max_running - len(self._running)
+        if self.config.capabilities.state_blocks:
+            num_free -= sum(1 for seq in self._running.values() if seq.has_snapshot)
+        return num_free
 
     def _victims_for(self, sequence: Sequence) -> list[Sequence]:
-        """Whom to preempt, among sources over their fair share, so that `sequence` is admitted."""
-        needed = blocks_for(sequence.num_known)
-        running = len(self._running)
+        """Choose sequences to preempt for `sequence`, among sources over their fair share."""
+        num_blocks = blocks_for(sequence.num_known)
+        num_running = len(self._running)
         return preemption.victims_for_admission(
             self._running.values(),
             sequence.request.source,
-            needed,
-            missing_blocks=needed + running - self.kv_cache.pool.free,
-            missing_slots=running + 1 - self.pressure.max_running,
+            num_blocks,
+            missing_blocks=num_blocks + num_running - self.kv_cache.pool.free,
+            missing_slots=num_running + 1 - self.pressure.max_running,
             ref_count=self.kv_cache.pool.ref_count,
         )
 
     def _fill(self, step: PlannedStep, limits: StepLimits, max_in_flight: int) -> None:
         """Add decodes to a step, and then prefill chunks."""
         sequences = list(self._running.values())
-        if any(isinstance(each.request.task, EncoderPass) for each in sequences):
+        if any(isinstance(seq.request.task, EncoderPass) for seq in sequences):
             self._add_whole_prompts(step, sequences, limits)
             return
         token_budget = self.pressure.max_tokens
         if any(sequence.prompt_left > 0 for sequence in sequences):
             # However many requests decode, prompts get their part of each step.
             token_budget -= token_budget // 2
-        decoding = sum(each.awaiting_token or each.can_decode for each in sequences)
-        max_decodes = min(math.ceil(decoding / max_in_flight), token_budget)
+        num_decoding = sum(1 for seq in sequences if seq.awaiting_token or seq.can_decode)
+        max_decodes = min(math.ceil(num_decoding / max_in_flight), token_budget)
         # Logits for one token are left for prompts that are scored.
         max_decodes = min(max_decodes, self.config.step_samples - 1)
         if limits.shared:
-            debtors = self._credit.debtors(sequences)
-            sequences = fair_share.for_shared_step(
-                each
-                for each in sequences
-                if not self.kv_cache.awaits_prefix(each)
-                and not (each.prompt_left and each.request.source in debtors)
-            )
+            sequences = self._select_fair_share(sequences)
         for sequence in sequences:
             if len(step.rows) >= max_decodes:
                 break
@@ -407,12 +426,24 @@ class Scheduler:
         if self.config.capabilities.has_mtp and limits.max_draft_tokens and len(step.rows) == 1:
             self._speculator.plan_mtp(step, self._running[step.rows[0].request], limits)
 
+    def _select_fair_share(self, sequences: Items[Sequence]) -> list[Sequence]:
+        """Return the sequences that may run in a step that several sources share."""
+        debtors = self._credit.debtors(sequences)
+        eligible = []
+        for sequence in sequences:
+            if self.kv_cache.awaits_prefix(sequence):
+                continue
+            if sequence.prompt_left and sequence.request.source in debtors:
+                continue
+            eligible.append(sequence)
+        return fair_share.for_shared_step(eligible)
+
     def _propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
-        """Up to `budget` draft tokens, with slots. They take no block that a request needs."""
+        """Return up to `budget` draft tokens, and give them KV slots that no request needs."""
         if not budget or not self._can_snapshot(sequence):
             return []
-        pool, free_slots = self.kv_cache.pool, len(sequence.blocks) * BLOCK_TOKENS
-        free_slots -= len(sequence.tokens)
+        pool = self.kv_cache.pool
+        free_slots = len(sequence.blocks) * BLOCK_TOKENS - len(sequence.tokens)
         if self._waiting or pool.free < len(self._running):
             budget = min(budget, free_slots)
         draft_tokens = self._speculator.propose(sequence, min(budget, MAX_DRAFT_TOKENS), limits)
@@ -426,16 +457,24 @@ class Scheduler:
         """Fill an encoder's step. Its tokens attend to later ones, so no prompt is chunked, and the
         first is taken whatever its length."""
         budget = min(self.pressure.max_tokens, max(limits.work_budget, MIN_ENCODER_TOKENS))
-        waiting = [each for each in sequences if not each.num_sent]
-        for sequence in fair_share.for_shared_step(waiting) if limits.shared else waiting:
+        waiting = [seq for seq in sequences if not seq.num_sent]
+        if limits.shared:
+            waiting = fair_share.for_shared_step(waiting)
+        for sequence in waiting:
             count = len(sequence.tokens)
-            if step.accepts(sequence) and (not step.rows or len(step.tokens) + count <= budget):
+            fits = not step.rows or len(step.tokens) + count <= budget
+            if fits and step.accepts(sequence):
                 self._add_row(step, sequence, count)
 
     def _can_snapshot(self, sequence: Sequence) -> bool:
-        """Whether the stages have room to keep its state, and no waiting request needs that."""
-        free = self._free_states + sequence.has_snapshot
-        return not self.config.capabilities.state_blocks or free > bool(self._waiting)
+        """Whether the stages can snapshot a sequence's state without blocking a waiting request."""
+        if not self.config.capabilities.state_blocks:
+            return True
+        num_free = self._free_states
+        if sequence.has_snapshot:
+            num_free += 1  # The new snapshot replaces the old one.
+        num_reserved = 1 if self._waiting else 0
+        return num_free > num_reserved
 
     def _can_decode(self, sequence: Sequence, step: PlannedStep) -> bool:
         ready = sequence.can_decode and not sequence.unscored and step.accepts(sequence)
@@ -445,15 +484,15 @@ class Scheduler:
         self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
     ) -> None:
         prompts = [
-            each
-            for each in sequences
-            if each.number in self._running
-            and not self.kv_cache.awaits_prefix(each)
-            and each.prompt_left > 0
+            seq
+            for seq in sequences
+            if seq.number in self._running
+            and not self.kv_cache.awaits_prefix(seq)
+            and seq.prompt_left > 0
         ]
         work = limits.work_budget - work_of(step.rows)
         tokens = self.pressure.max_tokens - len(step.tokens)
-        decodes = len(step.rows)
+        num_decodes = len(step.rows)
         max_scored = min(MAX_SCORED, self.config.step_samples - len(step.tokens))
         for sequence, count in prefill_chunks(prompts, work, tokens, self.config.prefill_chunk):
             if not step.accepts(sequence) or self.kv_cache.awaits_checkpoint_room(sequence, count):
@@ -462,26 +501,26 @@ class Scheduler:
                 self._add_row(step, sequence, self._lone_chunk(sequence, count))
             elif sequence.prefill_left > 0:
                 self._add_row(step, sequence, count)
-            elif (count := min(count, max_scored - step.num_scored)) > 0:
+            elif (num_scored := min(count, max_scored - step.num_scored)) > 0:
                 # Prompt tokens that need logprobs run like draft tokens that are always accepted.
-                self._add_row(step, sequence, 1, sequence.unscored[: count - 1])
+                self._add_row(step, sequence, 1, sequence.unscored[: num_scored - 1])
         if limits.shared and step.rows:
             spent: defaultdict[str, float] = defaultdict(float)
-            for row in step.rows[decodes:]:
+            for row in step.rows[num_decodes:]:
                 spent[self._running[row.request].request.source] += work_of([row])
             self._credit.charge(spent, limits.work_budget)
 
     def _lone_chunk(self, sequence: Sequence, count: int) -> int:
-        """The tokens for a step with nothing else. They may include the prompt's last token."""
+        """Return the size of a chunk that runs alone. It may include the prompt's last token."""
         end = sequence.num_sent + count
-        samples = (
+        includes_last_token = (
             self.config.capabilities.samples_with_prefill
             and end == len(sequence.tokens) - 1
             and isinstance(sequence.request.task, Generate)
             and end / BLOCK_TOKENS not in sequence.save_at
             and count < self.pressure.max_tokens
         )
-        return count + 1 if samples else aligned(sequence, count)
+        return count + 1 if includes_last_token else aligned(sequence, count)
 
     def _add_row(
         self, step: PlannedStep, sequence: Sequence, count: int, draft_tokens: Items[int] = ()
@@ -533,7 +572,7 @@ class Scheduler:
         self._forget(sequence)
 
     def _stop_running(self, sequence: Sequence) -> None:
-        """Steps in flight still include the sequence; stages get its release after them."""
+        """Free a sequence's blocks. The stages get its release after the steps now in flight."""
         del self._running[sequence.number]
         self.kv_cache.free(sequence)
         if sequence.announced:

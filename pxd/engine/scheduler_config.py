@@ -18,7 +18,7 @@ Stores = Literal["nothing", "evicted", "all"]
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
     capabilities: Capabilities
-    """Of the whole pipeline."""
+    """The combined capabilities of all stages."""
     max_in_flight: int = 1
     """Steps in the pipeline at once."""
     max_waiting: int = 16384
@@ -28,7 +28,7 @@ class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The root of all block hashes; it names the model and revision."""
     stages: int = 1
     image_cache_bytes: int = 0
-    """For the encodings of images on the first stage's host, beside the newest one."""
+    """The host memory for image encodings on the first stage, not counting the newest one."""
 
     @property
     def max_running(self) -> int:
@@ -55,7 +55,7 @@ class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
     shared: bool = False
     """Whether to keep the step short because several tenants use the pipeline."""
     max_draft_tokens: int = 0
-    """Draft tokens need stages that can roll back."""
+    """The max draft tokens of a request; 0 unless all stages can roll back."""
     speculation: SpeculationPolicy | None = None
     """Decides how many draft tokens pay. Without it, all are verified."""
     stores: Stores = "all"

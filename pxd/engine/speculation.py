@@ -40,34 +40,35 @@ class Speculator:
         self._new_proposer = new_proposer
         self._proposers: dict[int, Proposer] = {}
         self._mtp_rates = [AcceptanceRate(INITIAL_MTP_RATE) for _ in range(MAX_MTP_TOKENS)]
-        self._lookup_cost = 1.0  # of a token, as expected of the latest proposal
+        # The expected cost of an output token with the proposer's latest draft, in plain steps.
+        self._lookup_cost = 1.0
 
     def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
         """Up to `budget` draft tokens: the proposer's or the MTP head's, whichever save more."""
-        number, policy, self._lookup_cost = sequence.number, limits.speculation, 1.0
-        budget = min(
-            budget, limits.max_draft_tokens, sequence.max_length - len(sequence.tokens) - 1
-        )
+        number = sequence.number
+        policy = limits.speculation
+        self._lookup_cost = 1.0
+        until_max_length = sequence.max_length - len(sequence.tokens) - 1
+        budget = min(budget, limits.max_draft_tokens, until_max_length)
         if budget <= 0 or (policy is not None and not policy.allows(number)):
             return []
         if number not in self._proposers:
             self._proposers[number] = self._new_proposer()
-        proposer, eos = self._proposers[number], sequence.request.eos
-        # Nothing follows an EOS token, so there is no point in running it.
-        lookup, mtp = (
-            list(takewhile(lambda token: token not in eos, tokens))
-            for tokens in (proposer.propose(sequence.tokens, budget), sequence.mtp_tokens[:budget])
-        )
+        proposer = self._proposers[number]
+        eos = sequence.request.eos
+        lookup = _cut_at_eos(proposer.propose(sequence.tokens, budget), eos)
+        mtp = _cut_at_eos(sequence.mtp_tokens[:budget], eos)
         if policy is None:
             return mtp or lookup
-        count, self._lookup_cost = policy.best(proposer.acceptance_rates(len(lookup)))
+        lookup_count, self._lookup_cost = policy.best(proposer.acceptance_rates(len(lookup)))
         mtp_count, mtp_cost = policy.best([rate.value for rate in self._mtp_rates[: len(mtp)]])
-        return mtp[:mtp_count] if mtp_cost < self._lookup_cost else lookup[:count]
+        return mtp[:mtp_count] if mtp_cost < self._lookup_cost else lookup[:lookup_count]
 
     def plan_mtp(self, step: PlannedStep, sequence: Sequence, limits: StepLimits) -> None:
-        """Have the MTP head see a step whose only row is the sequence's, and draft if that pays."""
-        [row], policy = step.rows, limits.speculation
-        # The head has room for the end of a long prompt, and for the output.
+        """Set `step.mtp_tokens`, how many tokens the MTP head drafts, for a step with one row."""
+        [row] = step.rows
+        policy = limits.speculation
+        # The MTP head's context holds only the end of a long prompt, and the output.
         is_far_back = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
         if is_far_back or not isinstance(sequence.request.task, Generate):
             return
@@ -75,14 +76,16 @@ class Speculator:
         if policy is not None:
             rates = [rate.value for rate in self._mtp_rates[:count]]
             count, cost = policy.best(rates, from_mtp=True)
-            count = count if policy.allows(row.request) and cost < self._lookup_cost else 0
+            beats_lookup = policy.allows(row.request) and cost < self._lookup_cost
+            if not beats_lookup:
+                count = 0
         step.mtp_tokens = count
 
     def _rate_mtp(self, drafted: Items[int], output: Items[SampledToken]) -> None:
         """Learn from the MTP head's draft tokens, also from those that no step has verified."""
-        for rate, token, item in zip(self._mtp_rates, drafted, output, strict=False):
-            rate.add(token == item.token)
-            if token != item.token:
+        for rate, token, sample in zip(self._mtp_rates, drafted, output, strict=False):
+            rate.add(token == sample.token)
+            if token != sample.token:
                 break
         for rate in self._mtp_rates[len(drafted) :]:
             rate.fade()
@@ -95,44 +98,63 @@ class Speculator:
         Returns the result, None if no sample was due, and how many draft tokens were rejected. A
         plain decode is the case without draft tokens.
         """
-        draft_tokens, sequence.draft_tokens = sequence.draft_tokens, []
+        draft_tokens = sequence.draft_tokens
+        sequence.draft_tokens = []
         output: list[SampledToken] = []
         finish: Finish | None = None
         failure = None
-        accepted, start = 0, len(sequence.tokens)
-        for item in sampled:
-            if item.position != start + accepted:
+        num_accepted = 0
+        start = len(sequence.tokens)
+        for sample in sampled:
+            if sample.position != start + num_accepted:
                 continue
             sequence.awaiting_token = False
-            if item.failure:
-                failure = item.failure
+            if sample.failure:
+                failure = sample.failure
                 break
-            finish = finish_reason(sequence, item.token)
+            finish = finish_reason(sequence, sample.token)
             if finish != "stop":
-                output.append(item)
-                sequence.tokens.append(item.token)
-            if finish or accepted == len(draft_tokens) or draft_tokens[accepted] != item.token:
+                output.append(sample)
+                sequence.tokens.append(sample.token)
+            if (
+                finish
+                or num_accepted == len(draft_tokens)
+                or draft_tokens[num_accepted] != sample.token
+            ):
                 break
-            accepted += 1
+            num_accepted += 1
         else:
             # Samples are missing, so the last token must be fed again.
-            accepted = max(accepted - 1, 0)
-        rejected = len(draft_tokens) - accepted
+            num_accepted = max(num_accepted - 1, 0)
+        num_rejected = len(draft_tokens) - num_accepted
         if sequence.awaiting_token:
-            return None, rejected
+            return None, num_rejected
         self._rate_mtp(sequence.mtp_tokens, output)
         drafts = output[-1].drafts if output else None
         sequence.mtp_tokens = drafts.tokens if drafts else ()
-        tokens = tuple(item.token for item in output)
-        logprobs = tuple(item.logprobs for item in output if item.logprobs is not None)
-        cached, sequence.num_cached = sequence.num_cached, 0
+        tokens = tuple(sample.token for sample in output)
+        logprobs = tuple(sample.logprobs for sample in output if sample.logprobs is not None)
+        cached = sequence.num_cached
+        sequence.num_cached = 0
         vector = output[0].vector if output else b""
         result = Generated(
-            sequence.number, tokens, finish, logprobs, cached, failure, vector, drafts
+            request=sequence.number,
+            tokens=tokens,
+            finish=finish,
+            logprobs=logprobs,
+            cached=cached,
+            failure=failure,
+            vector=vector,
+            drafts=drafts,
         )
-        return result, rejected
+        return result, num_rejected
 
     def forget(self, request: int) -> None:
         self._proposers.pop(request, None)
         for rate in self._mtp_rates:
-            rate.doubt()
+            rate.lower_confidence()
+
+
+def _cut_at_eos(tokens: Iterable[int], eos: frozenset[int]) -> list[int]:
+    """Return the tokens before the first EOS. Nothing follows it, so running it is pointless."""
+    return list(takewhile(lambda token: token not in eos, tokens))

@@ -1,6 +1,6 @@
 """Decides whether draft tokens pay, and how many, from the steps that really ran.
 
-Their number maximises the expected tokens per second (goodput; Liu et al. 2024). Expectations can
+Their number maximizes the expected tokens per second (goodput; Liu et al. 2024). Expectations can
 be wrong, so there is also a balance of the time that speculation has really saved or lost against
 plain decode steps. While that is negative, nothing speculates unless a large gain is expected.
 
@@ -19,98 +19,123 @@ matrix kernels."""
 MIN_SPEEDUP = 1.1
 """Speculation must be expected to gain this much, because timings and rates are never exact."""
 
-ALLOWANCE, RESERVE, MAX_SAVED = 0.01, 2.0, 4.0
-"""What each token adds to the balance, so that there are trials now and then; up to what balance it
-does; and how much of real gains later requests may risk."""
+ALLOWANCE = 0.01
+"""Each output token adds this to the balance, so that speculation is retried now and then."""
+RESERVE = 2.0
+"""The initial balance. The allowance raises the balance no further than this."""
+MAX_SAVED = 4.0
+"""The max balance that a request inherits from earlier ones."""
 
-CREDIT_TOKENS, CLEAR_SAVING = 32, 0.3
-"""The balance may be overdrawn by what so many tokens are expected to save beyond this share of
-their time. Otherwise a few rejections in a row would pause speculation where it clearly pays."""
+CREDIT_TOKENS = 32
+CLEAR_SAVING = 0.3
+"""The balance may be overdrawn by what `CREDIT_TOKENS` tokens are expected to save beyond this
+share of their time. Otherwise a few rejections would pause speculation where it clearly pays."""
 
-PLAIN_STEPS, PLAIN_EVERY = 2, 48
-"""A request begins with so many plain steps, to time them at its own context length. They are timed
-again after so many steps with draft tokens."""
+PLAIN_STEPS = 2
+"""A request begins with this many plain steps, to time them at its own context length."""
+PLAIN_EVERY = 48
+"""Plain steps are timed again after this many steps with draft tokens."""
 
 UNMEASURED_COST = 0.05
-"""What a draft token is taken to cost at first. It is low, so that there is a trial."""
+"""The assumed cost of a draft token until it is measured. It is low, so that drafts get tried."""
 
-FORGET_TOKENS, FORGET_RATIO = 2048, 2.0
-"""Costs are measured anew after so many tokens, since those that seem too high never are; and if
-plain steps become so many times slower or faster."""
+FORGET_TOKENS = 2048
+"""Costs are forgotten after this many tokens, or a size that seems too costly is never retried."""
+FORGET_RATIO = 2.0
+"""Costs are also forgotten if plain steps become slower or faster by this factor."""
 
 MAX_SURPRISE = 3.0
-"""A step that takes more than this many times its expected time has met a pause of the machine."""
+"""A step is charged at most this multiple of its expected time. More means the machine stalled."""
 
 
 class AcceptanceRate:
     """The chance that a draft token is accepted if those before it are, as a moving average."""
 
     __slots__ = ("_initial", "_weight", "value")
-    INITIAL_WEIGHT, WINDOW = 6, 48
+    INITIAL_WEIGHT = 6
+    WINDOW = 48
 
     def __init__(self, value: float) -> None:
-        self.value, self._initial, self._weight = value, value, self.INITIAL_WEIGHT
+        self.value = value
+        self._initial = value
+        self._weight = self.INITIAL_WEIGHT
 
     def add(self, accepted: float) -> None:
         self._weight = min(self._weight + 1, self.WINDOW)
         self.value += (accepted - self.value) / self._weight
 
-    def doubt(self) -> None:
-        """Note that another text begins, of which less is known."""
-        self.value, self._weight = (self.value + self._initial) / 2, self.INITIAL_WEIGHT
+    def lower_confidence(self) -> None:
+        """Move halfway back to the initial rate, and adapt faster, because a new text begins."""
+        self.value = (self.value + self._initial) / 2
+        self._weight = self.INITIAL_WEIGHT
 
     def fade(self) -> None:
-        """Note a token that was not compared, after which less is known."""
+        """Drift slightly toward the initial rate, after a token that gave no evidence."""
         self.value += (self._initial - self.value) / (16 * self.WINDOW)
 
 
 class SpeculationPolicy:
-    """For the requests that run alone in one pipeline. Callers pass the times, in seconds."""
+    """Chooses draft lengths for requests that run alone in a pipeline, from timed steps."""
 
     def __init__(self) -> None:
-        self._verify: dict[int, deque[float]] = {}  # what so many draft tokens add to a step
-        self._mtp: deque[float] = deque(maxlen=7)  # what the MTP head takes for a draft token
+        # By number of draft tokens, what verifying them added to recent steps.
+        self._verify_costs: dict[int, deque[float]] = {}
+        self._mtp_costs: deque[float] = deque(maxlen=7)  # of drafting one token with the MTP head
         self._request: int | None = None
-        self._plain: deque[float] = deque(maxlen=3)
-        self._usual_plain = 0.0  # when those were first measured
-        self._yields: deque[int] = deque(maxlen=256)
-        self._speculative_steps = self._tokens = 0
+        self._plain_times: deque[float] = deque(maxlen=3)  # seconds of the request's plain steps
+        self._usual_plain_s = 0.0  # a plain step's time when the costs were last forgotten
+        self._yields: deque[int] = deque(maxlen=256)  # output tokens of recent steps
+        self._speculative_steps = 0  # since a plain step was last timed
+        self._tokens = 0  # since the costs were last forgotten
         self._follows_plain = True
         self._balance = RESERVE
 
     @property
     def tokens_per_step(self) -> float:
-        """The mean over the latest steps; 0 before the first."""
+        """The mean output tokens of recent steps; 0 before the first."""
         return fmean(self._yields or [0])
 
     def allows(self, request: int) -> bool:
         """Whether the request's plain steps are timed, so that `best` may be asked."""
-        is_timed = request == self._request and len(self._plain) >= PLAIN_STEPS
-        return is_timed and min(self._plain) > 0
+        is_timed = request == self._request and len(self._plain_times) >= PLAIN_STEPS
+        return is_timed and min(self._plain_times) > 0
 
     def best(self, rates: Sequence[float], *, from_mtp: bool = False) -> tuple[int, float]:
-        """How many draft tokens with these acceptance `rates` to verify, and the cost of a token of
-        output then. (0, 1) if none pay. `from_mtp` says that the MTP head has yet to make them."""
-        each = _typical(self._mtp, UNMEASURED_COST) if from_mtp else 0.0
-        best, cost = 0, 1 / MIN_SPEEDUP
-        tokens = chance = 1.0
+        """Return how many draft tokens to verify, and the expected cost of an output token.
+
+        The result is (0, 1.0) if speculation does not pay. `rates` has each draft token's
+        acceptance rate. `from_mtp` adds the cost of drafting the tokens with the MTP head.
+        """
+        draft_cost = _median_cost(self._mtp_costs, UNMEASURED_COST) if from_mtp else 0.0
+        best_count = 0
+        best_cost = 1 / MIN_SPEEDUP
+        expected_tokens = 1.0
+        chance = 1.0  # that all draft tokens so far are accepted
         for count, rate in enumerate(rates, 1):
             chance *= rate
-            tokens += chance
+            expected_tokens += chance
             if count in DRAFT_SIZES or count == len(rates):
-                step = 1 + self._verify_cost(count) + count * each
-                best, cost = (count, step / tokens) if step / tokens < cost else (best, cost)
-        credit = CREDIT_TOKENS * max(1 - cost - CLEAR_SAVING, 0.0)
-        return (best, cost) if best and self._balance + credit > 0 else (0, 1.0)
+                step_cost = 1 + self._verify_cost(count) + count * draft_cost
+                token_cost = step_cost / expected_tokens
+                if token_cost < best_cost:
+                    best_count = count
+                    best_cost = token_cost
+        credit = CREDIT_TOKENS * max(1 - best_cost - CLEAR_SAVING, 0.0)
+        if best_count and self._balance + credit > 0:
+            return best_count, best_cost
+        return 0, 1.0
 
     def _verify_cost(self, count: int) -> float:
-        """The estimate for a size that is not measured is on the low side, so that it is tried."""
-        sizes = [size for size, costs in self._verify.items() if len(costs) > 1]
+        """Estimate what `count` draft tokens add to a step, from the nearest measured size.
+
+        The estimate for an unmeasured size is on the low side, so that the size gets tried.
+        """
+        sizes = [size for size, costs in self._verify_costs.items() if len(costs) > 1]
         if not sizes:
             return UNMEASURED_COST * count
         size = min(sizes, key=lambda size: abs(math.log(size / count)))
         ratio = count / size
-        return median_low(self._verify[size]) * min(ratio, math.pow(ratio, 0.75))
+        return median_low(self._verify_costs[size]) * min(ratio, math.pow(ratio, 0.75))
 
     def step_done(
         self,
@@ -124,43 +149,51 @@ class SpeculationPolicy:
         draft tokens that the MTP head made for the next step, and its share of the `seconds`."""
         if request != self._request:
             self._begin(request)
-        plain, (mtp_tokens, mtp_s) = median_low(self._plain or [0.0]), mtp
+        plain_s = median_low(self._plain_times or [0.0])
+        mtp_tokens, mtp_s = mtp
         seconds = max(seconds - mtp_s, 0.0)
-        if not plain or (not draft_tokens and self._follows_plain):
-            self._plain.append(seconds)
+        if not plain_s or (not draft_tokens and self._follows_plain):
+            self._plain_times.append(seconds)
             self._speculative_steps = 0
             self._forget_stale_costs()
         else:
             # This includes the first plain step after speculation: it may have to roll back.
             expected = 1 + (self._verify_cost(draft_tokens) if draft_tokens else 0.0)
-            self._balance += tokens - min(seconds / plain, MAX_SURPRISE * expected)
-        if mtp_tokens and plain:
-            self._mtp.append(mtp_s / plain / mtp_tokens)
-            self._balance -= mtp_tokens * _typical(self._mtp, UNMEASURED_COST)
-        if draft_tokens and plain:
-            costs = self._verify.setdefault(draft_tokens, deque(maxlen=7))
-            costs.append(max(seconds / plain - 1, 0.0))
+            self._balance += tokens - min(seconds / plain_s, MAX_SURPRISE * expected)
+        if mtp_tokens and plain_s:
+            self._mtp_costs.append(mtp_s / plain_s / mtp_tokens)
+            self._balance -= mtp_tokens * _median_cost(self._mtp_costs, UNMEASURED_COST)
+        if draft_tokens and plain_s:
+            costs = self._verify_costs.setdefault(draft_tokens, deque(maxlen=7))
+            costs.append(max(seconds / plain_s - 1, 0.0))
             self._speculative_steps += 1
             if self._speculative_steps >= PLAIN_EVERY:
-                self._plain = deque([plain], self._plain.maxlen)
+                # With only one timing left, `allows` demands another plain step.
+                self._plain_times = deque([plain_s], self._plain_times.maxlen)
         self._follows_plain = not draft_tokens
         self._balance = max(self._balance, min(self._balance + ALLOWANCE * tokens, RESERVE))
         self._tokens += tokens
         self._yields.append(tokens)
 
     def _forget_stale_costs(self) -> None:
-        plain = median_low(self._plain)
-        is_alike = self._usual_plain / FORGET_RATIO <= plain <= self._usual_plain * FORGET_RATIO
-        if len(self._plain) == PLAIN_STEPS and (not is_alike or self._tokens >= FORGET_TOKENS):
-            self._verify, self._tokens, self._usual_plain = {}, 0, plain
-            self._mtp.clear()
+        plain_s = median_low(self._plain_times)
+        is_alike = (
+            self._usual_plain_s / FORGET_RATIO <= plain_s <= self._usual_plain_s * FORGET_RATIO
+        )
+        is_stale = not is_alike or self._tokens >= FORGET_TOKENS
+        if is_stale and len(self._plain_times) == PLAIN_STEPS:
+            self._verify_costs = {}
+            self._tokens = 0
+            self._usual_plain_s = plain_s
+            self._mtp_costs.clear()
 
     def _begin(self, request: int) -> None:
-        self._request, self._follows_plain = request, True
+        self._request = request
+        self._follows_plain = True
         self._balance = min(self._balance, MAX_SAVED)
-        self._plain.clear()
+        self._plain_times.clear()
 
 
-def _typical(costs: Sequence[float], default: float) -> float:
-    """The first measurement alone does not count, as it may be cold."""
+def _median_cost(costs: Sequence[float], default: float) -> float:
+    """Return the median, or `default` until there are two costs: the first may be a cold run."""
     return median_low(costs) if len(costs) > 1 else default

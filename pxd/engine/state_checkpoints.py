@@ -2,7 +2,7 @@
 
 With recurrent layers or sliding windows, a request can start only from a checkpoint. One may be as
 large as the KV of thousands of tokens, so they are saved only where later prompts are likely to
-part from this one. Positions are counted in blocks here.
+diverge from this one. Positions are counted in blocks here.
 """
 
 import hashlib
@@ -13,15 +13,16 @@ from pxd.engine.blocks import BLOCK_TOKENS, BlockHash
 from pxd.wire import ImageSpan, bidirectional_around
 
 TAIL_TOKENS = 32
-"""The next turn may differ in so many last tokens of a prompt: they open the answer, and templates
-that drop earlier reasoning write them otherwise then."""
+"""The next turn may differ in this many last tokens of a prompt. They open the assistant's message,
+which templates render differently once they drop its reasoning."""
 
 MIN_GAP = 4
-"""A checkpoint within a prompt must be so many blocks after the one before."""
+"""A checkpoint within a prompt must be this many blocks after the one before."""
 
-MIN_INTERVAL, INTERVAL_STATES = 32, 8
-"""A long prompt also gets checkpoints at regular intervals of at least so many blocks, and at least
-so many times the size of one."""
+MIN_INTERVAL = 32
+"""A long prompt also gets checkpoints at regular intervals of at least this many blocks."""
+INTERVAL_STATES = 8
+"""The interval is also at least this many times the size of a checkpoint."""
 
 
 def checkpoint_hashes(prefix: BlockHash, state_blocks: int, count: int = 0) -> list[BlockHash]:
@@ -33,25 +34,31 @@ def checkpoint_hashes(prefix: BlockHash, state_blocks: int, count: int = 0) -> l
 
 
 def first_message_end(tokens: Sequence[int], ends: Collection[int]) -> int:
-    """Where the system prompt and tools end. `ends` close messages. Short messages at the beginning
-    do not count: gpt-oss has one with the date there."""
-    indices = range(MIN_GAP * BLOCK_TOKENS, len(tokens))
-    return next((index for index in indices if tokens[index] in ends), 0) // BLOCK_TOKENS
+    """Return the position at which the system prompt and tools end; 0 if they do not.
+
+    `ends` are the token ids that close a message. Short messages at the beginning do not count:
+    gpt-oss has one with the date there.
+    """
+    for index in range(MIN_GAP * BLOCK_TOKENS, len(tokens)):
+        if tokens[index] in ends:
+            return index // BLOCK_TOKENS
+    return 0
 
 
 def save_positions(
     tokens: Sequence[int], ends: Collection[int], *, start: int, matched: int, state_blocks: int
 ) -> list[int]:
-    """Where to save while a prompt is computed from `start` on, in ascending order.
+    """Return the ascending positions to save at, while a prompt is computed from `start` on.
 
-    That is after its first message, before its last one, where it parts from the `matched` blocks
-    of earlier prompts, at regular intervals, and just before its end.
+    They lie after its first message, before its last one, where it diverges from the `matched`
+    blocks of earlier prompts, at regular intervals, and just before its end.
     """
     end = (len(tokens) - TAIL_TOKENS) // BLOCK_TOKENS
     if end <= start:
         return []
     backwards = reversed(range(start * BLOCK_TOKENS, len(tokens)))
     message_ends = (index for index in backwards if tokens[index] in ends)
+    # The last message begins where the second to last ends.
     last_message = next(islice(message_ends, 1, None), 0) // BLOCK_TOKENS
     interval = max(MIN_INTERVAL, INTERVAL_STATES * state_blocks)
     wanted = {first_message_end(tokens, ends), last_message, matched, *range(0, end, interval)}
@@ -63,7 +70,7 @@ def save_positions(
 
 
 def outside_images(positions: Sequence[int], images: Sequence[ImageSpan], start: int) -> list[int]:
-    """Move ascending positions back to where rows may end. Only those after `start` are left."""
+    """Move positions back out of images that a row cannot split. Keeps only those after `start`."""
     moved = []
     for position in positions:
         while span := bidirectional_around(images, position * BLOCK_TOKENS):

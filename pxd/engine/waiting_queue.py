@@ -37,6 +37,13 @@ class _Key(NamedTuple):
     number: int
 
 
+class _Candidate(NamedTuple):
+    """The next request of one source."""
+
+    source_tag: float  # the source's start tag
+    key: _Key
+
+
 def _work(sequence: Sequence) -> int:
     return min(sequence.max_length, len(sequence.request.tokens) + CHARGED_TOKENS)
 
@@ -49,6 +56,7 @@ class _Shares:
         self._ends: dict[str, float] = {}
 
     def start(self, name: str) -> float:
+        """Return the start tag of the next request of the source or client `name`."""
         return max(self._virtual_time, self._ends.get(name, 0.0))
 
     def charge(self, name: str, work: int) -> None:
@@ -87,7 +95,8 @@ class WaitingQueue:
         self._queues: dict[str, _SourceQueue] = {}
         self._preempted = _SourceQueue("")
         self._sources = _Shares()
-        self._taken = self._order = 0
+        self._num_turns = 0
+        self._num_arrivals = 0
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -97,7 +106,7 @@ class WaitingQueue:
 
     @property
     def numbers(self) -> list[int]:
-        """In order of arrival."""
+        """The numbers of the waiting requests, in order of arrival."""
         return list(self._entries)
 
     @property
@@ -105,20 +114,20 @@ class WaitingQueue:
         return [entry.sequence for entry in self._entries.values()]
 
     def push(self, sequence: Sequence) -> None:
-        """Raises `QueueFull`."""
+        """Queue a new request. Raises `QueueFull` at the limit."""
         if len(self._entries) >= self._limit:
             raise QueueFull(f"{self._limit} requests are already waiting")
         request = sequence.request
         queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
         tag = queue.clients.start(request.client)
         queue.clients.charge(request.client, _work(sequence))
-        self._order += 1
-        self._put(sequence, queue, _Key(request.priority, tag, self._order, request.number))
+        self._num_arrivals += 1
+        self._put(sequence, queue, _Key(request.priority, tag, self._num_arrivals, request.number))
 
     def put_back(self, sequence: Sequence) -> None:
         """Requeue a preempted request ahead of all others of its priority."""
-        self._order += 1
-        key = _Key(sequence.request.priority, -1.0, -self._order, sequence.number)
+        self._num_arrivals += 1
+        key = _Key(sequence.request.priority, -1.0, -self._num_arrivals, sequence.number)
         self._put(sequence, self._preempted, key)
         self._entries.move_to_end(sequence.number, last=False)
 
@@ -126,19 +135,20 @@ class WaitingQueue:
         """The request to admit next; the same until the queue changes."""
         if not self._entries:
             return None
-        turn = self._taken % OLDEST_EVERY
+        turn = self._num_turns % OLDEST_EVERY
         if turn == OLDEST_EVERY - 1:
             return next(iter(self._entries.values())).sequence
-        firsts = [
-            (self._sources.start(queue.source), queue.keys[0]) for queue in self._queues.values()
+        candidates = [
+            _Candidate(self._sources.start(queue.source), queue.keys[0])
+            for queue in self._queues.values()
         ]
         if self._preempted.keys:
-            firsts.append((-1.0, self._preempted.keys[0]))
+            candidates.append(_Candidate(-1.0, self._preempted.keys[0]))
         if turn % 2:
-            _, key = min(firsts, key=lambda each: (each[0], each[1].arrival))
+            chosen = min(candidates, key=lambda c: (c.source_tag, c.key.arrival))
         else:
-            _, key = min(firsts, key=lambda each: (each[1].priority, each[0], each[1].arrival))
-        return self._entries[key.number].sequence
+            chosen = min(candidates, key=lambda c: (c.key.priority, c.source_tag, c.key.arrival))
+        return self._entries[chosen.key.number].sequence
 
     def least_served(self, first: Sequence) -> Sequence:
         """The next request of the source that has received least; `first` if that is its source."""
@@ -148,10 +158,12 @@ class WaitingQueue:
 
     def take(self, sequence: Sequence, *, in_turn: bool = True) -> None:
         """Remove a request that is now admitted: the `first` one, or one that overtakes it."""
-        self._taken += in_turn
-        _, queue, key = self._entries[sequence.number]
+        if in_turn:
+            self._num_turns += 1
+        entry = self._entries[sequence.number]
+        queue = entry.queue
         if queue is not self._preempted:
-            queue.clients.advance(key.tag)
+            queue.clients.advance(entry.key.tag)
             self._sources.advance(self._sources.start(queue.source))
             self._sources.charge(queue.source, _work(sequence))
         self.remove(sequence.number)
@@ -161,14 +173,14 @@ class WaitingQueue:
         entry = self._entries.pop(number, None)
         if entry is None:
             return None
-        sequence, queue, key = entry
-        del queue.keys[bisect_left(queue.keys, key)]
+        queue = entry.queue
+        del queue.keys[bisect_left(queue.keys, entry.key)]
         if queue is not self._preempted:
             queue.clients.prune(len(queue.keys))
             if not queue.keys:
                 del self._queues[queue.source]
                 self._sources.prune(len(self._queues))
-        return sequence
+        return entry.sequence
 
     def _put(self, sequence: Sequence, queue: _SourceQueue, key: _Key) -> None:
         insort(queue.keys, key)
