@@ -25,7 +25,7 @@ class ArrayOps(Protocol):
         """Copy bool, int32 or float32 values of any shape to the device."""
 
     def arange(self, n: int) -> Array:
-        """int32 ``(n,)``."""
+        """Return 0 to `n` - 1, as int32 ``(n,)``."""
 
     def to_numpy(self, *arrays: Array) -> list[NDArray[Any]]:
         """Wait for bool, integer or float32 arrays of any shape, and copy them to the host,
@@ -35,7 +35,7 @@ class ArrayOps(Protocol):
         """Convert `x`, of any shape and type. The result may be `x` itself."""
 
     def int32(self, x: Array) -> Array:
-        """A copy of integers of any shape."""
+        """Copy integers of any shape to int32."""
 
     def exp(self, x: Array) -> Array:
         """Elementwise, float32."""
@@ -50,13 +50,13 @@ class ArrayOps(Protocol):
         """Elementwise with broadcasting; `condition` is bool, and the others are float32."""
 
     def max(self, x: Array) -> Array:
-        """``(rows, 1)`` of `x`'s type; NaN for a row that has a NaN."""
+        """Return each row's maximum, in `x`'s dtype; NaN for a row that has a NaN."""
 
     def sum(self, x: Array) -> Array:
-        """float32 ``(rows, 1)``."""
+        """Return each row's sum, in float32."""
 
     def argmax(self, x: Array) -> Array:
-        """Indices ``(rows, 1)``; the first of equal values."""
+        """Return the index of each row's maximum; the first if there is a tie."""
 
     def greedy(self, x: Array) -> Array:
         """Token ids ``(rows, 1)`` for logits ``(rows, vocab)`` in the model's dtype: the argmax,

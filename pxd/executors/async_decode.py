@@ -1,10 +1,10 @@
 """Starts a request's next decode before its last token is read, as `mlx_lm.generate_step` does.
 
-A GPU would else be idle while the token goes to the head, the next step comes back, and the host
-builds its graph. This needs the whole model in one stage. The head knows nothing of it: the stage
+Otherwise a GPU idles while the token goes to the head, the next step comes back, and the host
+builds its graph. This needs the whole model in one stage. The head is not involved: the stage
 predicts that the next step is the same batch, one token further, and runs its forward pass early.
 Sampling waits for the real step, so penalties and grammars work as usual. If anything else comes
-first, the pass is undone. So every token comes from the same computation as without it.
+first, the pass is undone. So the output is the same as with synchronous decoding.
 """
 
 import os
@@ -29,11 +29,12 @@ from pxd.wire import Buffer, Row, Step
 
 FAST_PATH: Final = "async-decode"
 SWITCH = "PXD_ASYNC_DECODE"
-"""An environment variable: "on" uses it on a CPU, too, for tests."""
+"""If this environment variable is "on", a CPU decodes asynchronously too. It is for tests."""
 
-MIN_HITS, MAX_PAUSE = 8, 64
-"""An undone pass costs about what so many used ones save. After fewer, it pauses for a number of
-steps that doubles."""
+MIN_HITS = 8
+"""An undone pass costs about what this many used ones save. A miss after fewer causes a pause."""
+MAX_PAUSE = 64
+"""The longest pause, in steps. The pause doubles with each early miss."""
 
 Undo = Callable[[], None]
 
@@ -45,11 +46,13 @@ class AsyncRunner(ModelRunner, Protocol):
     def forward_async(
         self, batch: ForwardBatch, tokens: Array, first: Sequence[Array]
     ) -> tuple[ForwardOutput, Undo]:
-        """Like `forward` for one token in each row, int32 ``(rows,)`` on the device, without a
-        wait. Reading `tokens` or the arrays `first` must not wait for this pass.
+        """Start a forward pass of one token in each row, without waiting for the device.
 
-        The second result takes the pass back, if nothing else has changed these requests' caches.
-        Until it is dropped, it may take as much memory as their state.
+        `tokens` is int32 ``(rows,)`` on the device. Reading it, or the arrays in `first`, must not
+        wait for this pass.
+
+        Returns the output, and a function that undoes the pass if nothing else has changed these
+        requests' caches. While that function lives, it may hold a copy of their state.
         """
 
 
@@ -62,15 +65,22 @@ class _Prediction:
 
 
 class AsyncDecoder:
-    """For each step, the engine calls `expect`, `take` and `start`. It calls `cancel` before it
-    changes the KV cache in any other way. `requests` is its own table."""
+    """Runs the forward pass of the predicted next step.
+
+    For each step, the engine calls `expect`, `take` and `start`. It calls `cancel` before it
+    changes the KV cache in any other way. `requests` is the engine's live table of requests.
+    """
 
     def __init__(
         self, runner: AsyncRunner, sampler: Sampler, requests: Mapping[int, RequestState]
     ) -> None:
-        self._runner, self._sampler, self._requests = runner, sampler, requests
+        self._runner = runner
+        self._sampler = sampler
+        self._requests = requests
         self._prediction: _Prediction | None = None
-        self._hits = self._pause = self._last_pause = 0
+        self._hits = 0  # correct predictions since the last miss
+        self._pause = 0  # steps left without a prediction
+        self._last_pause = 0
 
     def expect(self, step: Step, body: Buffer) -> None:
         """Undo the early pass unless it is exactly that of `step`."""
@@ -91,17 +101,25 @@ class AsyncDecoder:
             self.cancel()
 
     def take(self) -> ForwardOutput | None:
-        """The output of the step's forward pass, if that has been started."""
-        prediction, self._prediction = self._prediction, None
-        self._hits += prediction is not None
-        return None if prediction is None else prediction.output
+        """Return the output of the step's forward pass, if that was started early."""
+        prediction = self._prediction
+        if prediction is None:
+            return None
+        self._prediction = None
+        self._hits += 1
+        return prediction.output
 
     def cancel(self) -> None:
-        prediction, self._prediction = self._prediction, None
+        """Undo the early pass, if there is one."""
+        prediction = self._prediction
+        self._prediction = None
         if prediction is not None:
             prediction.undo()
-            longer = min(2 * self._last_pause + 1, MAX_PAUSE)
-            self._pause = self._last_pause = longer if self._hits < MIN_HITS else 0
+            if self._hits < MIN_HITS:
+                self._pause = min(2 * self._last_pause + 1, MAX_PAUSE)
+            else:
+                self._pause = 0
+            self._last_pause = self._pause
             self._hits = 0
 
     def start(self, step: Step, samples: PendingSamples) -> None:
@@ -128,25 +146,27 @@ class AsyncDecoder:
     def _will_repeat(self, rows: Sequence[Row]) -> bool:
         """Whether all requests decode, and can go on within the memory that they were given."""
         max_requests = self._runner.kv_cache.spec.capabilities.max_requests
-        return (
-            len(rows) == len(self._requests)
-            and not 0 < max_requests < 2 * len(rows)  # for undoing
-            and all(
-                row.count == row.num_samples == 1
-                and (row.position + 1) % BLOCK_TOKENS  # else the head must allocate a block first
-                and row.position + 2 <= self._runner.config.max_model_len
-                for row in rows
-            )
-        )
+        if len(rows) != len(self._requests):
+            return False
+        if 0 < max_requests < 2 * len(rows):
+            return False  # Undoing needs a second copy of each request's state.
+        for row in rows:
+            is_decode = row.count == row.num_samples == 1
+            needs_block = (row.position + 1) % BLOCK_TOKENS == 0  # Only the head can allocate one.
+            if not is_decode or needs_block or row.position + 2 > self._runner.config.max_model_len:
+                return False
+        return True
 
 
 def open_async_decoder(
     runner: ModelRunner, sampler: Sampler, requests: Mapping[int, RequestState]
 ) -> AsyncDecoder | None:
-    """A decoder if it pays for this stage and passes validation."""
+    """Return an `AsyncDecoder` if it pays for this stage and passes validation, else None."""
     is_forced = os.environ.get(SWITCH) == "on"
     is_whole = runner.config.first and runner.config.last
-    if not (is_whole and isinstance(runner, AsyncRunner)) or (runner.ops.on_cpu and not is_forced):
+    if not is_whole or not isinstance(runner, AsyncRunner):
+        return None
+    if runner.ops.on_cpu and not is_forced:
         return None
 
     if is_allowed(FAST_PATH) and not runner.kv_cache.spec.capabilities.can_rollback:
@@ -154,7 +174,8 @@ def open_async_decoder(
         return None
 
     def validate() -> None:
-        for size in range(1, min(2, runner.kv_cache.spec.capabilities.max_requests or 2) + 1):
+        max_batch_size = min(2, runner.kv_cache.spec.capabilities.max_requests or 2)
+        for size in range(1, max_batch_size + 1):
             with runner.kv_cache.scratch():
                 forward = partial(_forward_after_a_miss, runner)
                 check = Validator(runner, TOLERANCE).check_decoding

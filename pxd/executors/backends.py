@@ -14,7 +14,7 @@ from pxd.process.lean_imports import import_quickly
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
-    # The daemon needs neither.
+    # Imported lazily, since the daemon needs no engine.
     from pxd.executors.encoder_engine import EncoderEngine
     from pxd.executors.engine import Engine
     from pxd.executors.group.shard_engine import ShardEngine
@@ -32,7 +32,7 @@ class Backend:
         self.kind = kind
 
     def shard_engine(self, report: Report) -> "ShardEngine":
-        """Like `engine`, for a rank of a group."""
+        """Make the engine for one rank of a tensor-parallel group. `report` is as in `engine`."""
         from pxd.executors.group.shard_engine import ShardEngine
 
         return ShardEngine(self._load("loader:load_runner"), report)
@@ -54,8 +54,10 @@ class Backend:
         """This backend, or PyTorch's for the encoders that MLX has no code for."""
         from pxd.executors.model_files import open_files
 
-        kind, files = KINDS[self.kind], open_files(path)
-        if (family := files.architecture) in kind.encoders or files.format == "gguf":
+        kind = KINDS[self.kind]
+        files = open_files(path)
+        family = files.architecture
+        if family in kind.encoders or files.format == "gguf":
             return self
         if not kind.encoders:
             raise ModelRefused(f"pxd runs no encoders on {kind.title}")
@@ -86,6 +88,7 @@ class Backend:
         return cast(int, self._load("measure:free_gpu_memory")())
 
     def _load(self, part: str) -> Any:
+        """Import "module:name" from this kind's package."""
         module, _, name = part.partition(":")
         try:
             if self.kind == "torch":
@@ -97,6 +100,6 @@ class Backend:
 
 
 def check_kind(kind: str) -> None:
-    """Raises `ExecutorError` for an unknown kind."""
+    """Check that `kind` names a kind of executor. Raises `ExecutorError`."""
     if kind not in KINDS:
         raise ExecutorError(f"unknown engine {kind!r}; choose from {', '.join(KINDS)}")

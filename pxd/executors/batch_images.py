@@ -28,7 +28,7 @@ class BatchImages:
     """``(tokens,)``: the last position that each token attends to, in the layers where the model
     lets an image's tokens see each other. It lies within the token's row."""
     embeddings: ImageEmbeddings | None
-    """For the tokens `indices`; only on the first stage."""
+    """The embeddings of the tokens at `indices`; only on the first stage."""
     indices: NDArray[np.int64]
     """The tokens that belong to images, ascending."""
 
@@ -39,37 +39,45 @@ class BatchImages:
         images: Sequence[Sequence[ImageSpan]],
         encoded: Mapping[bytes, ImageEmbeddings] | None = None,
     ) -> "BatchImages | None":
-        """`images` has the spans of each row's request. A first stage passes the `encoded` images
-        by digest. Returns None if the batch runs as if it had no images."""
+        """Lay out the images of a batch. Returns None if it runs as if it had no images.
+
+        `images` has the spans of each row's request. A first stage passes the `encoded` images,
+        by digest.
+        """
         if not any(images):
             return None
-        total = sum(row.count for row in rows)
-        rope, ends = np.empty((3, total), np.int64), np.empty(total, np.int64)
+        num_tokens = sum(row.count for row in rows)
+        rope = np.empty((3, num_tokens), np.int64)
+        ends = np.empty(num_tokens, np.int64)
         indices: list[int] = []
-        parts, first, looks_ahead = [], 0, False
+        embeddings = []
+        row_start = 0
+        looks_ahead = False
         for row, spans in zip(rows, images, strict=True):
             positions = np.arange(row.position, row.position + row.count)
-            rope[:, first : first + row.count] = rope_positions(positions, spans)
-            ends[first : first + row.count] = positions
+            rope[:, row_start : row_start + row.count] = rope_positions(positions, spans)
+            ends[row_start : row_start + row.count] = positions
             for span in spans:
-                low, high = max(span.start, row.position), min(span.end, row.position + row.count)
+                low = max(span.start, row.position)
+                high = min(span.end, row.position + row.count)
                 if low >= high:
                     continue
-                own = range(first + low - row.position, first + high - row.position)
-                indices += own
+                in_batch = range(row_start + low - row.position, row_start + high - row.position)
+                indices += in_batch
                 if span.bidirectional:
-                    ends[own.start : own.stop], looks_ahead = span.end - 1, True
+                    ends[in_batch.start : in_batch.stop] = span.end - 1
+                    looks_ahead = True
                 if encoded is not None:
-                    parts.append(encoded[span.digest][:, low - span.start : high - span.start])
-            first += row.count
+                    embeddings.append(encoded[span.digest][:, low - span.start : high - span.start])
+            row_start += row.count
         has_grid = any(span.rows for spans in images for span in spans)
-        if not (has_grid or looks_ahead or parts):
+        if not (has_grid or looks_ahead or embeddings):
             return None
         return cls(
-            rope if has_grid else None,
-            ends if looks_ahead else None,
-            np.concatenate(parts, axis=1) if parts else None,
-            np.array(indices, np.int64),
+            rope_positions=rope if has_grid else None,
+            attention_ends=ends if looks_ahead else None,
+            embeddings=np.concatenate(embeddings, axis=1) if embeddings else None,
+            indices=np.array(indices, np.int64),
         )
 
 
@@ -78,7 +86,8 @@ def rope_positions(positions: NDArray[np.int64], spans: Sequence[ImageSpan]) -> 
 
     An image with a grid advances the rotary position only by its longer side.
     """
-    rope, shift = np.tile(positions, (3, 1)), 0
+    rope = np.tile(positions, (3, 1))
+    shift = 0
     for span in spans:
         if not span.rows:
             continue

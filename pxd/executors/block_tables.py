@@ -9,13 +9,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.units import cdiv
 from pxd.wire import NewBlocks, NewRequest
 
 HeldT = TypeVar("HeldT")
 
 
 def move_keys(by_block: dict[int, HeldT], moves: Mapping[int, int]) -> None:
-    """Move entries from block to block, all at once. A target keeps nothing of its own."""
+    """Move entries from source to target blocks, all at once. Targets lose their old entries."""
     moved = {moves[block]: by_block.pop(block) for block in moves if block in by_block}
     for target in moves.values():
         by_block.pop(target, None)
@@ -47,8 +48,9 @@ class BlockTables:
     @property
     def kept(self) -> int:
         """The number of blocks that are in no table but still hold KV."""
-        tabled = self.blocks_in_use()
-        return sum(block not in tabled and held > 0 for block, (_, held) in self._held.items())
+        in_use = self.blocks_in_use()
+        with_kv = {block for block, (_, num_written) in self._held.items() if num_written > 0}
+        return len(with_kv - in_use)
 
     def clear(self) -> None:
         """Forget all tables and what the blocks hold."""
@@ -80,8 +82,8 @@ class BlockTables:
 
     def is_full(self, block: int) -> bool:
         """Whether all of the block's positions are written. It need not be in a table."""
-        _, held = self._held.get(block, (0, 0))
-        return held == BLOCK_TOKENS
+        _, num_written = self._held.get(block, (0, 0))
+        return num_written == BLOCK_TOKENS
 
     def check(
         self,
@@ -89,8 +91,10 @@ class BlockTables:
         new_blocks: Iterable[NewBlocks],
         lengths: Mapping[int, int],
     ) -> None:
-        """Raises `TableError` unless all hits are present and each request will have enough blocks
-        for its positions in `lengths`."""
+        """Check that all hits are present, and that requests get the blocks for their `lengths`.
+
+        Raises `TableError` otherwise.
+        """
         for new_request in new_requests:
             if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
                 raise TableError(
@@ -99,23 +103,25 @@ class BlockTables:
             for index, block in enumerate(new_request.hits):
                 if self._held.get(block) != (index, BLOCK_TOKENS):
                     raise TableError(f"block {block} does not hold block {index} of a prefix")
-        blocks = {number: len(table) for number, table in self._tables.items()}
-        blocks.update((new_request.request, 0) for new_request in new_requests)
+        num_blocks = {number: len(table) for number, table in self._tables.items()}
+        num_blocks.update((new_request.request, 0) for new_request in new_requests)
         for allocation in new_blocks:
             beyond = [block for block in allocation.blocks if block >= self.capacity]
             if beyond:
                 raise TableError(f"no block {beyond[0]}: this stage has {self.capacity}")
-            if allocation.request in blocks:
-                blocks[allocation.request] += len(allocation.blocks)
+            if allocation.request in num_blocks:
+                num_blocks[allocation.request] += len(allocation.blocks)
         for request, length in lengths.items():
-            if blocks.get(request, 0) * BLOCK_TOKENS < length:
+            if num_blocks.get(request, 0) * BLOCK_TOKENS < length:
                 raise TableError(f"request {request} has too few blocks for {length} positions")
 
     def open(
         self, new_requests: Iterable[NewRequest], new_blocks: Iterable[NewBlocks]
     ) -> list[tuple[int, int]]:
-        """Create and extend tables; returns (from, to) pairs of blocks. Copy them all before
-        writing to any block."""
+        """Create and extend tables.
+
+        Returns (source, target) pairs of blocks, which must be copied before any block is written.
+        """
         hits = {new_request.request: new_request.hits for new_request in new_requests}
         self._tables.update((request, []) for request in hits)
         copies = []
@@ -129,21 +135,25 @@ class BlockTables:
                 if index < len(prefix) and prefix[index] != block:
                     copies.append((prefix[index], block))
                 table.append(block)
-                self._held[block] = index, BLOCK_TOKENS if index < len(prefix) else 0
+                num_written = BLOCK_TOKENS if index < len(prefix) else 0
+                self._held[block] = index, num_written
         return copies
 
     def written(self, request: int, start: int, end: int) -> None:
         """Record that the request holds its positions [start, end), and none after them."""
         table = self._tables[request]
-        for index in range(start // BLOCK_TOKENS, -(-end // BLOCK_TOKENS)):
+        for index in range(start // BLOCK_TOKENS, cdiv(end, BLOCK_TOKENS)):
             self._held[table[index]] = index, min(end - index * BLOCK_TOKENS, BLOCK_TOKENS)
 
     def truncate(self, request: int, length: int) -> None:
         """Record that the request holds no positions from `length` on."""
         table = self._tables[request]
         for index in range(length // BLOCK_TOKENS, len(table)):
-            _, held = self._held[table[index]]
-            self._held[table[index]] = index, min(held, max(0, length - index * BLOCK_TOKENS))
+            _, num_written = self._held[table[index]]
+            self._held[table[index]] = (
+                index,
+                min(num_written, max(0, length - index * BLOCK_TOKENS)),
+            )
 
     def forget(self, blocks: Iterable[int]) -> None:
         """Record that blocks hold no KV any more."""

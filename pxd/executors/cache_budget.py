@@ -1,7 +1,7 @@
 """Fits a stage's KV cache to its budget, which changes with the plan.
 
-It grows at once. To shrink, it first offers less, and frees the memory once the head's steps keep
-to that.
+The cache grows at once. To shrink, the stage first reports a smaller capacity, and frees the memory
+only once the head's steps keep within that.
 """
 
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -17,21 +17,22 @@ time, and each new size travels to every node."""
 
 
 class CacheBudget:
-    """`offered` is what the stage last reported. The cache holds at least that."""
+    """Resizes one cache. It always holds at least `offered`, the capacity last reported."""
 
     def __init__(self, cache: KVCache, kv_bytes: int, working_bytes: int = 0) -> None:
         """`cache` was loaded with a budget of `kv_bytes`."""
-        self._cache, self._loaded_bytes = cache, kv_bytes
+        self._cache = cache
+        self._loaded_bytes = kv_bytes
         self._reserve = working_bytes + RESERVE
         self.offered = self._size()
 
     def is_clipped(self, kv_bytes: int) -> bool:
-        """Whether it offers less than `kv_bytes` for lack of free memory."""
+        """Whether the stage offers less than `kv_bytes`, for lack of free memory."""
         sizes = self._cache.spec.sizes
-        return bool(sizes and kv_bytes and self.offered != _within(sizes, kv_bytes))
+        return bool(sizes and kv_bytes and self.offered != _limits_for(sizes, kv_bytes))
 
     def resize(self, kv_bytes: int, in_use: CacheLimits | None) -> CacheSize:
-        """See `Engine.resize`. `in_use` is from the latest step."""
+        """Fit the cache to `kv_bytes`; see `Engine.resize`. `in_use` is from the latest step."""
         sizes = self._cache.spec.sizes
         if sizes is None and kv_bytes < self._loaded_bytes:
             raise ExecutorError("this engine cannot shrink its KV cache")
@@ -39,29 +40,43 @@ class CacheBudget:
             if not sizes.num_blocks(kv_bytes):
                 raise ExecutorError(f"{kv_bytes} bytes are too few for its KV cache")
             self.offered = self._affordable(sizes, kv_bytes)
-        blocks, requests = self.offered.num_blocks, self.offered.max_running
-        size, now = self.offered, self._size()
-        if in_use and (in_use.num_blocks > blocks or in_use.max_running > requests > 0):
-            size = CacheLimits(max(blocks, now.num_blocks), max(requests, now.max_running))
-        if size != now:
-            self._cache.resize(size.num_blocks, size.max_running)
+        offered = self.offered
+        current = self._size()
+        target = offered
+        if in_use and _exceeds(in_use, offered):
+            # The head has not caught up yet, so nothing may shrink.
+            target = CacheLimits(
+                max(offered.num_blocks, current.num_blocks),
+                max(offered.max_running, current.max_running),
+            )
+        if target != current:
+            self._cache.resize(target.num_blocks, target.max_running)
         return CacheSize(
-            blocks * BLOCK_TOKENS, requests, self.is_clipped(kv_bytes), size != self.offered
+            offered.num_blocks * BLOCK_TOKENS,
+            offered.max_running,
+            clipped=self.is_clipped(kv_bytes),
+            shrinking=target != offered,
         )
 
     def _affordable(self, sizes: CacheSizes, kv_bytes: int) -> CacheLimits:
-        offered = self.offered.num_blocks * sizes.block_bytes
-        offered += self.offered.max_running * sizes.state_bytes
-        if kv_bytes <= offered:
-            return _within(sizes, kv_bytes)
-        held = sum(self._cache.usage()) * sizes.block_bytes
-        possible = min(kv_bytes, held + self._cache.free_memory() - self._reserve)
-        grows = possible >= min(kv_bytes, MIN_GROWTH * offered)
-        return _within(sizes, possible) if grows else self.offered
+        """Return the capacity to offer for a budget of `kv_bytes`, given the free memory."""
+        offered_bytes = self.offered.num_blocks * sizes.block_bytes
+        offered_bytes += self.offered.max_running * sizes.state_bytes
+        if kv_bytes <= offered_bytes:
+            return _limits_for(sizes, kv_bytes)
+        held_bytes = sum(self._cache.usage()) * sizes.block_bytes
+        possible_bytes = min(kv_bytes, held_bytes + self._cache.free_memory() - self._reserve)
+        grows = possible_bytes >= min(kv_bytes, MIN_GROWTH * offered_bytes)
+        return _limits_for(sizes, possible_bytes) if grows else self.offered
 
     def _size(self) -> CacheLimits:
         return CacheLimits(self._cache.spec.num_blocks, self._cache.spec.capabilities.max_requests)
 
 
-def _within(sizes: CacheSizes, kv_bytes: int) -> CacheLimits:
+def _exceeds(in_use: CacheLimits, offered: CacheLimits) -> bool:
+    too_many_requests = 0 < offered.max_running < in_use.max_running  # 0 means no limit
+    return in_use.num_blocks > offered.num_blocks or too_many_requests
+
+
+def _limits_for(sizes: CacheSizes, kv_bytes: int) -> CacheLimits:
     return CacheLimits(sizes.num_blocks(kv_bytes), sizes.max_requests(kv_bytes))

@@ -1,7 +1,7 @@
 """The process that makes a copy of a model; see `pxd.models.convert.copy_jobs`.
 
-It is here because MLX quantises, and checks an adapter of mlx-lm against the weights as it loads
-them. Libraries are imported only once the process is confined.
+It lives among the executors because it needs MLX: to quantize, and to check an mlx-lm adapter
+against the loaded weights. Libraries are imported only once the process is confined.
 """
 
 import os
@@ -32,8 +32,9 @@ from pxd.patches import index_transformers, without_torch
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, limit_time
 
-START_S, BYTES_PER_S = 300, 4 << 20
-"""The processor time that a copy may take."""
+START_S = 300
+BYTES_PER_S = 4 << 20
+"""A copy may take `START_S` of processor time, plus a second for each `BYTES_PER_S` of weights."""
 NICENESS = 10
 """Lets running requests go first."""
 
@@ -52,8 +53,9 @@ def main(connection: socket.socket) -> int:
     assert isinstance(job, CopyJob)
     try:
         restrict(job)
-        for done, _ in groupby(round(done, 3) for done in _work(job, admit)):
-            frames.send(Progress(done))
+        fractions = (round(fraction, 3) for fraction in _work(job, admit))
+        for fraction, _ in groupby(fractions):  # without repeats
+            frames.send(Progress(fraction))
     except Exception as error:  # noqa: BLE001 - a damaged file may lead to any error
         cause = disk_error("the copy", error) if isinstance(error, OSError) else error
         reason = str(cause) if isinstance(cause, ModelError) else f"it is damaged: {error!r}"
@@ -65,7 +67,9 @@ def main(connection: socket.socket) -> int:
 def restrict(job: CopyJob) -> None:
     """Limit this process to the files and the time of a job."""
     source = Path(job.source)
-    paths = [*model_paths(source), *(model_paths(Path(job.adapter)) if job.adapter else ())]
+    paths = list(model_paths(source))
+    if job.adapter:
+        paths += model_paths(Path(job.adapter))
     size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
     without_torch()
     index_transformers()
@@ -76,7 +80,8 @@ def restrict(job: CopyJob) -> None:
 
 
 def _work(job: CopyJob, admit: Admit) -> Iterator[float]:
-    source, target = Path(job.source), Path(job.target)
+    source = Path(job.source)
+    target = Path(job.target)
     match job.kind:
         case "merge":
             from pxd.models.convert.merge_adapter import merge
@@ -91,8 +96,10 @@ def _work(job: CopyJob, admit: Admit) -> Iterator[float]:
 def loaded_by_mlx(
     model: Path, model_files: ModelFiles, names: Collection[str], count: int
 ) -> dict[str, np.ndarray]:
-    """Up to `count` first values ``(values,)`` in float32 of each parameter in `names`, as mlx-lm
-    computes with them. Raises `ModelError`."""
+    """Return the first `count` values of each parameter in `names`, as mlx-lm loads it.
+
+    The arrays are float32 ``(values,)``. Raises `ModelError`.
+    """
     from pxd.executors.mlx.loader import first_values  # PEFT's adapters need no MLX.
 
     try:

@@ -4,12 +4,17 @@ import time
 from collections.abc import Callable, Iterator
 
 BUDGET_S = 0.6
-FIRST_SIDE, LAST_SIDE = 256, 8192
-FIRST_BYTES, LAST_BYTES = 32 << 20, 1 << 30
-LAST_CPU_SIDE, LAST_CPU_BYTES = 2048, 64 << 20
-"""A CPU gets no faster beyond these, and its node may be allowed little memory."""
+"""The time for each of the two measurements. Sizes double, from first to last, until it is up."""
+FIRST_SIDE = 256
+LAST_SIDE = 8192
+FIRST_BYTES = 32 << 20
+LAST_BYTES = 1 << 30
+# A CPU gets no faster beyond these sizes, and its node may be allowed little memory.
+LAST_CPU_SIDE = 2048
+LAST_CPU_BYTES = 64 << 20
 COLUMNS = 4096
-MIN_CONTEXT_BYTES, MAX_CONTEXT_BYTES = 256 << 20, 1536 << 20
+MIN_CONTEXT_BYTES = 256 << 20
+MAX_CONTEXT_BYTES = 1536 << 20
 
 Product = Callable[[int, int, int, str], Callable[[], None]]
 """For (rows, inputs, outputs, dtype): returns a function that runs such a linear layer."""
@@ -23,29 +28,30 @@ def measure_speed(
     Memory is read as in decoding, where one position needs all weights of a layer. With `once`,
     only the smallest sizes are tried.
     """
-    last_side, last_bytes = (LAST_CPU_SIDE, LAST_CPU_BYTES) if on_cpu else (LAST_SIDE, LAST_BYTES)
+    last_side = LAST_CPU_SIDE if on_cpu else LAST_SIDE
+    last_bytes = LAST_CPU_BYTES if on_cpu else LAST_BYTES
     if once:
-        last_side, last_bytes = FIRST_SIDE, FIRST_BYTES
-    flops = _best(
-        (
-            (2.0 * side**3, product(side, side, side, "bfloat16"))
-            for side in _doubled(FIRST_SIDE, last_side)
-        ),
-        on_cpu=on_cpu,
+        last_side = FIRST_SIDE
+        last_bytes = FIRST_BYTES
+    # These are generators, so that a size is allocated only if there is time to run it.
+    matmuls = (
+        (2.0 * side**3, product(side, side, side, "bfloat16"))
+        for side in _doubled(FIRST_SIDE, last_side)
     )
-    read = _best(
-        (
-            (float(size), product(1, COLUMNS, size // (4 * COLUMNS), "float32"))
-            for size in _doubled(FIRST_BYTES, min(last_bytes, memory // 8))
-        ),
-        on_cpu=on_cpu,
+    flops = _best(matmuls, on_cpu=on_cpu)
+    reads = (
+        (float(size), product(1, COLUMNS, size // (4 * COLUMNS), "float32"))
+        for size in _doubled(FIRST_BYTES, min(last_bytes, memory // 8))
     )
-    return round(flops / 1e12, 4), round(read / 1e9, 2)
+    bytes_per_s = _best(reads, on_cpu=on_cpu)
+    return round(flops / 1e12, 4), round(bytes_per_s / 1e9, 2)
 
 
 def context_bytes(missing: int) -> int:
-    """The size of a GPU's context, from the memory that is `missing` since it was made. Other
-    programs may have taken or freed some meanwhile."""
+    """Estimate the size of a GPU's context from the bytes that went `missing` when it was made.
+
+    The result is clamped, as other programs may have taken or freed memory meanwhile.
+    """
     return min(max(missing, MIN_CONTEXT_BYTES), MAX_CONTEXT_BYTES)
 
 
@@ -71,11 +77,12 @@ def _best(runs: Iterator[tuple[float, Callable[[], None]]], *, on_cpu: bool) -> 
 
 
 def _seconds_on_cpu(run: Callable[[], object]) -> float:
-    """A run cannot need longer than its processor time. The rest went to other programs."""
+    """Time `run`, capped at its processor time: any more went to other programs."""
     begin = time.process_time()
-    wall = seconds(run)
-    # Some systems count processor time only in ticks.
-    return min(wall, time.process_time() - begin or wall)
+    wall_s = seconds(run)
+    cpu_s = time.process_time() - begin
+    # Some systems count processor time only in ticks, so it may be 0.
+    return min(wall_s, cpu_s or wall_s)
 
 
 def seconds(run: Callable[[], object]) -> float:

@@ -41,7 +41,7 @@ log = logging.getLogger("pxd.executors")
 Integers = NDArray[np.int64]
 
 MIN_ADMITTED = 8192
-"""The head admits requests by the size of a KV cache, so an encoder reports at least this one."""
+"""The head admits requests by KV capacity, so an encoder reports at least this many tokens."""
 MAX_PADDING = 0.25
 """How much shorter than the longest text of a batch the others may be."""
 
@@ -56,12 +56,15 @@ class EncoderModel(Protocol):
     """An encoder as a backend has loaded it."""
 
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
-        """All inputs are int64 ``(texts, length)``, padded on the right, where `mask` is 0. Returns
-        float32 hidden states ``(texts, length, hidden)``, or a reranker's logits ``(texts, 1)``."""
+        """Run a batch. Inputs are int64 ``(texts, length)``, right-padded where `mask` is 0.
+
+        Returns float32 hidden states ``(texts, length, hidden)``, or reranker logits
+        ``(texts, 1)``.
+        """
 
 
 LoadEncoder = Callable[[LoadSpec, ModelFiles, int], EncoderModel]
-"""Also gets the bytes that the weights will take. Raises `ExecutorError`."""
+"""Loads an encoder. The int is the bytes that its weights will take. Raises `ExecutorError`."""
 
 
 class _Text(NamedTuple):
@@ -70,30 +73,35 @@ class _Text(NamedTuple):
 
 
 def batches(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
-    """Group the indices of texts, longest first. Padded, a group of several has at most
-    `max_tokens`."""
-    found: list[list[int]] = []
+    """Group the indices of texts by similar length, longest first.
+
+    With padding, a group of several texts has at most `max_tokens`.
+    """
+    groups: list[list[int]] = []
     for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
-        longest = lengths[found[-1][0]] if found else 0
+        longest = lengths[groups[-1][0]] if groups else 0
         alike = lengths[index] >= (1 - MAX_PADDING) * longest
-        if found and alike and (len(found[-1]) + 1) * longest <= max_tokens:
-            found[-1].append(index)
+        if groups and alike and (len(groups[-1]) + 1) * longest <= max_tokens:
+            groups[-1].append(index)
         else:
-            found.append([index])
-    return found
+            groups.append([index])
+    return groups
 
 
 class EncoderEngine:
-    """Offers the worker the methods of `pxd.executors.engine.Engine`, which explains them."""
+    """Runs an encoder behind the interface of `Engine`, which documents the methods."""
 
     def __init__(self, load_encoder: LoadEncoder, spec: LoadSpec, progress: Progress) -> None:
         """Load an encoder. Raises `ExecutorError`."""
-        path, model_files = Path(spec.path), read_files(spec)
+        path = Path(spec.path)
+        model_files = read_files(spec)
         description = describe_encoder(path, model_files, spec.variant)
         if (spec.start, spec.end) != (0, description.layers):
             raise ExecutorError(description.unsupported)
-        config, self._embedding = ModelConfig.read(path), read_embedding(path)
-        self._vocabulary, self._context = config.vocabulary or 0, description.context
+        config = ModelConfig.read(path)
+        self._embedding = read_embedding(path)
+        self._vocabulary = config.vocabulary or 0
+        self._context = description.context
         self._padding = config.raw.get("pad_token_id") or 0
         self._has_types = config.raw.get("type_vocab_size", 2) > 1
         token_bytes = sum(description.kv_bytes_per_token)
@@ -110,7 +118,8 @@ class EncoderEngine:
     def step(self, step: Step, body: Buffer) -> StepOutput:
         if not step.rows:
             return ()
-        texts, requests = self._texts_of(step, body), requests_of(step.rows)
+        texts = self._texts_of(step, body)
+        requests = requests_of(step.rows)
         try:
             vectors = self._run(texts)
             if not np.isfinite(vectors).all():
@@ -122,14 +131,16 @@ class EncoderEngine:
         return tuple(vector.tobytes() for vector in vectors)
 
     def _texts_of(self, step: Step, body: Buffer) -> list[_Text]:
-        """Raises `StepRejected` unless the step can run. Steps come from other nodes."""
+        """Split a step into texts. Steps come from other nodes; bad ones raise `StepRejected`."""
         check_tokens(step, body, self._vocabulary)
         check_max_len({row.request: row.count for row in step.rows}, self._context)
         tasks = {new.request: new.task for new in step.new_requests}
-        tokens, texts = np.frombuffer(body, "<i4").astype(np.int64), []
+        tokens = np.frombuffer(body, "<i4").astype(np.int64)
+        texts = []
         for row in step.rows:
-            task, whole = tasks.pop(row.request, None), (row.position, row.num_samples) == (0, 1)
-            if not isinstance(task, EncoderPass) or not whole or len(step.rows) > MAX_VECTORS:
+            task = tasks.pop(row.request, None)
+            is_whole = (row.position, row.num_samples) == (0, 1)
+            if not isinstance(task, EncoderPass) or not is_whole or len(step.rows) > MAX_VECTORS:
                 reason = "an encoder takes only whole texts, and does not generate"
                 raise StepRejected("bad-step", reason, requests_of(step.rows))
             texts.append(_Text(tokens[: row.count], task))
@@ -138,20 +149,25 @@ class EncoderEngine:
 
     def _run(self, texts: Sequence[_Text]) -> Floats:
         """The embeddings or scores, float32 ``(texts, size)``."""
-        found: dict[int, Floats] = {}
+        results: dict[int, Floats] = {}
         for batch in batches([len(text.tokens) for text in texts], self._batch_tokens):
-            tokens = np.full((len(batch), len(texts[batch[0]].tokens)), self._padding, np.int64)
-            mask, types = np.zeros_like(tokens), np.zeros_like(tokens)
-            for row, (own, task) in enumerate(texts[index] for index in batch):
-                tokens[row, : len(own)], mask[row, : len(own)] = own, 1
-                if task.second_segment and self._has_types:
-                    types[row, task.second_segment : len(own)] = 1
+            longest = len(texts[batch[0]].tokens)
+            tokens = np.full((len(batch), longest), self._padding, np.int64)
+            mask = np.zeros_like(tokens)
+            types = np.zeros_like(tokens)
+            for row, index in enumerate(batch):
+                text = texts[index]
+                length = len(text.tokens)
+                tokens[row, :length] = text.tokens
+                mask[row, :length] = 1
+                if text.task.second_segment and self._has_types:
+                    types[row, text.task.second_segment : length] = 1
             for index, output in zip(batch, self._model.forward(tokens, mask, types), strict=True):
-                found[index] = self._result(output, texts[index])
-        return np.stack([found[index] for index in range(len(texts))]).astype("<f4")
+                results[index] = self._result(output, texts[index])
+        return np.stack([results[index] for index in range(len(texts))]).astype("<f4")
 
     def _result(self, output: Floats, text: _Text) -> Floats:
-        """A text's float32 ``(size,)``, from its part of the model's output."""
+        """Turn a text's model output into its embedding or score, float32 ``(size,)``."""
         if self._embedding.encoder == "rerank":
             name = "Identity" if text.task.raw_score else self._embedding.activation
             return _ACTIVATIONS[name](output)
@@ -163,7 +179,7 @@ class EncoderEngine:
         return vector
 
     def probe(self) -> StepOutput:
-        """One row for each of `PROBE_TOKENS`, as from a stage that sends hidden states."""
+        """Run the health probe. Returns a row for each of `PROBE_TOKENS`, like hidden states."""
         task = EncoderPass(raw_score=True)
         try:
             vectors = self._run([_Text((token, *PROBE_TOKENS), task) for token in PROBE_TOKENS])

@@ -31,7 +31,7 @@ _OLD_NAMES = {"gamma": "weight", "beta": "bias"}
 
 @as_executor_error()
 def is_encoder(path: Path) -> bool:
-    """Raises `ExecutorError`."""
+    """Whether `path` holds an encoder. Raises `ExecutorError` if its files cannot be read."""
     return path.is_dir() and bool(task_of(path))  # The loader says if there is no directory.
 
 
@@ -39,7 +39,7 @@ def is_encoder(path: Path) -> bool:
 def describe_encoder(
     path: Path, model_files: ModelFiles, variant: ModelVariant
 ) -> ModelDescription:
-    """Raises `ExecutorError` for an encoder that cannot be served."""
+    """Describe an encoder for the planner. Raises `ExecutorError` if it cannot be served."""
     if variant.kv_bits == 8:
         raise refuse_kv_bits("an encoder has no KV cache")
     cost = read_encoder_cost(path, model_files)
@@ -70,7 +70,7 @@ def is_needed(name: str, *, reranks: bool) -> bool:
 def read_weights(
     path: Path, model_files: ModelFiles, *, reranks: bool
 ) -> Iterator[tuple[str, Floats]]:
-    """The tensors that are needed, one at a time, as float32 in their own shapes."""
+    """Yield the name and float32 values of each tensor that `is_needed`, one at a time."""
     for file in sorted(set(model_files.shards.values())):
         for name, values in _read(path / file, reranks=reranks):
             module, dot, part = name.rpartition(".")
@@ -82,13 +82,14 @@ def read_dense(path: Path, layer: DenseLayer) -> tuple[Floats, Floats]:
     file = path / layer.folder / "model.safetensors"
     if not file.is_file():
         raise ModelRefused(f"{file} is missing; pxd does not read pytorch_model.bin")
-    found = dict(_read(file, reranks=False))
+    tensors = dict(_read(file, reranks=False))
     shapes: dict[str, tuple[int, ...]] = {"linear.weight": (layer.out_features, layer.in_features)}
-    shapes |= {"linear.bias": (layer.out_features,)} if layer.bias else {}
-    if {name: values.shape for name, values in found.items()} != shapes:
+    if layer.bias:
+        shapes["linear.bias"] = (layer.out_features,)
+    if {name: values.shape for name, values in tensors.items()} != shapes:
         raise ModelRefused(f"{file} does not have the tensors that its config.json describes")
-    bias = found.get("linear.bias", np.zeros(layer.out_features, np.float32))
-    return found["linear.weight"], bias
+    bias = tensors.get("linear.bias", np.zeros(layer.out_features, np.float32))
+    return tensors["linear.weight"], bias
 
 
 def _read(file: Path, *, reranks: bool) -> Iterator[tuple[str, Floats]]:
@@ -99,6 +100,7 @@ def _read(file: Path, *, reranks: bool) -> Iterator[tuple[str, Floats]]:
             continue
         if (dtype := NUMPY_DTYPES.get(tensor.dtype)) is None:
             raise ModelRefused(f"{name} has the type {tensor.dtype}, and encoders need floats")
-        count, offset = tensor.nbytes // dtype.itemsize, start + tensor.data_offsets[0]
+        count = tensor.nbytes // dtype.itemsize
+        offset = start + tensor.data_offsets[0]
         stored = np.fromfile(file, dtype, count, offset=offset).reshape(tensor.shape)
         yield name, stored if tensor.dtype == "F32" else to_float32(stored)

@@ -2,13 +2,17 @@
 
 The head has scheduled each step. The engine checks it against its own state, updates the KV cache,
 has the `ModelRunner` run it, and returns hidden states or, on the last stage, sampled tokens.
+
+Rejected draft tokens are rolled back when a request's next row starts before its end. KV is simply
+truncated, but recurrent state cannot be. So either the runner keeps the state after each draft
+token (`_kept_drafts`), or the engine returns to an earlier state and runs the accepted tokens again
+(`_replays`).
 """
 
 import copy
 import dataclasses
 import logging
 from collections.abc import Callable, Collection, Sequence
-from itertools import takewhile
 from pathlib import Path
 from typing import cast
 
@@ -82,13 +86,14 @@ class Engine:
 
     def __init__(self, load_runner: LoadRunner, report: Report = lambda _: None) -> None:
         """`report` is called from another thread, whenever offloaded blocks have been copied."""
-        self._load_runner, self._report = load_runner, report
+        self._load_runner = load_runner
+        self._report = report
         self.runner: ModelRunner | None = None
         self._requests: dict[int, RequestState] = {}
         self._replays: dict[int, Replay] = {}
         self._kept_drafts: dict[int, Replay] = {}  # see `_settle_drafts`
         self.encoded_images: dict[bytes, ImageEmbeddings] = {}
-        """By the digests in spans. `ImageThread` adds to them, and evicts as the head says."""
+        """Encodings by `ImageSpan.digest`. `ImageThread` adds and evicts them as the head says."""
         self._offloader: KVOffloader | None = None
         self._async: AsyncDecoder | None = None
         self._mtp: MtpDrafter | None = None
@@ -101,8 +106,9 @@ class Engine:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
         if self.runner is not None:
             raise ExecutorError("this process already holds a stage; start another process")
-        forget_fast_paths()  # of a load that failed
-        self.runner = runner = self._load_runner(spec, progress)
+        forget_fast_paths()  # An earlier load may have failed.
+        runner = self._load_runner(spec, progress)
+        self.runner = runner
         self._layers = f"layers {layer_range(spec.start, spec.end)}"
         self._sampler = Sampler(
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
@@ -155,7 +161,7 @@ class Engine:
         return self.run(step, body)
 
     def admit(self, step: Step, body: Buffer) -> None:
-        """The first half of `step`: apply its session, releases, limits and moves, and check it."""
+        """Apply a step's session, releases, limits and moves, and check it. `run` follows."""
         runner = self._loaded()
         if self._async is not None:
             self._async.expect(step, body)
@@ -172,7 +178,7 @@ class Engine:
         self._check(runner, step, body)
 
     def run(self, step: Step, body: Buffer) -> StepOutput:
-        """The second half of `step`."""
+        """Compute a step that `admit` has accepted. Raises `StepRejected`."""
         runner = self._loaded()
         try:
             self._update_cache(runner, step)
@@ -183,6 +189,7 @@ class Engine:
             raise self._rejection(runner, step, error) from error
 
     def _rejection(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
+        """Drop the requests of a failed step, and return the exception that reports it."""
         lost = self._discard(runner, step)
         log.error("step %d failed", step.step, exc_info=error)
         reason = f"{self._layers}: {type(error).__name__}: {error}".removesuffix(": ")
@@ -209,10 +216,12 @@ class Engine:
         self._cancel_async()
         self._settle_drafts(self.runner)
         cache = self.runner.kv_cache
-        before, size = cache.spec.num_blocks, self._budget.resize(kv_bytes, self._cache_limits)
-        if (limit := cache.spec.num_blocks) < before:
+        old_num_blocks = cache.spec.num_blocks
+        size = self._budget.resize(kv_bytes, self._cache_limits)
+        limit = cache.spec.num_blocks
+        if limit < old_num_blocks:
             self._checkpoints.forget_from(limit)
-            # Their releases may have been lost. No row must ever reach beyond the pool.
+            # Free requests with blocks beyond the pool, in case their releases were lost.
             for number, request in list(self._requests.items()):
                 awaited = request.state_blocks if request.lacks_state else ()
                 if max((*cache.block_table(number), *awaited), default=0) >= limit:
@@ -267,25 +276,34 @@ class Engine:
     def probe(self) -> StepOutput:
         """Run `probe_step` like any other step, but isolated from all requests and their KV.
         Raises `StepRejected`."""
-        runner, isolated = self._loaded(), copy.copy(self)
+        runner = self._loaded()
+        isolated = copy.copy(self)
         self._settle_drafts(runner)
-        isolated._requests, isolated._offloader = {}, None
-        isolated._replays, isolated._async = {}, None
+        isolated._requests = {}
+        isolated._offloader = None
+        isolated._replays = {}
+        isolated._async = None
         isolated._checkpoints = StateCheckpoints(runner.kv_cache, isolated._requests)
         with runner.kv_cache.scratch() as block, runner.deterministic():
-            return isolated.step(*probe_step(*_input_format(runner), block))
+            dtype, width = _input_format(runner)
+            return isolated.step(*probe_step(dtype, width, block))
 
     def measure_steps(self, budget: int) -> tuple[int, int]:
-        """Before the first step: find `Capabilities.step_tokens` and `step_samples`, for `budget`
-        bytes. Raises `StepRejected`."""
-        runner, trial = self._loaded(), copy.copy(self)
-        trial._offloader, config = None, runner.config
+        """Return the `Capabilities.step_tokens` and `step_samples` that fit in `budget` bytes.
+
+        Call this before the first step, since it clears the KV cache. Raises `StepRejected`.
+        """
+        runner = self._loaded()
+        trial = copy.copy(self)
+        trial._offloader = None
+        config = runner.config
 
         def prefill(count: int) -> None:
             tokens = [token % config.vocab_size for token in range(count)]
             trial._session = _NO_SESSION
             try:
-                trial.step(*prompt_step(tokens, *_input_format(runner), range(blocks_for(count))))
+                dtype, width = _input_format(runner)
+                trial.step(*prompt_step(tokens, dtype, width, range(blocks_for(count))))
             except StepRejected as error:
                 if error.code != "not-finite":  # which random inputs may cause
                     raise
@@ -327,7 +345,7 @@ class Engine:
         self._session = step.session
 
     def _move(self, runner: ModelRunner, moves: dict[int, int]) -> None:
-        """Raises `StepRejected`, after which the head must begin a new session."""
+        """Move KV blocks. Raises `StepRejected`, after which the head must begin a new session."""
         targets = set(moves.values())
         if len(targets) < len(moves) or max(targets) >= runner.kv_cache.spec.num_blocks:
             raise StepRejected("bad-step", "blocks cannot be moved there")
@@ -340,8 +358,9 @@ class Engine:
         self._checkpoints.move(moves)
 
     def _check(self, runner: ModelRunner, step: Step, body: Buffer) -> None:
-        """Raises `StepRejected` unless the step can run. Steps come from other nodes."""
-        config, cache = runner.config, runner.kv_cache
+        """Check that a step, which may come from another node, can run. Raises `StepRejected`."""
+        config = runner.config
+        cache = runner.kv_cache
         seq_lens = check_rows(step, self._requests)
         check_draft_tokens(step, self._requests, cache.spec)
         check_images(step, self._requests, config, self.encoded_images)
@@ -374,14 +393,18 @@ class Engine:
             self._offloader.load(step, step.load)
         for row in step.rows:
             replay = self._replays.pop(row.request, None)
+            # Without a snapshot, `_settle_drafts` has already rolled back all its draft tokens.
             is_behind = replay is not None and replay.snapshot is None
             if is_behind or row.position < self._requests[row.request].seq_len:
                 self._roll_back(runner, row.request, row.position, replay)
                 self._requests[row.request].seq_len = row.position
 
     def _settle_drafts(self, runner: ModelRunner, rows: Sequence[Row] = ()) -> None:
-        """A runner keeps the states of draft tokens only until it does anything else. So roll back
-        now: to the request's next row, or else before its draft tokens, which are then replayed."""
+        """Roll back the requests whose draft states the runner keeps, before it loses them.
+
+        Those states last only until the runner's next operation. A request with one of `rows` goes
+        back to that row's start. Any other goes back to before its drafts, to be replayed later.
+        """
         starts = {row.request: row.position for row in reversed(rows)}
         while self._kept_drafts:
             request, replay = self._kept_drafts.popitem()
@@ -392,6 +415,7 @@ class Engine:
     def _roll_back(
         self, runner: ModelRunner, request: int, length: int, replay: Replay | None
     ) -> None:
+        """Shorten a request to `length` tokens, and recompute its state with `replay`, if any."""
         cache = cast(StatefulKVCache, runner.kv_cache)
         cache.truncate(request, replay.position if replay else length)
         if replay is not None and replay.snapshot is not None:
@@ -402,22 +426,22 @@ class Engine:
             cache.commit(request, replay.position, length)
 
     def _prepare_replays(self, runner: ModelRunner, step: Step, batch: ForwardBatch) -> None:
-        drafts = {
-            row.request: count
-            for row in step.rows
-            if (count := row.num_draft_tokens(self._requests[row.request].num_scored))
-        }
+        """Save what is needed to roll back the state of the rows that have draft tokens."""
+        num_drafts = {}
+        for row in step.rows:
+            if count := row.num_draft_tokens(self._requests[row.request].num_scored):
+                num_drafts[row.request] = count
+        if not num_drafts:
+            return
         keep_states = runner.config.keep_draft_states
-        are_kept = drafts and keep_states and keep_states(batch, max(drafts.values()))
-        for request, count in drafts.items():
-            snapshot = (
-                None if are_kept else cast(StatefulKVCache, runner.kv_cache).snapshot(request)
-            )
-            replay = Replay.of(step, batch.body, request, snapshot)
+        are_kept = keep_states is not None and keep_states(batch, max(num_drafts.values()))
+        for request, count in num_drafts.items():
             if are_kept:
+                replay = Replay.of(step, batch.body, request, None)
                 self._kept_drafts[request] = replay.last(count)
             else:
-                self._replays[request] = replay
+                snapshot = cast(StatefulKVCache, runner.kv_cache).snapshot(request)
+                self._replays[request] = Replay.of(step, batch.body, request, snapshot)
 
     def _batch(
         self,
@@ -440,11 +464,12 @@ class Engine:
             forward_batch = dataclasses.replace(forward_batch, for_mtp=True)
         if cache.spec.state_bytes:
             self._prepare_replays(runner, step, forward_batch)
-        started = self._async.take() if self._async is not None else None
-        output = started or runner.forward(forward_batch)
+        early_output = self._async.take() if self._async is not None else None
+        output = early_output or runner.forward(forward_batch)
         for row in step.rows:
             request = self._requests[row.request]
-            request.seq_len, request.has_state = row.position + row.count, True
+            request.seq_len = row.position + row.count
+            request.has_state = True
             request.num_draft_tokens = row.num_draft_tokens(request.num_scored)
             cache.commit(row.request, row.position, request.seq_len)
         self._checkpoints.save(step)
@@ -461,11 +486,11 @@ class Engine:
         return tensor, hidden_states
 
     def _sample(self, step: Step, output: ForwardOutput) -> list[StepSample]:
-        states = {
-            row.request: state
-            for row in step.rows
-            if (state := self._requests[row.request].sampling) is not None
-        }
+        states = {}
+        for row in step.rows:
+            state = self._requests[row.request].sampling
+            if state is not None:
+                states[row.request] = state
         for index, row in enumerate(step.rows):
             pool = states[row.request].pool
             if pool is not None and index in output.normed:
@@ -497,19 +522,22 @@ class Engine:
         request = self._requests[row.request]
         if output.mtp_hidden is None or request.sampling is None:
             return
-        known = row.count - request.num_draft_tokens
-        pairs = zip(step.token_ids[known:], results, strict=False)
-        accepted = len(list(takewhile(lambda pair: pair[0] == token_of(pair[1]), pairs)))
+        num_known = row.count - request.num_draft_tokens
+        num_accepted = 0
+        for draft_token, sample in zip(step.token_ids[num_known:], results, strict=False):
+            if draft_token != token_of(sample):
+                break
+            num_accepted += 1
         try:
             [hidden] = runner.ops.to_numpy(runner.ops.float32(output.mtp_hidden))
             # The ids come from another node, and one out of range would read out of bounds.
             tokens = [token % runner.config.vocab_size for token in step.token_ids]
-            mtp.add(row, tokens[: known + accepted], hidden[: known + accepted])
-            last = results[accepted] if results else None
+            mtp.add(row, tokens[: num_known + num_accepted], hidden[: num_known + num_accepted])
+            last = results[num_accepted] if results else None
             if step.mtp_tokens and isinstance(last, int | TokenWithLogprobs):
                 token = last if isinstance(last, int) else last.token
                 drafts = mtp.draft(token, step.mtp_tokens, request.sampling.params)
-                results[accepted] = TokenWithDrafts(last, drafts)
+                results[num_accepted] = TokenWithDrafts(last, drafts)
         except Exception:
             log.exception("the MTP head failed and is now disabled")
             self._mtp = None

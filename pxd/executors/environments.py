@@ -20,16 +20,18 @@ _COMPLETE = ".pxd-installed"
 
 
 def distribution_of(name: str) -> str:
-    """What PyPI calls a kind of executor; any other name stays as it is."""
-    return (name in KINDS and KINDS[name].distribution) or name
+    """Return the PyPI name of a kind of executor. Any other name is returned unchanged."""
+    if name not in KINDS:
+        return name
+    return KINDS[name].distribution or name
 
 
 def _version(name: str, prefix: Path | None = None) -> str:
     """A package's release in the environment `prefix`, or in this one; empty if it has none."""
     package = distribution_of(name)
-    # Not by searching for modules, which `without_torch` would mislead.
+    # Read the metadata, because `without_torch` hides modules from a search.
     path = sys.path if prefix is None else [*map(str, prefix.glob("lib/python3*/site-packages"))]
-    return next((each.version for each in metadata.distributions(name=package, path=path)), "")
+    return next((dist.version for dist in metadata.distributions(name=package, path=path)), "")
 
 
 def is_in_this_environment(kind: str) -> bool:
@@ -49,23 +51,30 @@ def is_installed(kind: str) -> bool:
 def releases(kind: str) -> str:
     """The releases of pxd and of the libraries that an executor of `kind` uses."""
     prefix = _separate_prefix(kind)
-    found = (f"{name} {release}" for name in _LIBRARIES if (release := _version(name, prefix)))
-    return " ".join([f"pxd {pxd.__version__}", *found])
+    parts = [f"pxd {pxd.__version__}"]
+    for name in _LIBRARIES:
+        if release := _version(name, prefix):
+            parts.append(f"{name} {release}")
+    return " ".join(parts)
 
 
 def python_for(kind: str) -> tuple[str, dict[str, str]]:
-    """The interpreter of a kind's workers, and their environment variables. Raises `ExecutorError`
-    if they would run another version of pxd, whose messages may differ."""
+    """Return the interpreter and the environment variables for a kind's workers.
+
+    Raises `ExecutorError` if they would run another version of pxd, whose messages may differ.
+    """
     # Not at the top: workers need no trio, which takes a tenth of a second to import.
     from pxd.process.child_process import PACKAGE_ROOT, worker_environment
 
-    variables, prefix = worker_environment(), _separate_prefix(kind)
+    variables = worker_environment()
+    prefix = _separate_prefix(kind)
     if kind == LLAMA_CPP:
         # Its wheels for NVIDIA's GPUs lack CUDA's libraries, which come with PyTorch.
         cuda = sorted(map(str, Path(sys.prefix).glob("lib/python3*/site-packages/nvidia/cu*/lib")))
         if cuda:
-            before = filter(None, [variables.get("LD_LIBRARY_PATH")])
-            variables["LD_LIBRARY_PATH"] = os.pathsep.join([*before, *cuda])
+            if library_path := variables.get("LD_LIBRARY_PATH"):
+                cuda.insert(0, library_path)
+            variables["LD_LIBRARY_PATH"] = os.pathsep.join(cuda)
     if prefix is None:
         return sys.executable, variables
     if not (PACKAGE_ROOT / "pyproject.toml").exists():

@@ -6,7 +6,7 @@ model of 100 million weights in bfloat16 it took a twentieth of MLX's processor 
 half of it per decoded token. For the smallest models, such as the bundled one, a token takes about
 the same with either.
 
-NVIDIA GPUs also get SGLang, if it is installed. `fallbacks.py` decides between the two.
+NVIDIA GPUs also get SGLang, if it is installed. `fallbacks.py` decides when a model cannot use it.
 """
 
 import os
@@ -38,16 +38,17 @@ def installed_kinds() -> tuple[str, ...]:
 
 
 def installed_versions() -> str:
-    """With a digest of each one's files, as a release has builds for CPUs and for GPUs."""
-    packages = (metadata.distribution(distribution_of(kind)) for kind in installed_kinds())
-    return ", ".join(
-        f"{each.name} {each.version} {crc32((each.read_text('RECORD') or '').encode()):x}"
-        for each in packages
-    )
+    """List the installed executors' versions, with checksums that tell CPU and GPU builds apart."""
+    versions = []
+    for kind in installed_kinds():
+        package = metadata.distribution(distribution_of(kind))
+        file_list = package.read_text("RECORD") or ""
+        versions.append(f"{package.name} {package.version} {crc32(file_list.encode()):x}")
+    return ", ".join(versions)
 
 
 def missing_for_images(kind: str) -> str:
-    """The distribution that a kind of executor lacks here to take images; empty if none."""
+    """Return the package that a kind of executor still needs for images; empty if none."""
     needed = KINDS[kind].images_need if kind in KINDS else ""
     return "" if not needed or is_in_this_environment(needed) else needed
 
@@ -62,9 +63,13 @@ def software(settings: Settings, devices: Sequence[Device]) -> str:
 def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
     others = device.executors_of(gguf=False)
-    for name, kind in KINDS.items() if wanted == "auto" and others else ():
+    if wanted != "auto" or not others:
+        return device
+    for name, kind in KINDS.items():
+        if not kind.preferred_on:
+            continue
         # The variable is SGLang's own, without which it does not run on a CPU.
-        anywhere = kind.preferred_on and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
+        anywhere = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
         if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
             return replace(device, executors=(*device.executors_of(gguf=True), name, *others))
     return device
@@ -96,15 +101,18 @@ async def best_device(
     kinds: Iterable[str], timeout: float, environment: Mapping[str, str] = {}
 ) -> Device:
     """Measure the device with each of `kinds`, and return the best. Raises `ExecutorError`."""
-    found, failures = [], []
+    devices = []
+    failures = []
     for kind in kinds:
         try:
-            found.append(await measure_device(kind=kind, timeout=timeout, environment=environment))
+            devices.append(
+                await measure_device(kind=kind, timeout=timeout, environment=environment)
+            )
         except (ExecutorError, ExecutorDied) as error:
             failures.append(f"{kind}: {error}")
-    if not found:
+    if not devices:
         raise ExecutorError("; ".join(failures) or f"none of {', '.join(KINDS)} is installed")
-    return max(found, key=_merit)
+    return max(devices, key=_merit)
 
 
 def _merit(device: Device) -> tuple[bool, bool, float]:

@@ -13,21 +13,26 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.planning.model import MAX_REFUSAL, ExecutorRefusal, with_larger_sizes
 
 
-def combine(found: Mapping[str, ModelDescription | ExecutorError]) -> ModelDescription:
-    """Describe a model so that either executor can run the stages of a plan. `found`
-    has their answers, the preferred one first. Raises the last one's error if all refuse it."""
-    answers = dict(found)
-    (preferred, own), *_ = answers.items()
-    *_, other = answers.values()
-    if own is not other and isinstance(own, ModelDescription):
-        if isinstance(other, ExecutorError):
-            other = own
-        elif why := _difference(own, other):
-            answers[preferred] = ExecutorError(why)
+def combine(by_executor: Mapping[str, ModelDescription | ExecutorError]) -> ModelDescription:
+    """Describe a model so that either executor can run the stages of a plan.
+
+    `by_executor` has each one's description or refusal, the preferred executor's first. Raises the
+    last one's `ExecutorError` if all refuse the model.
+    """
+    answers = dict(by_executor)
+    kinds = list(answers)
+    preferred = answers[kinds[0]]
+    fallback = answers[kinds[-1]]
+    combined = fallback
+    if preferred is not fallback and isinstance(preferred, ModelDescription):
+        if isinstance(fallback, ExecutorError):
+            combined = preferred
+        elif reason := _find_incompatibility(preferred, fallback):
+            answers[kinds[0]] = ExecutorError(reason)
         else:
-            other = with_larger_sizes(other, own)
-    if isinstance(other, ExecutorError):
-        raise other
+            combined = with_larger_sizes(fallback, preferred)
+    if isinstance(combined, ExecutorError):
+        raise combined
     refusals = (
         ExecutorRefusal(kind, str(answer)[:MAX_REFUSAL])
         for kind, answer in answers.items()
@@ -38,14 +43,17 @@ def combine(found: Mapping[str, ModelDescription | ExecutorError]) -> ModelDescr
         for kind, answer in answers.items()
         if isinstance(answer, ModelDescription)
     )
-    return replace(other, refusals=tuple(refusals), shardings=tuple(shardings))
+    return replace(combined, refusals=tuple(refusals), shardings=tuple(shardings))
 
 
-def _difference(own: ModelDescription, other: ModelDescription) -> str:
-    """Why the preferred executor cannot stand in for the other; empty if it can. It refuses by
-    itself to load a stage that it cannot cut out."""
-    if own.context < other.context:
-        return f"it allows only {own.context:,} tokens of context"
-    if own.layers != other.layers or (own.splits and own.hidden_size != other.hidden_size):
+def _find_incompatibility(preferred: ModelDescription, fallback: ModelDescription) -> str:
+    """Return why the preferred executor cannot stand in for the fallback; empty if it can.
+
+    Split points are not compared: an executor refuses at load a stage that it cannot cut out.
+    """
+    if preferred.context < fallback.context:
+        return f"it allows only {preferred.context:,} tokens of context"
+    widths_differ = preferred.hidden_size != fallback.hidden_size
+    if preferred.layers != fallback.layers or (preferred.splits and widths_differ):
         return "its stages are incompatible with those of other engines"
     return ""

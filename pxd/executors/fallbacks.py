@@ -2,10 +2,10 @@
 
 Each fallback is the first of these that is left:
 
-1. Leave out the suspected fast paths: the one in whose trial a load failed, or all that were used.
+1. Leave out the suspected fast paths: the one whose validation broke a load, or all that were used.
 2. Use the device's next executor, if that has not refused the model. The node then publishes a
    `Downgrade`, so that the next plan counts on that one's sizes, which may be larger.
-3. Take it all back, as it has not helped. The cause is a request, the device, or the files.
+3. Undo these fallbacks, as they have not helped. The cause is a request, the device, or the files.
 
 A failed load leads to a fallback at once. A stage that has served must fail twice. A full disk
 leads to none.
@@ -34,7 +34,7 @@ WITHIN_S = 900.0
 """Failures so close together count as repeated."""
 
 _DISK_FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
-"""Python, compilers and native libraries all quote the system's words."""
+"""Python, compilers and native libraries all quote these system messages."""
 
 Outcome = Literal["retry", "fall-back", "exhausted"]
 
@@ -49,7 +49,7 @@ class Selection(NamedTuple):
 
     @property
     def code(self) -> tuple[str, ...]:
-        """Identifies the code that computes."""
+        """The executor and the fast paths left out, which identify the code that runs."""
         return self.executor, *sorted(path.name for path in self.left_out)
 
 
@@ -63,10 +63,12 @@ class ExecutorFailure(NamedTuple):
 
 @dataclass
 class _History:
+    """The fallbacks taken for one model."""
+
     variant: str
-    paths: dict[str, FastPath] = field(default_factory=dict)
-    executor: FastPath | None = None
-    downgrade: str = ""
+    paths: dict[str, FastPath] = field(default_factory=dict)  # the fast paths to leave out
+    executor: FastPath | None = None  # the preferred executor's failure, while it is passed over
+    downgrade: str = ""  # the reason to publish
     failed_at: float = -math.inf
     exhausted_at: float = -math.inf
 
@@ -85,8 +87,10 @@ class Fallbacks:
 
     @property
     def downgrades(self) -> tuple[Downgrade, ...]:
-        """For the node's record. They outlast their stages: a plan that counted on the preferred
-        executor again would bring back the stage that it could not run."""
+        """The planned models whose preferred executor has failed, for the node's record.
+
+        They outlast their stages, or the next plan would bring back the stage that failed.
+        """
         downgrades = (
             Downgrade(name, history.downgrade)
             for name, history in self._histories.items()
@@ -101,6 +105,7 @@ class Fallbacks:
         return history
 
     def select(self, model: ModelPlan, device: Device) -> Selection:
+        """Choose the executor and the fast paths to leave out, for a model's next load."""
         history = self._history(model)
         left_out = tuple((history.paths | self._disabled).values())
         kinds = device.executors_of(model.spec.cost.gguf)
@@ -108,25 +113,28 @@ class Fallbacks:
             return Selection("".join(kinds), left_out=left_out)
         preferred, other = kinds
         refusals = model.basis.inputs.model.refusals if model.basis else ()
-        refused = {each.executor: each.reason for each in refusals}
+        refused = {refusal.executor: refusal.reason for refusal in refusals}
         if preferred in refused:
             why = FastPath(KINDS[preferred].title, refused[preferred][:MAX_FAST_PATH_REASON])
-            return Selection(other, False, (why,), left_out)
+            return Selection(other, passed_over=(why,), left_out=left_out)
         if other in refused or history.executor is None:
-            return Selection(preferred, other not in refused, left_out=left_out)
-        return Selection(other, False, (history.executor,), left_out)
+            return Selection(preferred, has_fallback=other not in refused, left_out=left_out)
+        return Selection(other, passed_over=(history.executor,), left_out=left_out)
 
     def failed(
         self, model: ModelPlan, selection: Selection, failure: ExecutorFailure, now: float
     ) -> Outcome:
-        """Note a failure of a stage that was loaded as `selection` says."""
-        if any(words in failure.detail for words in _DISK_FULL):
+        """Record the failure of a stage loaded with `selection`, and decide what to do next."""
+        if any(message in failure.detail for message in _DISK_FULL):
             return "retry"
-        history = self._histories[model.name] = self._history(model)
-        cause, detail = failure.cause, failure.detail[:MAX_FAST_PATH_REASON]
+        history = self._history(model)
+        self._histories[model.name] = history
+        cause = failure.cause
+        detail = failure.detail[:MAX_FAST_PATH_REASON]
         if cause not in ("trial", "load"):
-            before, history.failed_at = history.failed_at, now
-            if now - before > WITHIN_S:
+            previous_failure = history.failed_at
+            history.failed_at = now
+            if now - previous_failure > WITHIN_S:
                 return "retry"
         if cause == "steps" and self.is_exhausted(model, now):
             return "retry"  # Otherwise one client could keep the stage loading.
@@ -138,8 +146,11 @@ class Fallbacks:
             history.executor = FastPath(title, detail, cause)
             history.downgrade = f"{title}: {failure.detail}"[:MAX_REFUSAL]
             return "fall-back"
-        history.paths = {name: p for name, p in history.paths.items() if p.cause == "trial"}
-        history.executor, history.exhausted_at = None, now
+        history.paths = {
+            name: path for name, path in history.paths.items() if path.cause == "trial"
+        }
+        history.executor = None
+        history.exhausted_at = now
         return "exhausted"
 
     def is_exhausted(self, model: ModelPlan, now: float) -> bool:
@@ -148,7 +159,10 @@ class Fallbacks:
 
     def loaded(self, model: ModelPlan, selection: Selection) -> None:
         """Note that a stage is ready."""
-        if selection.has_fallback and (history := self._history(model)).executor is None:
+        if not selection.has_fallback:
+            return
+        history = self._history(model)
+        if history.executor is None:
             history.downgrade = ""
 
     def planned(self, plan: Plan) -> None:
@@ -161,7 +175,7 @@ class Fallbacks:
     @property
     def leaves_out(self) -> bool:
         """Whether `reset` would bring anything back."""
-        return any(each.paths or each.executor for each in self._histories.values())
+        return any(history.paths or history.executor for history in self._histories.values())
 
     def reset(self) -> None:
         """Try everything again at the next load, because a person asked for that."""

@@ -1,8 +1,8 @@
 """Decides on optional kernels and modes when a stage loads, and keeps the outcomes for its report.
 
 Most of them need hardware that pxd's tests do not have, so none is used on trust. The outcomes
-belong to the process, which holds one stage. As a path may end that process, the daemon is told
-beforehand which ones to suspect; see `fallbacks.py`.
+are global to the process, which holds one stage. As a path may crash that process, the daemon is
+told beforehand which ones to suspect; see `fallbacks.py`.
 """
 
 import logging
@@ -23,24 +23,27 @@ _notify: Callable[[Suspects], None] | None = None
 def leave_out(paths: Iterable[FastPath], notify: Callable[[Suspects], None] | None = None) -> None:
     """Neither try nor use these paths from now on. `notify` gets each change of the suspects."""
     global _left_out, _notify
-    _left_out, _notify = {path.name: path for path in paths}, notify
+    _left_out = {path.name: path for path in paths}
+    _notify = notify
 
 
 def is_allowed(name: FastPathName) -> bool:
-    """Whether a path is not left out. If it is, the report says so."""
+    """Whether a path may be tried. If it is left out, the reason is recorded for the report."""
     if name in _left_out:
         _outcomes[name] = _left_out[name]
     return name not in _left_out
 
 
 def use_fast_path(name: FastPathName) -> bool:
-    """Whether to use a path that has no trial of its own."""
+    """Decide whether to use a path that has no validation, and record the outcome."""
     return try_fast_path(name, None)
 
 
 def try_fast_path(name: FastPathName, validate: Callable[[], object] | None) -> bool:
-    """Whether to use a path. `validate` raises if it cannot run, or if its results differ from
-    those of the plain path."""
+    """Decide whether to use a path, and record the outcome.
+
+    `validate` must raise if the path cannot run, or if its results differ from the plain path's.
+    """
     if not is_allowed(name):
         return False
     reason = ""

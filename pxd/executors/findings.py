@@ -1,7 +1,7 @@
-"""Lets a load skip the trials that an earlier one has run.
+"""Caches the outcomes of load-time validations ("trials"), so that later loads can skip them.
 
-The daemon keeps the outcomes for the same files, layers, options, software and device, as a worker
-cannot write. They belong to the process, which loads one stage.
+A worker cannot write files, so the daemon stores the outcomes, keyed by the model's files, layers,
+options, software and device. Here they are global to the process, which loads one stage.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,7 +19,7 @@ _outcomes: dict[str, bytes] | None = None
 
 @contextmanager
 def remembering(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
-    """Provide the `earlier` outcomes, to which trials add theirs. Outside, every trial runs."""
+    """Cache trials within this context. Yields the outcomes, starting with the `earlier` ones."""
     global _outcomes
     _outcomes = dict(earlier)
     try:
@@ -29,7 +29,7 @@ def remembering(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
 
 
 def once(name: str, kind: type[ResultT], trial: Callable[[], ResultT]) -> ResultT:
-    """The result of a trial, which runs unless that is known. An exception is not remembered."""
+    """Return the cached result of `trial`, or run it. An exception is not cached."""
     if _outcomes is None:
         return trial()
     if name not in _outcomes:
@@ -38,7 +38,7 @@ def once(name: str, kind: type[ResultT], trial: Callable[[], ResultT]) -> Result
 
 
 def check_once(name: str, check: Callable[[], object]) -> None:
-    """Like `once`, for a check that may raise `Mismatch`, which is remembered, too."""
+    """Run `check` unless its outcome is cached. A `Mismatch` is cached too, and raised again."""
 
     def mismatch() -> str:
         try:

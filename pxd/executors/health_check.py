@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING
 
 import numpy as np
+from numpy.typing import NDArray
 
 from pxd.executors.probe import PROBE_TOKENS
 from pxd.executors.protocol import (
@@ -20,7 +21,7 @@ from pxd.executors.worker_messages import Checked
 from pxd.wire import Tensor
 
 if TYPE_CHECKING:
-    # The daemon needs neither.
+    # Only for annotations, since the daemon needs no engine.
     from pxd.executors.encoder_engine import EncoderEngine
     from pxd.executors.engine import Engine
 
@@ -29,7 +30,7 @@ log = logging.getLogger("pxd.executors")
 MAX_FAULT = 1000
 # The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
 HIDDEN_TOLERANCE = 0.02
-"""A share of a hidden state's norm."""
+"""The max error of a hidden state, as a share of its norm."""
 LOGPROB_TOLERANCE = 0.2
 
 
@@ -39,13 +40,16 @@ class HealthCheck:
     def __init__(
         self, engine: "Engine | EncoderEngine", first_layer: int, earlier: ProbeResult | None = None
     ) -> None:
-        """`earlier` is the baseline of an earlier load. Raises `ExecutorError` if the engine cannot
-        run the probe."""
+        """Run the probe for a baseline. Raises `ExecutorError` if the engine cannot run it.
+
+        `earlier` is the baseline of an earlier load. Agreeing with it saves a second run.
+        """
         self._engine = engine
         self._damage_reported = 0
         self.fault = ""
         """What a check has found; empty while none has failed."""
-        self._layer, self.baseline = first_layer, self._reference(earlier)
+        self._layer = first_layer
+        self.baseline = self._reference(earlier)
         self._references = {first_layer: self.baseline}
 
     def begin_at(self, layer: int) -> None:
@@ -55,6 +59,7 @@ class HealthCheck:
             self._references[layer] = self._reference()
 
     def _reference(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
+        """Return a reproducible result of the probe; None if results cannot be compared."""
         try:
             first = _probe(self._engine)
             if earlier is not None and _is_close(first, earlier):
@@ -71,14 +76,15 @@ class HealthCheck:
         return second
 
     def run(self) -> Checked:
-        """Run the probe. After a fault, no later process finds the KV that this one offloaded."""
+        """Run the probe. A fault deletes the stage's offloaded KV, which may be wrong too."""
         self.fault = self.fault or self._find_fault()
         if (files := self._engine.offload_files) is None:
             return Checked(self.fault)
         if self.fault:
             files.delete()
-        reported, self._damage_reported = self._damage_reported, files.damaged
-        return Checked(self.fault, self._damage_reported - reported)
+        already_reported = self._damage_reported
+        self._damage_reported = files.damaged
+        return Checked(self.fault, self._damage_reported - already_reported)
 
     def _find_fault(self) -> str:
         reference = self._references[self._layer]
@@ -94,27 +100,30 @@ class HealthCheck:
 
 
 def agrees(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
-    """Whether a probe's result is that at load, if there was one, except for rounding."""
+    """Whether `result` equals `baseline` up to rounding. Without a baseline, anything agrees."""
     return baseline is None or (result is not None and _is_close(result, baseline))
 
 
 def _is_close(result: ProbeResult, expected: ProbeResult) -> bool:
     if result.logprobs is not None and expected.logprobs is not None:
-        top, expected_top = dict(result.logprobs.top), dict(expected.logprobs.top)
+        top = dict(result.logprobs.top)
+        expected_top = dict(expected.logprobs.top)
         # Tokens that are almost equally likely may swap ranks, also at the end of the list.
         lowest = min(top.values())
         gaps = (abs(top.get(token, lowest) - logprob) for token, logprob in expected_top.items())
         return result.token in expected_top and max(gaps) <= LOGPROB_TOLERANCE
-    got, right = (
-        np.frombuffer(each.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
-        for each in (result, expected)
-    )
-    errors, norms = np.linalg.norm(got - right, axis=1), np.linalg.norm(right, axis=1)
+    expected_hidden = _read_hidden(expected)
+    errors = np.linalg.norm(_read_hidden(result) - expected_hidden, axis=1)
+    norms = np.linalg.norm(expected_hidden, axis=1)
     return bool((errors <= HIDDEN_TOLERANCE * norms).all())
 
 
+def _read_hidden(result: ProbeResult) -> NDArray[np.float64]:
+    return np.frombuffer(result.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
+
+
 def _probe(engine: "Engine | EncoderEngine") -> ProbeResult:
-    """Raises `StepRejected`."""
+    """Run the probe, and convert any hidden states to float32. Raises `StepRejected`."""
     match engine.probe():
         case (TokenWithLogprobs(token, logprobs),):
             return ProbeResult(token=token, logprobs=logprobs)

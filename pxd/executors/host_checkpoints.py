@@ -20,12 +20,12 @@ class _Checkpoint:
     blocks: Sequence[int]
     state: Buffer
     tag: bytes
-    """Begins each offloaded block. Two saves of one state may order its bytes differently, so their
-    blocks must never be mixed."""
+    """A random prefix of each offloaded block. Two saves of one state may order its bytes
+    differently, so their blocks must never be mixed."""
 
 
 class HostCheckpoints(StateCheckpoints):
-    """Unlike with checkpoints in the KV cache, a step may overwrite one that it restores."""
+    """Stores checkpoints as host buffers. Here a step may overwrite one that it restores."""
 
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         super().__init__(cache, requests)
@@ -51,9 +51,8 @@ class HostCheckpoints(StateCheckpoints):
             capacity = min(len(save.blocks), self._num_blocks(save.position)) * self._payload_bytes
             if len(state) > capacity:
                 raise RuntimeError(f"a checkpoint takes {len(state)} bytes, not {capacity}")
-            self._add(
-                save.position, _Checkpoint(save.blocks, state, os.urandom(CHECKPOINT_TAG_BYTES))
-            )
+            tag = os.urandom(CHECKPOINT_TAG_BYTES)
+            self._add(save.position, _Checkpoint(save.blocks, state, tag))
 
     def read(self, block: int) -> Buffer | None:
         if (checkpoint := self._by_block.get(block)) is None:
@@ -76,7 +75,7 @@ class HostCheckpoints(StateCheckpoints):
         return self._spec.block_bytes - CHECKPOINT_TAG_BYTES
 
     def _num_blocks(self, position: int) -> int:
-        """How many blocks the checkpoint after so many tokens fills on this stage."""
+        """Return how many blocks the checkpoint after `position` tokens fills on this stage."""
         if self._spec.capabilities.whole_checkpoints:
             return self._spec.state_blocks + position // BLOCK_TOKENS
         return self._spec.state_blocks
@@ -84,9 +83,9 @@ class HostCheckpoints(StateCheckpoints):
     def _add(self, position: int, checkpoint: _Checkpoint) -> None:
         self._forget(checkpoint.blocks)
         capabilities = self._spec.capabilities
-        budget = capabilities.host_checkpoints * self._num_blocks(capabilities.kv_tokens)
-        held = sum(len(other.state) for other in set(self._by_block.values()))
-        if held > budget * self._payload_bytes:
+        max_blocks = capabilities.host_checkpoints * self._num_blocks(capabilities.kv_tokens)
+        held_bytes = sum(len(other.state) for other in set(self._by_block.values()))
+        if held_bytes > max_blocks * self._payload_bytes:
             raise MemoryError("the head keeps more checkpoints than this stage has offered")
         for index, block in enumerate(checkpoint.blocks):
             self._by_block[block] = checkpoint

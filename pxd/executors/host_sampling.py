@@ -14,7 +14,7 @@ from pxd.executors.numpy_ops import top_k_candidates
 
 MAX_CANDIDATES = 256
 NUCLEUS_CANDIDATES = 128
-"""Without top-k, the nucleus is looked for among so many of the likeliest tokens."""
+"""Without top-k, the nucleus is looked for among this many of the likeliest tokens."""
 _UINT32 = 0xFFFFFFFF
 
 

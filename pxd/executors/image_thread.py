@@ -30,13 +30,18 @@ class ImageThread:
         encoded: dict[bytes, ImageEmbeddings],
         reply: Callable[[ImageEncoded], None],
     ) -> None:
-        self._encode, self._encoded, self._reply = encode, encoded, reply
+        self._encode = encode
+        self._encoded = encoded
+        self._reply = reply
         self._jobs: queue.SimpleQueue[tuple[bytes, Buffer]] = queue.SimpleQueue()
         # One thread for all images: tensor libraries keep streams and pools for each thread.
         threading.Thread(target=self._run, name="vision-encoder", daemon=True).start()
 
     def submit(self, command: EncodeImageInputs, body: Buffer) -> None:
-        """Call it from the engine's thread, since earlier steps may need what it evicts."""
+        """Evict what the command does not keep, and queue its image.
+
+        Call this from the engine's thread, since earlier steps may need the evicted encodings.
+        """
         for key in self._encoded.keys() - {command.key, *command.keep}:
             del self._encoded[key]
         if (known := self._encoded.get(command.key)) is not None:
@@ -54,7 +59,8 @@ class ImageThread:
     def _result(self, key: bytes, body: Buffer) -> ImageEncoded:
         try:
             inputs = msgspec.msgpack.decode(body, type=ImageInputs)
-            self._encoded[key] = embeddings = _checked(self._encode(inputs), len(inputs.tokens))
+            embeddings = _checked(self._encode(inputs), len(inputs.tokens))
+            self._encoded[key] = embeddings
         except ExecutorError as error:
             failure = str(error)
         except Exception as error:
@@ -68,7 +74,7 @@ class ImageThread:
 
 
 def _checked(embeddings: ImageEmbeddings, tokens: int) -> ImageEmbeddings:
-    """Raises `ExecutorError` for embeddings that would fail a step, and all requests in it."""
+    """Return `embeddings`, or raise `ExecutorError` if they would make a whole step fail."""
     if embeddings.ndim != 3 or not embeddings.size or embeddings.shape[1] != tokens:
         raise ExecutorError(
             f"the vision encoder returned the shape {embeddings.shape} for {tokens} tokens"

@@ -34,7 +34,8 @@ def open_offloader(
     """
     try:
         block = cache.block_format()
-        (name, device), model = spec.offload_owner, spec.variant.identify(spec.fingerprint)
+        name, device = spec.offload_owner
+        model = spec.variant.identify(spec.fingerprint)
         key = f"{pxd.__version__} {model} {spec.start} {spec.end} {spec.shard} {device}"
         root = Path(spec.offload_directory)
         files = SlotFiles(root, name, f"{key} {block.layout}", block.nbytes, spec.offload_bytes)
@@ -70,12 +71,18 @@ class KVOffloader:
 
     def store(self, step: Step, copy: BlockCopy) -> None:
         """Read blocks now, and start to write them to their slots."""
-        contents, failed, files = [], [], self.files
+        contents = []
+        failed = []
+        files = self.files
         # In reverse, since the first blocks of a copy are to be kept the longest.
-        given = reversed([*zip(copy.blocks, copy.slots, copy.hashes, strict=True)])
-        new = [each for each in given if not (copy.is_refresh and files.touch(*each[1:]))]
-        blocks = self._cache.read([block for block, *_ in new])
-        for (block, slot, block_hash), kv in zip(new, blocks, strict=True):
+        entries = list(zip(copy.blocks, copy.slots, copy.hashes, strict=True))
+        to_write = []
+        for block, slot, block_hash in reversed(entries):
+            is_on_disk = copy.is_refresh and files.touch(slot, block_hash)
+            if not is_on_disk:
+                to_write.append((block, slot, block_hash))
+        blocks = self._cache.read([block for block, *_ in to_write])
+        for (block, slot, block_hash), kv in zip(to_write, blocks, strict=True):
             data = self._checkpoints.read(block) if kv is None else kv
             if data is not None and slot < files.slots:
                 contents.append((slot, block_hash, data if len(data) else bytes(files.slot_bytes)))
@@ -85,39 +92,42 @@ class KVOffloader:
 
     def load(self, step: Step, copy: BlockCopy) -> None:
         """Start to read slots for the requests that own the blocks."""
-        by_request: dict[int, list[tuple[int, int]]] = {}
+        by_request: dict[int, list[tuple[int, int]]] = {}  # (index of the block, slot)
         failed = []
-        for_state = {
-            block: (request, index)
-            for request, state in self._requests.items()
-            if not state.has_state
-            for index, block in enumerate(state.state_blocks)
-        }
-        owners = self._cache.owners(copy.blocks)
-        loads_state = set()
-        for block, owner, slot in zip(copy.blocks, owners, copy.slots, strict=True):
-            request, index = for_state.get(block, owner)
-            if block in for_state:
-                loads_state.add(request)
+        checkpoint_owners = self._find_checkpoint_owners()
+        kv_owners = self._cache.owners(copy.blocks)
+        loads_checkpoint = set()
+        for block, kv_owner, slot in zip(copy.blocks, kv_owners, copy.slots, strict=True):
+            request, index = checkpoint_owners.get(block, kv_owner)
+            if block in checkpoint_owners:
+                loads_checkpoint.add(request)
             if request is None or slot >= self.files.slots:
                 failed.append(slot)
             else:
                 by_request.setdefault(request, []).append((index, slot))
+
         loads = []
         for request, pairs in by_request.items():
-            state, first = self._requests[request], pairs[0][0]
+            state = self._requests[request]
+            indices = [index for index, _ in pairs]
             slots = tuple(slot for _, slot in pairs)
-            in_order = [index for index, _ in pairs] == list(range(first, first + len(pairs)))
-            is_state = request in loads_state
-            whole = first == 0 and len(slots) == len(state.state_blocks)
-            if in_order and (whole if is_state else state.seq_len == first * BLOCK_TOKENS):
+            is_checkpoint = request in loads_checkpoint
+            if _can_load(state, indices, is_checkpoint=is_checkpoint):
                 index = state.seq_len // BLOCK_TOKENS
-                loads.append(
-                    SlotLoad(request, state, index, slots, is_state, self._checkpoints.is_intact)
-                )
+                is_intact = self._checkpoints.is_intact
+                loads.append(SlotLoad(request, state, index, slots, is_checkpoint, is_intact))
             else:
                 failed += slots
         self._thread.load(_report_of(step, copy, failed), loads)
+
+    def _find_checkpoint_owners(self) -> dict[int, tuple[int, int]]:
+        """Map each block of an awaited checkpoint to (request, index in the checkpoint)."""
+        owners = {}
+        for request, state in self._requests.items():
+            if not state.has_state:
+                for index, block in enumerate(state.state_blocks):
+                    owners[block] = request, index
+        return owners
 
     def finish_loads(self) -> None:
         """Write loaded blocks to the cache, for the requests that are still open and need them."""
@@ -136,6 +146,15 @@ class KVOffloader:
     def report_contents(self, step: Step) -> None:
         """Report to the head of a new session which blocks are offloaded."""
         self._thread.report_contents(step.pipeline, step.session)
+
+
+def _can_load(state: RequestState, indices: list[int], *, is_checkpoint: bool) -> bool:
+    """Whether the blocks at `indices` are a whole checkpoint, or continue the request's KV."""
+    if is_checkpoint:
+        return indices == list(range(len(state.state_blocks)))
+    first = indices[0]
+    are_consecutive = indices == list(range(first, first + len(indices)))
+    return are_consecutive and state.seq_len == first * BLOCK_TOKENS
 
 
 def _report_of(step: Step, copy: BlockCopy, failed: Sequence[int]) -> CopyDone:

@@ -1,7 +1,7 @@
 """Keeps offloaded KV on disk: a directory for each stage, and in it a file for each block.
 
-All stages of a node, loaded or not, share one limit. Whichever writes deletes the files that were
-used least recently, also those of others; a block without a file is computed again.
+All stages of a node, loaded or not, share one limit. A stage that needs space deletes the least
+recently used files, even those of other stages. A block without a file is computed again.
 """
 
 import hashlib
@@ -13,26 +13,38 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from pxd.engine.blocks import BlockHash
 from pxd.process import scratch
+from pxd.units import cdiv
 from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer
 
 DISK_RESERVE = 1 << 30
-"""The files take at most half of what the disk has for them beyond this."""
-SHARES, WRITERS = 128, 8
-"""A stage checks the total only when it has written one of so many shares of the limit. So much
-room stays free that so many stages can do that at once."""
+"""The files take at most half of the available disk space beyond this many bytes."""
+SHARES = 128
+"""A stage checks the total size only after it has written 1 / `SHARES` of the capacity."""
+WRITERS = 8
+"""This many shares stay free, so that as many stages can write at once without a check."""
 
-_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")
-_DIGEST_BYTES, _PAGE = 32, 4096
+_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")  # slot and block hash
+_DIGEST_BYTES = 32
+_PAGE = 4096
+
+
+class _File(NamedTuple):
+    """A block's file. Files sort from least to most recently used."""
+
+    used_at_ns: int
+    disk_bytes: int
+    path: str
 
 
 def delete_model(root: Path, model: str) -> int:
     """Delete what any stage of the model with this name has offloaded; returns its bytes."""
     freed = 0
     for directory in root.glob(f"{_short(model)}-*"):
-        freed += sum(size for _, size, _ in _files_in(directory))
+        freed += sum(file.disk_bytes for file in _files_in(directory))
         scratch.remove(directory)
     return freed
 
@@ -42,15 +54,20 @@ class SlotFiles:
     different slots at once. `damaged` counts the blocks that were not as they had been written."""
 
     def __init__(self, root: Path, model: str, key: str, slot_bytes: int, limit: int) -> None:
-        """`key` says all that the meaning of the bytes depends on. `limit` is in bytes, for all
-        that is in `root`. Raises `OSError`."""
+        """Open the stage's directory in `root`. Raises `OSError`.
+
+        `key` must cover everything that the meaning of the stored bytes depends on. `limit` is in
+        bytes, for all stages' files together.
+        """
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._root, self._limit = root, limit
+        self._root = root
+        self._limit = limit
         self._directory = root / f"{_short(model)}-{_short(f'{key} {slot_bytes}')}"
-        self.slot_bytes, self._file_bytes = slot_bytes, _on_disk(slot_bytes + _DIGEST_BYTES)
+        self.slot_bytes = slot_bytes
+        self._file_bytes = _on_disk(slot_bytes + _DIGEST_BYTES)
         capacity = self._capacity(0)
         if capacity < limit:
-            capacity = self._capacity(sum(size for _, size, _ in self._all_files()))
+            capacity = self._capacity(sum(file.disk_bytes for file in self._all_files()))
         usable = capacity - capacity * WRITERS // SHARES
         self.slots = min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
         self.damaged = 0
@@ -61,7 +78,7 @@ class SlotFiles:
 
     def contents(self) -> dict[int, BlockHash]:
         """Find the blocks in the slots, the least recently used first."""
-        names = (os.path.basename(path) for *_, path in sorted(_files_in(self._directory)))
+        names = (os.path.basename(file.path) for file in sorted(_files_in(self._directory)))
         matches = filter(None, map(_NAME.fullmatch, names))
         pairs = ((int(match[1]), bytes.fromhex(match[2])) for match in matches)
         self._hashes = {slot: block_hash for slot, block_hash in pairs if slot < self.slots}
@@ -72,15 +89,17 @@ class SlotFiles:
         if self._hashes.get(slot) != block_hash:
             return False
         try:
-            # The system's own times for files advance in ticks.
-            os.utime(self._path(slot, block_hash), ns=(time.time_ns(),) * 2)
+            # Pass the time explicitly: the file system's clock is too coarse to order blocks.
+            now_ns = time.time_ns()
+            os.utime(self._path(slot, block_hash), ns=(now_ns, now_ns))
         except OSError:
             return False
         return True
 
     def write(self, slot: int, block_hash: BlockHash, data: Buffer) -> None:
         """Write a slot. Raises `OSError`, after which the slot is empty."""
-        view, path = memoryview(data).cast("B"), self._path(slot, block_hash)
+        view = memoryview(data).cast("B")
+        path = self._path(slot, block_hash)
         self._clear(slot)
         if len(view) != self.slot_bytes:
             raise OSError(f"{len(view)} bytes for a slot of {self.slot_bytes}")
@@ -125,7 +144,7 @@ class SlotFiles:
         return self._directory / f"{slot}-{block_hash.hex()}"
 
     def _digest(self, block_hash: BlockHash, data: Buffer) -> bytes:
-        """It does not hold for a file that has got another name or directory."""
+        """Return a file's checksum. It covers the directory and hash, to detect misplaced files."""
         digest = hashlib.sha256(self._directory.name.encode() + block_hash)
         digest.update(data)
         return digest.digest()
@@ -139,38 +158,39 @@ class SlotFiles:
         available = used + shutil.disk_usage(self._root).free - DISK_RESERVE
         return max(0, min(self._limit, available // 2))
 
-    def _all_files(self) -> list[tuple[int, int, str]]:
+    def _all_files(self) -> list[_File]:
         return [file for directory in self._root.iterdir() for file in _files_in(directory)]
 
     def _make_room(self) -> None:
         """Reserve space for one file. Raises `OSError`."""
         if self._room < self._file_bytes:
             files = sorted(self._all_files(), reverse=True)
-            used = sum(size for _, size, _ in files)
+            used = sum(file.disk_bytes for file in files)
             capacity = self._capacity(used)
-            while files and used > capacity - max(capacity * WRITERS // SHARES, self._file_bytes):
-                _, size, path = files.pop()
-                used -= size
-                Path(path).unlink(missing_ok=True)
-                with suppress(OSError):  # It is not empty yet.
-                    os.rmdir(os.path.dirname(path))
+            headroom = max(capacity * WRITERS // SHARES, self._file_bytes)
+            while files and used > capacity - headroom:
+                oldest = files.pop()
+                used -= oldest.disk_bytes
+                Path(oldest.path).unlink(missing_ok=True)
+                with suppress(OSError):  # The directory is not empty yet.
+                    os.rmdir(os.path.dirname(oldest.path))
             if capacity < self._file_bytes:
                 raise OSError("the disk is almost full")
             self._room = max(capacity // SHARES, self._file_bytes)
         self._room -= self._file_bytes
 
 
-def _files_in(directory: Path) -> Iterator[tuple[int, int, str]]:
-    """Each file's time of use, bytes on disk and path. Other stages may delete them meanwhile."""
+def _files_in(directory: Path) -> Iterator[_File]:
+    """Yield the files in `directory`. Other stages may delete them meanwhile."""
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
             with suppress(FileNotFoundError):
                 status = entry.stat()
-                yield status.st_mtime_ns, _on_disk(status.st_size), entry.path
+                yield _File(status.st_mtime_ns, _on_disk(status.st_size), entry.path)
 
 
 def _on_disk(size: int) -> int:
-    return -(-size // _PAGE) * _PAGE
+    return cdiv(size, _PAGE) * _PAGE
 
 
 def _short(text: str) -> str:

@@ -27,15 +27,14 @@ THREADS = 4
 
 
 class SlotLoad(msgspec.Struct, frozen=True):
-    """Slots to load into a request's blocks, from `index` in its table on. `state` identifies the
-    request even if its id is used again. A checkpoint follows the first `index` blocks instead."""
+    """The slots to load for one request: blocks of KV, or a checkpoint."""
 
     request: int
-    state: object
-    index: int
+    state: object  # identifies the request even if its number is used again
+    index: int  # how many blocks of the request's table precede the loaded KV or checkpoint
     slots: tuple[int, ...]
     is_checkpoint: bool = False
-    is_intact: Callable[[Sequence[Buffer]], bool] = lambda _: True
+    is_intact: Callable[[Sequence[Buffer]], bool] = lambda _: True  # checks a checkpoint's blocks
 
 
 LoadedSlots = tuple[SlotLoad, Sequence[Buffer]]
@@ -67,12 +66,12 @@ class CopyThread:
 
     def loaded(self) -> list[LoadedSlots]:
         """Return what was read since the last call: all of a request's slots, or none."""
-        found = []
+        results = []
         while True:
             try:
-                found.append(self._loaded.get_nowait())
+                results.append(self._loaded.get_nowait())
             except queue.Empty:
-                return found
+                return results
 
     def _run(self) -> None:
         try:
@@ -88,8 +87,12 @@ class CopyThread:
         self._report(OffloadedBlocks(pipeline=pipeline, session=session, blocks=blocks))
 
     def _store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
-        writes = [(block[0], self._pool.submit(self._files.write, *block)) for block in blocks]
-        self._report(msgspec.structs.replace(done, failed=(*done.failed, *self._failed(writes))))
+        writes = [
+            (slot, self._pool.submit(self._files.write, slot, block_hash, data))
+            for slot, block_hash, data in blocks
+        ]
+        failed = (*done.failed, *self._failed(writes))
+        self._report(msgspec.structs.replace(done, failed=failed))
 
     def _load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
         failed = list(done.failed)

@@ -18,7 +18,7 @@ from pxd.wire import DEFAULT_VARIANT, ModelVariant
 LISTED_NAMES = 5
 DEFAULT_CONTEXT = 4096
 KV_GROUP = 32
-"""With `--kv-bits 8`, so many values of a head share a scale, or a multiple of that."""
+"""With `--kv-bits 8`, this many values of a head share a scale, or a multiple of that."""
 
 
 @contextmanager
@@ -42,13 +42,13 @@ def open_files(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelFile
 
 @as_executor_error()
 def vision_to_run(path: Path, variant: ModelVariant) -> Vision | None:
-    """None if that variant of the model is to get no images. Raises `ExecutorError`."""
+    """Describe the model's vision encoder; None if it takes no images. Raises `ExecutorError`."""
     vision = read_vision(path) if variant.vision else None
     return None if vision is None or vision.refusal else vision
 
 
 def splits_with_images(splits: tuple[int, ...], vision: Vision | None) -> tuple[int, ...]:
-    """Only the first stage has DeepStack embeddings, so it needs the layers that get them."""
+    """Drop the splits among DeepStack layers: only the first stage has their embeddings."""
     return tuple(cut for cut in splits if vision is None or cut >= vision.deepstack_layers)
 
 
@@ -57,7 +57,7 @@ def refuse_kv_bits(reason: str) -> ExecutorError:
 
 
 def check_kv_dims(head_dims: Collection[int], *, whole_model: bool) -> None:
-    """Raises `ExecutorError` unless keys and values of these sizes can be stored in 8 bits."""
+    """Check that KV heads of these sizes can be stored in 8 bits. Raises `ExecutorError`."""
     if whole_model and not head_dims:
         raise refuse_kv_bits("this model has only state, windows or compressed KV")
     if odd := [dim for dim in head_dims if dim % KV_GROUP]:
@@ -98,8 +98,10 @@ def describe_with(
     state_bytes: tuple[int, ...] = (),
     why_whole: str = "",
 ) -> ModelDescription:
-    """Describe a model by its files and the executor's findings. `why_whole` explains missing
-    `splits`, unless every layer needs more than the hidden state."""
+    """Describe a model from its files and the sizes that the executor has found.
+
+    `why_whole` replaces the default reason for a model without `splits`.
+    """
     unsupported = ""
     if not splits and model_files.layers > 1:
         why_whole = why_whole or "more than the hidden state crosses every layer"
@@ -121,13 +123,17 @@ def describe_with(
 
 
 def context_of(*settings: object) -> int:
-    """The longest sequence by the code's defaults, for a config.json that names none."""
-    found = (getattr(one, name, None) for one in settings for name in CONTEXT_NAMES)
-    return next((value for value in found if isinstance(value, int) and value > 0), DEFAULT_CONTEXT)
+    """Return the context length in a library's config objects, for a config.json without one."""
+    for config in settings:
+        for name in CONTEXT_NAMES:
+            value = getattr(config, name, None)
+            if isinstance(value, int) and value > 0:
+                return value
+    return DEFAULT_CONTEXT
 
 
 def check_cuts(model_files: ModelFiles, splits: tuple[int, ...], start: int, end: int) -> None:
-    """Raises `ModelRefused` if the model cannot be cut into a stage [start, end)."""
+    """Check that layers [start, end) can be a stage. Raises `ModelRefused`."""
     for cut in {start, end} - {0, model_files.layers, *splits}:
         allowed = ", ".join(map(str, splits)) or "nowhere"
         raise ModelRefused(
@@ -136,7 +142,7 @@ def check_cuts(model_files: ModelFiles, splits: tuple[int, ...], start: int, end
 
 
 def check_skip(splits: tuple[int, ...], start: int, end: int, layer: int) -> None:
-    """Raises `ExecutorError` if a stage that holds [start, end) cannot begin at `layer`."""
+    """Check that a stage with layers [start, end) can begin at `layer`. Raises `ExecutorError`."""
     if layer != start and not (0 < start < layer < end and layer in splits):
         raise ExecutorError(
             f"a stage of layers {layer_range(start, end)} cannot begin at layer {layer + 1}"
@@ -151,7 +157,7 @@ def check_tensors(
     lacking: Collection[str],
     unused: Collection[str],
 ) -> None:
-    """Raises `ModelRefused` if the files' tensors do not match the library's model."""
+    """Check that the files' tensors match the library's model. Raises `ModelRefused`."""
     if misshapen:
         raise ModelRefused(f"tensors of the wrong shape: {listed(misshapen)}")
     unused = [name for name in unused if not model_files.is_left_out(name)]

@@ -24,10 +24,11 @@ MAX_PASS = 128
 
 
 class MtpDrafter:
-    """The engine calls `add` after each row that the head is to see, and then perhaps `draft`."""
+    """Feeds the MTP head. The engine calls `add` after a row, and then perhaps `draft`."""
 
     def __init__(self, head: MtpHead, sampler: Sampler) -> None:
-        self._head, self._sampler = head, sampler
+        self._head = head
+        self._sampler = sampler
         self.forget()
 
     def forget(self) -> None:
@@ -41,9 +42,11 @@ class MtpDrafter:
     def add(self, row: Row, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
         """Add the accepted `tokens` of a row, with their hidden states ``(tokens, hidden)``."""
         length = self._cached + len(self._tokens) + len(tokens) + MAX_MTP_TOKENS
-        if (row.request, row.position) != (self._request, self._end) or length > MTP_CONTEXT:
+        continues = row.request == self._request and row.position == self._end
+        if not continues or length > MTP_CONTEXT:
             self.forget()
-            self._request, self._hidden = row.request, np.zeros_like(hidden[:1])
+            self._request = row.request
+            self._hidden = np.zeros_like(hidden[:1])
         self._end = row.position + len(tokens)
         self._tokens += tokens
         self._hidden = np.concatenate([self._hidden, hidden])
@@ -51,17 +54,24 @@ class MtpDrafter:
             self._catch_up(MAX_PASS)
 
     def _catch_up(self, count: int, then: Sequence[int] = ()) -> tuple[Array, NDArray[np.float32]]:
-        """Run `count` added tokens, and `then` one that the next pass overwrites."""
+        """Run the head on `count` added tokens, then on `then`, whose KV the next call overwrites.
+
+        Returns the logits and the hidden state after the last token.
+        """
         tokens = [*self._tokens[:count], *then]
         output = self._head(tokens, self._hidden[: len(tokens)], self._cached)
         self._cached += count
-        self._tokens, self._hidden = self._tokens[count:], self._hidden[count:]
+        self._tokens = self._tokens[count:]
+        self._hidden = self._hidden[count:]
         return output
 
     def draft(self, token: int, count: int, params: SamplingParams) -> Drafts:
-        """`count` draft tokens to follow `token`, which was sampled after those that were added.
-        They are sampled with the request's own noise, so that more of them are accepted."""
-        began, tokens = time.monotonic(), []
+        """Draft `count` tokens to follow `token`, which was sampled after the added ones.
+
+        They are sampled with the request's own noise, so that more of them are accepted.
+        """
+        began = time.monotonic()
+        tokens = []
         state = self._sampler.open(NewRequest(0, _without_history(params)))
         logits, hidden = self._catch_up(len(self._tokens), [token])
         for index in range(1, count + 1):

@@ -10,7 +10,7 @@ from pxd.process import memory
 Array = NDArray[Any]
 
 GROUPS_PER_CANDIDATE = 8
-"""With so many groups for each of the top k values, few of those share a group."""
+"""With this many groups for each of the top k values, few of those share a group."""
 MAX_GROUP_SIZE = 128
 _MIN_FINITE = np.finfo(np.float32).min
 
@@ -66,12 +66,15 @@ class NumpyOps:
 
 
 def top_k_candidates(values: Array, k: int) -> Array:
-    """Return ascending indices into `values` ``(n,)``: of the `k` largest, their ties, any NaN, and
-    usually a few more, but of no -inf. This is several times faster than a partition."""
+    """Return ascending indices into `values` ``(n,)`` that include those of the `k` largest.
+
+    They also include ties, any NaN, and usually a few more, but no -inf. This is several times
+    faster than a partition.
+    """
     num_groups = max(GROUPS_PER_CANDIDATE * k, len(values) // MAX_GROUP_SIZE)
     if len(values) < num_groups:
         return np.flatnonzero(values != -np.inf)
-    # Groups are interleaved, because likely tokens tend to have neighbouring ids.
+    # Groups are interleaved, because likely tokens tend to have neighboring ids.
     end = len(values) - len(values) % num_groups
     maxima = np.maximum.reduce(values[:end].reshape(-1, num_groups))
     # At least k values reach the k-th largest of the groups' maxima.

@@ -15,7 +15,7 @@ from pxd.wire import Buffer, Step
 class PagedKVCache(ABC):
     """Does the bookkeeping of `pxd.executors.runner.KVCache`; a subclass holds the arrays.
 
-    It allocates `num_allocated` + 1 blocks, of which the last is for health checks, and implements
+    A subclass allocates `num_allocated` + 1 blocks, the last for health checks, and implements
     `copy_blocks`. For offloading, it overrides `block_format`, `read_blocks` and `write_blocks`. To
     take memory as needed, it overrides `reserve`, `resize` and `free_memory`.
 
@@ -73,14 +73,17 @@ class PagedKVCache(ABC):
     def open(self, step: Step) -> None:
         if not self._in_scratch:
             blocks = (block for new in step.new_blocks for block in new.blocks)
-            self.reserve(min(max((*blocks, *step.state_blocks), default=0) + 1, self.num_blocks))
+            highest = max((*blocks, *step.state_blocks), default=0)
+            self.reserve(min(highest + 1, self.num_blocks))
         if pairs := self._tables.open(step.new_requests, step.new_blocks):
             self.copy_blocks(pairs)
         self._tables.forget(step.state_blocks)
 
     def move(self, moves: Mapping[int, int]) -> None:
         # The head may have allocated a block that no step has named yet.
-        pairs = [pair for pair in moves.items() if pair[0] < self.num_allocated]
+        pairs = [
+            (source, target) for source, target in moves.items() if source < self.num_allocated
+        ]
         self.reserve(max(moves.values()) + 1)
         if pairs:
             self.copy_blocks(pairs)
@@ -111,12 +114,14 @@ class PagedKVCache(ABC):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
-        tables, self._tables = self._tables, BlockTables(self.num_allocated + 1)
+        tables = self._tables
+        self._tables = BlockTables(self.num_allocated + 1)
         self._in_scratch = True
         try:
             yield self.num_allocated
         finally:
-            self._tables, self._in_scratch = tables, False
+            self._tables = tables
+            self._in_scratch = False
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
         return self._tables.owners(blocks)

@@ -10,15 +10,18 @@ PROBE_TOKENS = (5, 17)
 
 
 def probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:
-    """The probe and its body, with its KV in `block`. The body has token ids ``(2,)`` if `dtype` is
-    i32, else hidden states ``(2, width)``."""
+    """Build the probe's step and body, with its KV in `block`."""
     return prompt_step(PROBE_TOKENS, dtype, width, (block,), num_samples=1)
 
 
 def prompt_step(
     tokens: Sequence[int], dtype: DType, width: int, blocks: Sequence[int], num_samples: int = 0
 ) -> tuple[Step, bytes]:
-    """Like `probe_step`, for any prompt. Hidden states are random."""
+    """Build a step that prefills one prompt into `blocks`, and its body.
+
+    The body has token ids ``(tokens,)`` if `dtype` is i32, else fixed pseudo-random hidden states
+    ``(tokens, width)``.
+    """
     count = len(tokens)
     if dtype == "i32":
         tensor, body = encode_inputs(np.array(tokens), dtype)
@@ -29,7 +32,7 @@ def prompt_step(
         pipeline="health-check",
         session=0,
         step=0,
-        rows=(Row(0, 0, count, num_samples),),
+        rows=(Row(request=0, position=0, count=count, num_samples=num_samples),),
         tensor=tensor,
         new_requests=(NewRequest(0, SamplingParams(temperature=0, logprobs=MAX_LOGPROBS)),),
         new_blocks=(NewBlocks(0, tuple(blocks)),),
@@ -40,6 +43,7 @@ def prompt_step(
 def encode_inputs(values: np.ndarray, dtype: DType) -> tuple[Tensor, bytes]:
     """Encode token ids ``(tokens,)``, or float32 hidden states ``(tokens, width)``."""
     if dtype == "bf16":
+        # A bfloat16 is the upper half of a float32.
         return Tensor(dtype, values.shape), values.view("<u2")[:, 1::2].tobytes()
     typed = values.astype({"i32": "<i4", "f32": "<f4", "f16": "<f2"}[dtype])
     return Tensor(dtype, values.shape), typed.tobytes()

@@ -44,7 +44,7 @@ class ModelRefused(ExecutorError):
 
 
 class Mismatch(ModelRefused):
-    """Two ways to compute the same differ by more than rounding explains."""
+    """Two ways to compute the same result differ by more than rounding explains."""
 
 
 class StageRejected(ModelRefused):
@@ -73,7 +73,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """What the trials at a load have found; see `findings.py`."""
+    """The outcomes of a load's validations, for later loads to reuse; see `findings.py`."""
 
     baseline: ProbeResult | None = None  # None if it was not finite or not repeatable
     outcomes: dict[str, bytes] = {}
@@ -82,10 +82,10 @@ class Findings(msgspec.Struct, frozen=True):
 class CacheTarget(msgspec.Struct, frozen=True):
     """What the plan asks of a KV cache that is allocated all at once, as llama.cpp's is."""
 
-    kv_bytes: int = 0  # a limit, of which it takes what is useful
+    kv_bytes: int = 0  # an upper limit; the cache takes only what is useful
     context: int = 0  # the tokens that one request should be able to have
-    min_context: int = 0  # with memory for fewer tokens, it fails instead of offering those
-    host_bytes: int = sys.maxsize  # what a graphics card's host adds to that limit, for checkpoints
+    min_context: int = 0  # the allocation fails if fewer tokens than this fit
+    host_bytes: int = sys.maxsize  # host memory for a GPU's checkpoints, on top of `kv_bytes`
 
 
 class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,7 +109,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     offload_owner: tuple[str, int] = ("", 0)  # the model's name, and the stage's device
     shard: Shard | None = None  # None unless the stage is a group
     collective: CollectiveKind = "tls"  # for that TP group's all-reduces
-    findings: Findings = Findings()  # of an earlier load of the same
+    findings: Findings = Findings()  # from an earlier load of the same stage
     left_out: tuple[FastPath, ...] = ()  # neither tried nor used
     is_memory_promised: bool = False  # see `stage_memory.host_memory`
 
@@ -143,8 +143,8 @@ class CacheSize(msgspec.Struct, frozen=True):
 
     kv_tokens: Count
     max_requests: Count = 0
-    clipped: bool = False  # that is less than the budget, because too little memory is free
-    shrinking: bool = False  # it still holds more, which the head may be using
+    clipped: bool = False  # the size is below the budget, because too little memory is free
+    shrinking: bool = False  # the cache is still larger, because the head may be using the rest
 
 
 class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,7 +176,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     sharding: Sharding = NO_SHARDING
     shardings: Shardings = ()  # of all the node's executors that run the model
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
-    why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
+    why_no_images: Reason = ""  # why the executor runs a vision model as text only
     tools: ToolSupport = ToolSupport()
     outcomes: dict[str, bytes] = {}  # of trials that hold for all its variants; see `findings.py`
 
@@ -204,9 +204,8 @@ class TokenWithDrafts(NamedTuple):
 
 StepSample = SampleResult | TokenWithDrafts | None
 StepOutput = tuple[Tensor, Buffer] | tuple[StepSample, ...]
-"""Hidden states; from the last stage, one token or vector for each of
-`step_checks.sample_positions`, or why there can be none. It may be None after a rejected draft
-token."""
+"""Hidden states or, from the last stage, a `StepSample` for each of `step_checks.sample_positions`.
+That is a token, an embedding or an error, and may be None after a rejected draft token."""
 
 
 def token_of(result: StepSample) -> int | None:
@@ -221,4 +220,6 @@ class StepRejected(Exception):
 
     def __init__(self, code: NackCode, reason: str, requests: tuple[int, ...] = ()) -> None:
         super().__init__(reason)
-        self.code, self.reason, self.requests = code, reason, requests
+        self.code = code
+        self.reason = reason
+        self.requests = requests

@@ -29,7 +29,7 @@ log = logging.getLogger("pxd.executors")
 READY_S = 3600.0
 """How long to keep a process after the last use of its kind."""
 REPLACED_S = 1.0
-"""A stage that another one follows so soon needs no process to be kept for it."""
+"""The wait after a stage ends before a new process is prepared. Another stage may follow first."""
 DESCRIBE_TIMEOUT_S = 180.0
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {ADD_LLAMA_CPP}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
@@ -37,7 +37,7 @@ Inodes = list[tuple[int, int]]
 
 
 def _inodes(model: Path) -> Inodes:
-    """The sandbox identifies files by inode, so a replaced directory counts as a new one."""
+    """Identify a model's files by inode, as the sandbox does. Replaced files count as new."""
     stats = (path.stat() for path in model_paths(model) if os.path.exists(path))
     return [(stat.st_dev, stat.st_ino) for stat in stats]
 
@@ -45,9 +45,9 @@ def _inodes(model: Path) -> Inodes:
 class ReadyExecutors:
     """Opens executors, whose processes run in `nursery`.
 
-    One process of MLX or PyTorch is kept for `READY_S` after a use; llama.cpp starts quickly.
-    One that has described a model can only run a stage of that, as its sandbox holds only those
-    files. A GGUF model ends it.
+    One spare MLX or PyTorch process is kept for `READY_S` after a use; llama.cpp needs none, as it
+    starts quickly. A process that has described a model can only run that model, since its sandbox
+    is confined to those files. Starting llama.cpp ends the spare process.
     """
 
     def __init__(
@@ -60,22 +60,31 @@ class ReadyExecutors:
         *,
         limited: bool = False,
     ) -> None:
-        """`open_new` takes a kind and the index of a device. The first of `devices` that runs a
-        model's format describes it, with all its executors for that; a mere endpoint has none.
+        """Start without a spare process.
 
-        Descriptions are kept in the directory `known`. Stages offload their KV cache to
-        `offload_directory`, if any. If the node's memory is `limited`, no process is kept beside
-        those of stages: plans leave no memory for it."""
-        self._limited, self._stages = limited, 0
-        self._devices, self._open_new, self._known = devices, open_new, known
+        Args:
+            devices: The first one that runs a model's format describes it. An endpoint has none.
+            open_new: Makes an executor from a kind and the index of a device.
+            known: The directory in which descriptions are cached.
+            offload_directory: Where stages offload their KV cache, if anywhere.
+            limited: Whether memory is limited, so that no spare process fits beside a stage.
+        """
+        self._limited = limited
+        self._num_stages = 0
+        self._devices = devices
+        self._open_new = open_new
+        self._known = known
+        # The device and the kind of the spare process.
         self._device, kinds = self._describer(gguf=False)
-        self._kind = "".join(kinds[-1:])
-        """The ready process is of this kind, on that device."""
-        self._nursery, self._offload_directory = nursery, offload_directory
+        self._kind = kinds[-1] if kinds else ""
+        self._nursery = nursery
+        self._offload_directory = offload_directory
         self._ready: WorkerExecutor | None = None
         self._confined_to: Inodes | None = None
         """The files of the model that the ready process has described, if any."""
-        self._until, self._keeps_ready, self._renewal = 0.0, True, trio.CancelScope()
+        self._ready_until = 0.0
+        self._keeps_ready = True
+        self._renewal = trio.CancelScope()
         self._refused: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self._proofs: dict[str, dict[str, bytes]] = {}
@@ -84,16 +93,18 @@ class ReadyExecutors:
         """Makes room for a process that describes a model beside stages, if memory is limited."""
 
     def _describer(self, gguf: bool) -> tuple[int, tuple[str, ...]]:
-        """The device that describes models of a format, and its executors for that, if any."""
-        kinds = enumerate(device.executors_of(gguf) for device in self._devices)
-        return next((each for each in kinds if each[1]), (0, ()))
+        """Return the index of the device that describes a format, and its executors for that."""
+        for index, device in enumerate(self._devices):
+            if kinds := device.executors_of(gguf):
+                return index, kinds
+        return 0, ()
 
     @property
     def _is_crowded(self) -> bool:
-        return self._limited and self._stages > 0
+        return self._limited and self._num_stages > 0
 
     async def keep_ready(self, wanted: bool) -> None:
-        """Say whether a process may wait for its next use. If not, return once it has ended."""
+        """Set whether a spare process may be kept. If not, wait until the current one has ended."""
         self._keeps_ready = wanted
         if not wanted:
             await self._end_ready()
@@ -114,23 +125,26 @@ class ReadyExecutors:
             await executor.memory()
 
     def expect_model(self) -> None:
-        """Prepare a process meanwhile, if memory allows it."""
+        """Prepare a process in the background, if memory allows it."""
         if not self._limited:
             self._nursery.start_soon(self.prepare)
 
     @asynccontextmanager
     async def open(self, path: Path, device: int, kind: str) -> AsyncIterator[WorkerExecutor]:
-        """Provide an executor for the model in `path`. Raises `ExecutorDied` if the system allows
-        no process, `ExecutorError` and `ModelError`."""
-        executor = await self._take(kind, device, await trio.to_thread.run_sync(_inodes, path))
-        self._stages += 1
+        """Provide an executor for the model in `path`.
+
+        Raises `ExecutorError`, `ModelError`, or `ExecutorDied` if no process can be started.
+        """
+        files = await trio.to_thread.run_sync(_inodes, path)
+        executor = await self._take(kind, device, files)
+        self._num_stages += 1
         self._renewal.cancel()
         try:
             if self._limited:
                 await self._end_ready()
             yield executor
         finally:
-            self._stages -= 1
+            self._num_stages -= 1
             await executor.aclose()
             if (kind, device) == (self._kind, self._device):
                 self._renewal.cancel()
@@ -138,9 +152,10 @@ class ReadyExecutors:
                 self._nursery.start_soon(self._renew, self._renewal)
 
     async def _renew(self, scope: trio.CancelScope) -> None:
+        """Prepare a spare process after a stage has ended, unless a new stage cancels `scope`."""
         with scope:
             await trio.sleep(REPLACED_S)
-        self._until = trio.current_time() + READY_S
+        self._ready_until = trio.current_time() + READY_S
         if not scope.cancel_called and self._ready is None:
             await self.prepare()
 
@@ -160,25 +175,25 @@ class ReadyExecutors:
         if not kinds:
             raise ExecutorError(NO_LLAMA_CPP if gguf else ONLY_GGUF)
         files_digest = await trio.to_thread.run_sync(digest_files, path, abandon_on_cancel=True)
-        found: dict[str, ModelDescription | ExecutorError] = {}
+        by_executor: dict[str, ModelDescription | ExecutorError] = {}
         for kind in kinds:
             if why := self._refused.get((kind, variant.identify(files_digest))):
-                found[kind] = ModelRefused(why)
+                by_executor[kind] = ModelRefused(why)
                 continue
             try:
                 description = await self._describe(kind, device, path, files_digest, variant)
-                found[kind] = description
+                by_executor[kind] = description
                 self._proofs[files_digest] = description.outcomes
             except ExecutorError as error:
-                found[kind] = error
+                by_executor[kind] = error
                 if isinstance(error, ModelRefused) and kind != kinds[-1]:
                     self._refused[kind, variant.identify(files_digest)] = str(error)
             except ExecutorDied as error:
                 if kind == kinds[-1]:
                     raise
-                # Plans would lack its sizes.
-                found[kind] = ExecutorError(f"it crashed while inspecting the model: {error}")
-        return replace(combine(found), gguf=gguf)
+                # Count the crash as a refusal, since plans would lack this executor's sizes.
+                by_executor[kind] = ExecutorError(f"it crashed while inspecting the model: {error}")
+        return replace(combine(by_executor), gguf=gguf)
 
     async def _describe(
         self, kind: str, device: int, path: Path, files_digest: str, variant: ModelVariant
@@ -190,7 +205,8 @@ class ReadyExecutors:
             return description
         files = await trio.to_thread.run_sync(_inodes, path)
         proofs = self._proofs.get(files_digest, {}) if kind == LLAMA_CPP else None
-        async with self.borrow_memory() if self._is_crowded else nullcontext():
+        memory_guard = self.borrow_memory() if self._is_crowded else nullcontext()
+        async with memory_guard:
             executor = await self._take(kind, device)
             try:
                 with trio.move_on_after(DESCRIBE_TIMEOUT_S):
@@ -217,6 +233,7 @@ class ReadyExecutors:
         return description
 
     async def _take(self, kind: str, device: int, files: Inodes | None = None) -> WorkerExecutor:
+        """Take the spare process if it suits, or else start a new one."""
         if kind == LLAMA_CPP:
             await self._end_ready()
         executor = self._ready
@@ -228,18 +245,20 @@ class ReadyExecutors:
         return executor
 
     def _keep(self, executor: WorkerExecutor, confined_to: Inodes | None = None) -> None:
+        """Make `executor` the spare process, in place of any other."""
         if not self._keeps_ready:
             self._nursery.start_soon(executor.aclose)
             return
         if self._ready is not None:
             self._nursery.start_soon(self._ready.aclose)
-        self._ready, self._until = executor, trio.current_time() + READY_S
+        self._ready = executor
+        self._ready_until = trio.current_time() + READY_S
         self._confined_to = confined_to
         self._nursery.start_soon(self._end_unused, executor)
 
     async def _end_unused(self, executor: WorkerExecutor) -> None:
-        while self._ready is executor and trio.current_time() < self._until:
-            await trio.sleep_until(self._until)
+        while self._ready is executor and trio.current_time() < self._ready_until:
+            await trio.sleep_until(self._ready_until)
         if self._ready is executor:
             self._ready = None
             await executor.aclose()

@@ -12,7 +12,7 @@ class RequestState:
 
     seq_len: int  # tokens in the KV cache
     num_draft_tokens: int = 0  # the last tokens, which the next row may roll back
-    num_scored: int  # prompt tokens that get logprobs; they are no draft tokens
+    num_scored: int  # prompt tokens that get logprobs; they are not draft tokens
     needs_history: bool  # it has penalties or a grammar, so a sample depends on earlier ones
     sampling: SamplingState | None  # only on the last stage
     is_pooled: bool = False  # its result is an embedding
@@ -22,7 +22,7 @@ class RequestState:
 
     @property
     def lacks_state(self) -> bool:
-        """Whether it has a cached prefix, but not yet the state that belongs to it."""
+        """Whether the request has a cached prefix, but not yet the state at its end."""
         return self.seq_len > 0 and not self.has_state
 
     @classmethod

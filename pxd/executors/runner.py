@@ -42,7 +42,7 @@ class ForwardBatch:
     rows: tuple[Row, ...]
     inputs: Tensor
     """Describes `body`: int32 token ids ``(tokens,)``, or hidden states ``(tokens, hidden)``. They
-    are still as on the wire, so that quantised ones are decoded on the device."""
+    are still as on the wire, so that quantized ones are decoded on the device."""
     body: Buffer
     positions: Indices  # (tokens,): each token's position in its sequence
     row_indices: Indices  # (tokens,): each token's row
@@ -117,24 +117,24 @@ class ForwardOutput:
     """By row of a `pooled` request, the input of `lm_head`, ``(row's tokens, hidden)``. If a runner
     leaves it out, the request fails."""
     mtp_hidden: Array | None = None
-    """For a batch `for_mtp`, the float hidden states that the head takes, ``(tokens, hidden)``."""
+    """If the batch is `for_mtp`, the MTP head's float input, ``(tokens, hidden)``."""
 
 
 class CacheSpec(NamedTuple):
     """The capacity and features of a `KVCache`."""
 
     capabilities: Capabilities
-    """Those that depend on the cache; `Engine.load` adds the others. `max_requests` counts the
-    states for which memory is set aside, outside the blocks."""
+    """The capabilities that depend on the cache; `Engine.load` adds the others. `max_requests`
+    counts the states for which memory is set aside, outside the blocks."""
     state_bytes: int = 0
     """The max size of one request's state. If not 0, the cache is a `StatefulKVCache`."""
     block_bytes: int = 0
     """The size of one block, if there is state; see `CacheSizes`."""
     sizes: CacheSizes | None = None
-    """How it divides a budget; None if it cannot be resized."""
+    """How the cache divides a budget; None if it cannot be resized."""
     allocated_bytes: int | None = None
-    """How much of its `kv_bytes` it has taken, if it needs `RunnerConfig.rebuild_cache` to change
-    its size."""
+    """How much of its budget the cache has taken. Only set if changing its size needs
+    `RunnerConfig.rebuild_cache`."""
 
     @property
     def num_blocks(self) -> int:
@@ -149,8 +149,10 @@ class CacheSpec(NamedTuple):
         return math.ceil(self.state_bytes / (self.block_bytes - tag_bytes))
 
     def resized(self, num_blocks: int, max_requests: int) -> "CacheSpec":
-        size = {"kv_tokens": num_blocks * BLOCK_TOKENS, "max_requests": max_requests}
-        return self._replace(capabilities=replace(self.capabilities, **size))
+        capabilities = replace(
+            self.capabilities, kv_tokens=num_blocks * BLOCK_TOKENS, max_requests=max_requests
+        )
+        return self._replace(capabilities=capabilities)
 
 
 class BlockFormat(NamedTuple):
@@ -175,15 +177,17 @@ class KVCache(Protocol):
     def spec(self) -> CacheSpec: ...
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
-        """Raises `StepRejected` if a prefix hit is missing or the cache is too small. `seq_lens`
-        has the length of every open request after the step. Changes nothing."""
+        """Check that the step's prefix hits are present, and that it fits. Changes nothing.
+
+        `seq_lens` has the length of every open request after the step. Raises `StepRejected`.
+        """
 
     def open(self, step: Step) -> None:
         """Open the step's new requests with their cached prefixes, and assign its new blocks.
         Forget the KV in `step.state_blocks`."""
 
     def move(self, moves: Mapping[int, int]) -> None:
-        """Give blocks new numbers, all at once. What these stood for before is discarded."""
+        """Renumber blocks {source: target}, all at once. The targets lose their old content."""
 
     def block_table(self, request: int) -> Sequence[int]:
         """The request's blocks, in order; empty if the cache is not addressed by block."""
@@ -212,14 +216,19 @@ class KVCache(Protocol):
         their memory is freed. Requests that have any in their tables are ended next."""
 
     def free_memory(self) -> int:
-        """Bytes that it could still allocate, if `spec` has `sizes` or `allocated_bytes`."""
+        """Return the bytes left to allocate. Needed if `spec` has `sizes` or `allocated_bytes`."""
 
     def scratch(self) -> AbstractContextManager[int]:
-        """Act as an empty cache meanwhile, without disturbing any request. Yields the one block
-        that may be used."""
+        """Act as an empty cache within this context, without disturbing any request.
+
+        Yields the one block that may be used.
+        """
 
     def block_format(self) -> BlockFormat:
-        """Raises `CannotOffload`; the three methods below are then never called."""
+        """Describe a block as bytes, for offloading.
+
+        May raise `CannotOffload`; then `owners`, `read` and `write` are never called.
+        """
 
     def owners(self, blocks: Sequence[int]) -> Sequence[tuple[int | None, int]]:
         """The open request that each block belongs to, and the block's index in its table."""
@@ -267,10 +276,12 @@ share no state with them. May raise anything."""
 
 
 MtpHead = Callable[[Sequence[int], NDArray[np.float32], int], tuple[Array, NDArray[np.float32]]]
-"""Runs tokens ``(n,)``, each with the hidden state before it ``(n, hidden)``, at a position of the
-head's own KV cache, below `pxd.wire.MTP_CONTEXT`. It first drops its KV from that position on. At
-position 0, the hidden state is zeros. Returns the logits ``(1, vocab)`` after the last token, and
-the hidden state ``(1, hidden)`` to feed back. May raise anything."""
+"""Runs the MTP head, as `head(tokens, hidden, position)`. May raise anything.
+
+Each of `tokens` ``(n,)`` comes with the `hidden` state before it, ``(n, hidden)``, which is zeros
+at position 0. `position` is in the head's own KV cache, below `pxd.wire.MTP_CONTEXT`; KV from there
+on is dropped first. Returns the logits ``(1, vocab)`` after the last token, and the hidden state
+``(1, hidden)`` to feed back."""
 
 
 class RunnerConfig(NamedTuple):
@@ -283,15 +294,15 @@ class RunnerConfig(NamedTuple):
     hidden_dtype: DType = "f32"  # a type in which it takes hidden states
     max_model_len: int = sys.maxsize
     needs_heartbeat: bool = False  # see `pxd.executors.heartbeat`
-    takes_images: bool = False  # it honours `ForwardBatch.images`
+    takes_images: bool = False  # it honors `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
     step_tokens: int = 0  # given if it keeps to its working memory by itself; see `step_size.py`
     mtp_head: MtpHead | None = None  # only on the last stage, and not in a TP group
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
-    """Asks it to keep the state after each of so many draft tokens of the next batch. If it
-    agrees, a `KVCache.truncate` right after that batch rolls back state, too."""
+    """Asks the runner to keep the state after each of the next batch's n draft tokens. If it
+    returns True, a `KVCache.truncate` right after that batch rolls back state, too."""
     rebuild_cache: Callable[[CacheTarget], None] | None = None
-    """Replaces `kv_cache` with an empty one of another size. If it raises, there is none."""
+    """Replaces `kv_cache` with an empty one of another size. If that fails, no cache is left."""
 
 
 class ModelRunner(Protocol):
@@ -320,4 +331,4 @@ class ModelRunner(Protocol):
         """Run only the layers from `layer` on. Raises `ExecutorError` if it cannot begin there."""
 
     def deterministic(self) -> AbstractContextManager[None]:
-        """Meanwhile, compute in the same way every time."""
+        """Compute reproducibly within this context."""

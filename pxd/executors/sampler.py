@@ -51,13 +51,20 @@ class _Row(NamedTuple):
     allowed: NDArray[np.bool_] | None
 
 
-class _Draw(NamedTuple):
-    """Token ids ``(rows, 1)`` on the device, and bool ``(rows, 1)`` arrays that are true where a
-    token may be wrong."""
+class _LogprobRow(NamedTuple):
+    """A row of logits whose request asks for log probabilities."""
+
+    number: int
+    token: int
+    num_top: int  # how many of the likeliest tokens to report
+
+
+class _SampledBatch(NamedTuple):
+    """The tokens sampled for some rows, still on the device."""
 
     rows: Sequence[_Row]
-    tokens: Array
-    unsettled: tuple[Array, ...] = ()
+    tokens: Array  # ids (rows, 1)
+    unsettled: tuple[Array, ...] = ()  # bool (rows, 1) each; true where a row must be sampled again
 
 
 @dataclass
@@ -67,17 +74,21 @@ class PendingSamples:
     logits: Array
     states: Sequence[SamplingState]
     requests: Sequence[int]
-    peaks: Array
+    peaks: Array  # each row's largest logit, (rows, 1), to detect NaN and infinity
     known: dict[int, SampleResult] = field(default_factory=dict)
     """The results of rows that are not sampled."""
-    greedy: Array | None = None
-    draws: list[_Draw] = field(default_factory=list)
+    greedy: Array | None = None  # each row's argmax, (rows, 1), if any row needs only that
+    batches: list[_SampledBatch] = field(default_factory=list)
 
     @property
     def arrays(self) -> list[Array]:
-        """All that `Sampler.finish` reads. A lazy library can begin to evaluate them."""
-        drawn = [array for draw in self.draws for array in (draw.tokens, *draw.unsettled)]
-        return [self.peaks, *([] if self.greedy is None else [self.greedy]), *drawn]
+        """The arrays that `Sampler.finish` reads, in order. A lazy library may start on them."""
+        arrays = [self.peaks]
+        if self.greedy is not None:
+            arrays.append(self.greedy)
+        for batch in self.batches:
+            arrays += [batch.tokens, *batch.unsettled]
+        return arrays
 
 
 class Sampler:
@@ -86,7 +97,8 @@ class Sampler:
     def __init__(
         self, ops: ArrayOps, model_path: Path, vocab_size: int, scratch_bytes: int = DEFAULT_SCRATCH
     ) -> None:
-        self._ops, self._vocab_size = ops, vocab_size
+        self._ops = ops
+        self._vocab_size = vocab_size
         max_logits = CPU_BATCH_LOGITS if ops.on_cpu else scratch_bytes // SCRATCH_PER_LOGIT
         self._batch_rows = max(max_logits // vocab_size, 1)
         self._masks = GrammarMasks(model_path, vocab_size)
@@ -121,22 +133,25 @@ class Sampler:
         requests: Sequence[int],
         draft_tokens: Sequence[int | None],
     ) -> list[SampleResult | None]:
-        """As `sample`, where a row with one of `draft_tokens` counts only if the row before it
-        gives that token. Rows that do not count may have the result None.
+        """Sample like `sample`, but possibly skip rows after a rejected draft token, giving None.
 
-        With penalties or a grammar, such a row waits for the one before it, so that only accepted
-        tokens advance the state. On a CPU, waiting also saves the work of rejected rows.
+        `draft_tokens` has the draft token that each row follows, or None. With penalties or a
+        grammar, such a row waits for the one before it, so that only accepted tokens advance the
+        state. On a CPU, waiting also saves the work of rejected rows.
         """
-        waits = [
-            token is not None
-            and (state.params.needs_history or (self._ops.on_cpu and not state.is_greedy))
-            for token, state in zip(draft_tokens, states, strict=True)
-        ]
+        waits = []
+        for token, state in zip(draft_tokens, states, strict=True):
+            is_costly = self._ops.on_cpu and not state.is_greedy
+            waits.append(token is not None and (state.params.needs_history or is_costly))
         results: list[SampleResult | None] = [None] * len(states)
         rows = [row for row in range(len(states)) if not waits[row]]
         while rows:
-            given = [[each[row] for row in rows] for each in (positions, requests)]
-            sampled = self.sample(self._take(logits, rows), [states[row] for row in rows], *given)
+            sampled = self.sample(
+                self._take(logits, rows),
+                [states[row] for row in rows],
+                [positions[row] for row in rows],
+                [requests[row] for row in rows],
+            )
             for row, result in zip(rows, sampled, strict=True):
                 results[row] = result
             following = (row + 1 for row in rows if row + 1 < len(states) and waits[row + 1])
@@ -150,8 +165,10 @@ class Sampler:
         positions: Sequence[int],
         requests: Sequence[int],
     ) -> PendingSamples:
-        """The first half of `sample`: it neither waits for the device nor changes a state. So a
-        request with penalties or a grammar must be finished before it is started again."""
+        """Queue the work of `sample`, without waiting for the device or changing any state.
+
+        A request with penalties or a grammar must be finished before it is started again.
+        """
         ops = self._ops
         pending = PendingSamples(logits, states, requests, ops.float32(ops.max(logits)))
         # Greedy rows and top-k rows get batches of their own: both are much cheaper than the rest.
@@ -168,73 +185,82 @@ class Sampler:
                     group.append(_Row(number, state, position, allowed))
             except ConstraintError as error:
                 pending.known[number] = error
-        if len(pending.known) + sum(map(len, groups.values())) < len(states):
+        num_grouped = sum(map(len, groups.values()))
+        if len(pending.known) + num_grouped < len(states):
             pending.greedy = ops.greedy(logits)
         for group in groups.values():
-            pending.draws += [self._draw(logits, rows, wait=False) for rows in self._batches(group)]
+            pending.batches += [
+                self._sample_batch(logits, rows, wait=False) for rows in self._split_rows(group)
+            ]
         return pending
 
     def device_tokens(self, pending: PendingSamples) -> Array:
-        """The sampled ids, int32 ``(rows, 1)`` on the device, without a wait.
+        """Return the sampled ids, int32 ``(rows, 1)``, on the device and without waiting.
 
-        `finish` has the last word: it may replace the token of a row with top-k or top-p, and of
-        one that is not sampled. Whoever computes on with these must compare them with its results.
+        They are provisional: `finish` may replace the token of a row with top-k or top-p, and of
+        one that is not sampled. The caller must compare them with its results.
         """
-        ops, count = self._ops, len(pending.states)
-        if pending.draws and len(pending.draws[0].rows) == count:
-            return ops.int32(pending.draws[0].tokens)
+        ops = self._ops
+        count = len(pending.states)
+        if pending.batches and len(pending.batches[0].rows) == count:
+            return ops.int32(pending.batches[0].tokens)
         tokens = ops.int32(ops.greedy(pending.logits) if pending.greedy is None else pending.greedy)
-        for draw in pending.draws:
-            numbers = np.array([row.number for row in draw.rows], np.int32)
-            tokens[ops.asarray(numbers)] = ops.int32(draw.tokens)
+        for batch in pending.batches:
+            numbers = np.array([row.number for row in batch.rows], np.int32)
+            tokens[ops.asarray(numbers)] = ops.int32(batch.tokens)
         return tokens
 
     def finish(self, pending: PendingSamples) -> list[SampleResult]:
-        """The second half of `sample`, with its results and errors."""
-        ops, logits, states = self._ops, pending.logits, pending.states
-        arrays = iter(ops.to_numpy(*pending.arrays))
+        """Wait for the work that `start` queued. The results and errors are those of `sample`."""
+        states = pending.states
+        arrays = iter(self._ops.to_numpy(*pending.arrays))
         peaks = zip(pending.requests, next(arrays).tolist(), strict=True)
-        if broken := {request for request, [peak] in peaks if not math.isfinite(peak)}:
+        broken = {request for request, [peak] in peaks if not math.isfinite(peak)}
+        if broken:
             raise NotFinite("the logits", tuple(sorted(broken)))
-        found = dict(enumerate([] if pending.greedy is None else next(arrays)[:, 0].tolist()))
-        for draw in pending.draws:
+
+        by_row: dict[int, SampleResult] = {}
+        if pending.greedy is not None:
+            by_row.update(enumerate(next(arrays)[:, 0].tolist()))
+        for batch in pending.batches:
             tokens = next(arrays)[:, 0].copy()
-            flags = [next(arrays) for _ in draw.unsettled]
+            flags = [next(arrays) for _ in batch.unsettled]
             if any(flag.any() for flag in flags):
                 unsettled = np.flatnonzero(np.any(flags, axis=0))
-                again = self._draw(logits, [draw.rows[int(n)] for n in unsettled], wait=True)
-                tokens[unsettled] = ops.to_numpy(again.tokens)[0][:, 0]
-            for row, token in zip(draw.rows, tokens.tolist(), strict=True):
-                found[row.number] = token
+                rows = [batch.rows[int(index)] for index in unsettled]
+                resampled = self._sample_batch(pending.logits, rows, wait=True)
+                tokens[unsettled] = self._ops.to_numpy(resampled.tokens)[0][:, 0]
+            for row, token in zip(batch.rows, tokens.tolist(), strict=True):
+                by_row[row.number] = token
                 row.state.append(token)
-        found |= pending.known
-        results: list[SampleResult] = [found[number] for number in range(len(states))]
-        asked = [
-            (row, token, state.params.logprobs)
-            for row, (state, token) in enumerate(zip(states, results, strict=True))
-            if isinstance(token, int) and state.params.logprobs is not None
-        ]
-        for some in self._batches(asked):
-            self._add_logprobs(logits, some, results)
+        by_row |= pending.known
+        results = [by_row[number] for number in range(len(states))]
+
+        logprob_rows = []
+        for number, (state, result) in enumerate(zip(states, results, strict=True)):
+            if isinstance(result, int) and state.params.logprobs is not None:
+                logprob_rows.append(_LogprobRow(number, result, state.params.logprobs))
+        for chunk in self._split_rows(logprob_rows):
+            self._add_logprobs(pending.logits, chunk, results)
         return results
 
-    def _batches(self, rows: list[RowT]) -> list[list[RowT]]:
+    def _split_rows(self, rows: list[RowT]) -> list[list[RowT]]:
         size = self._batch_rows
         return [rows[start : start + size] for start in range(0, len(rows), size)]
 
-    def _draw(self, logits: Array, rows: Sequence[_Row], wait: bool) -> _Draw:
-        """With `wait`, read from the device as often as it takes to settle every row."""
+    def _sample_batch(self, logits: Array, rows: Sequence[_Row], wait: bool) -> _SampledBatch:
+        """Sample a token for each of `rows`. With `wait`, read the device until all are settled."""
         scores = self._select(logits, [row.number for row in rows])
         scores = self._apply_penalties(self._apply_masks(scores, rows), rows)
         if rows[0].state.is_greedy:
-            return _Draw(rows, self._ops.argmax(scores))
+            return _SampledBatch(rows, self._ops.argmax(scores))
         if isinstance(scores, np.ndarray):
             tokens = [
                 sample_from_few(scores[index], row.state, row.position)
                 for index, row in enumerate(rows)
             ]
             if None not in tokens:
-                return _Draw(rows, np.array(tokens).reshape(-1, 1))
+                return _SampledBatch(rows, np.array(tokens).reshape(-1, 1))
         return self._gumbel_max(scores, rows, wait)
 
     def _apply_masks(self, scores: Array, rows: Sequence[_Row]) -> Array:
@@ -251,13 +277,14 @@ class Sampler:
             mask = np.zeros((len(rows), self._vocab_size), bool)
             for number, tokens in enumerate(suppressed):
                 mask[number, tokens] = True
-            others = ops.where(ops.asarray(mask), -math.inf, scores)
-            scores = ops.where(ops.max(others) == -math.inf, scores, others)
+            unsuppressed = ops.where(ops.asarray(mask), -math.inf, scores)
+            scores = ops.where(ops.max(unsuppressed) == -math.inf, scores, unsuppressed)
         return scores
 
     def _apply_penalties(self, scores: Array, rows: Sequence[_Row]) -> Array:
         """Apply logit bias and penalties to `scores`, float32 ``(rows, vocab)``."""
-        ops, states = self._ops, [row.state for row in rows]
+        ops = self._ops
+        states = [row.state for row in rows]
         if not any(state.bias_tokens.size or state.counts.tokens.size for state in states):
             return scores
         flat = scores.reshape(-1) + 0  # A copy: `scores` may be the logits themselves.
@@ -269,8 +296,8 @@ class Sampler:
             index = self._flat_index(seen)
             repetition = self._concat(
                 [
-                    np.full(each.counts.tokens.size, each.params.repetition_penalty)
-                    for each in states
+                    np.full(state.counts.tokens.size, state.params.repetition_penalty)
+                    for state in states
                 ]
             )
             values = flat[index]
@@ -278,41 +305,49 @@ class Sampler:
             flat[index] = values - self._concat([state.penalties() for state in states])
         return flat.reshape(scores.shape)
 
-    def _gumbel_max(self, scores: Array, rows: Sequence[_Row], wait: bool) -> _Draw:
+    def _gumbel_max(self, scores: Array, rows: Sequence[_Row], wait: bool) -> _SampledBatch:
         """Sample from `scores`, float32 ``(rows, vocab)``."""
-        ops, params, unsettled = self._ops, [row.state.params for row in rows], []
+        ops = self._ops
+        params = [row.state.params for row in rows]
+        unsettled = []
         if top_k := rows[0].state.top_k:
             scores, tokens, more_ties = self._top_k(scores, [row.state.top_k for row in rows], wait)
             unsettled.append(more_ties)
         else:
             tokens = ops.arange(self._vocab_size).reshape(1, -1)
-        scores = (scores - ops.max(scores)) / self._per_row([each.temperature for each in params])
-        if any(each.min_p for each in params):
-            limits = [math.log(each.min_p) if each.min_p else -math.inf for each in params]
+        scores = (scores - ops.max(scores)) / self._per_row([p.temperature for p in params])
+        if any(p.min_p for p in params):
+            limits = [math.log(p.min_p) if p.min_p else -math.inf for p in params]
             scores = ops.where(scores < self._per_row(limits), -math.inf, scores)
         keys = [noise_key(row.state.params.seed, row.position) for row in rows]
         noisy = scores + gumbel_noise(ops, tokens, self._per_row(keys, np.int32))
-        if any(each.top_p < 1 for each in params):
-            top_p = self._per_row([each.top_p if each.top_p < 1 else math.inf for each in params])
+        if any(p.top_p < 1 for p in params):
+            top_p = self._per_row([p.top_p if p.top_p < 1 else math.inf for p in params])
             winner, rejected = self._top_p(scores, noisy, tokens if top_k else None, top_p, wait)
             unsettled.append(rejected)
         else:
             winner = ops.argmax(noisy)
-        return _Draw(rows, ops.gather(tokens, winner) if top_k else winner, tuple(unsettled))
+        return _SampledBatch(
+            rows, ops.gather(tokens, winner) if top_k else winner, tuple(unsettled)
+        )
 
     def _top_k(self, scores: Array, top_k: Sequence[int], wait: bool) -> tuple[Array, Array, Array]:
-        """Narrow `scores` ``(rows, vocab)`` to candidates ``(rows, n)``. Returns their scores and
-        token ids, and bool ``(rows, 1)``: whether ties for the last place may have been left out.
-        Candidates beyond a row's `top_k` and its ties get -inf."""
-        ops, width = self._ops, max(top_k) + TIE_MARGIN
+        """Narrow `scores` ``(rows, vocab)`` to candidates ``(rows, n)``.
+
+        Returns their scores, their token ids, and bool ``(rows, 1)``: whether ties for the last
+        place may have been left out. Candidates beyond a row's `top_k` and its ties get -inf.
+        """
+        ops = self._ops
+        width = max(top_k) + TIE_MARGIN
         while True:
             values, tokens = ops.topk(scores, min(width, self._vocab_size))
             if len(set(top_k)) == 1:
                 kth = values[:, top_k[0] - 1 : top_k[0]]
             else:
                 kth = ops.gather(values, self._column([k - 1 for k in top_k], np.int32))
-            is_whole = width >= self._vocab_size
-            more_ties = (values[:, -1:] == kth) & (kth > (math.inf if is_whole else -math.inf))
+            # No tie is missing if all tokens are candidates, and ties at -inf do not matter.
+            tie_threshold = math.inf if width >= self._vocab_size else -math.inf
+            more_ties = (values[:, -1:] == kth) & (kth > tie_threshold)
             if not wait or not ops.to_numpy(more_ties)[0].any():
                 return ops.where(values < kth, -math.inf, values), tokens, more_ties
             width *= 8
@@ -320,24 +355,32 @@ class Sampler:
     def _top_p(
         self, scores: Array, noisy: Array, tokens: Array | None, top_p: Array | float, wait: bool
     ) -> tuple[Array, Array]:
-        """Find the argmax of `noisy` within the nucleus of `scores`, both float32 ``(rows, n)``, by
-        rejection as in FlashInfer (https://flashinfer.ai/2025/03/10/sampling.html). `tokens` are
-        the ids of the columns, if those are not the whole vocabulary.
+        """Find the argmax of `noisy` within the nucleus of `scores`, both float32 ``(rows, n)``.
 
-        Returns the columns ``(rows, 1)``, and bool ``(rows, 1)``: whether none has been found yet.
+        This is rejection sampling as in FlashInfer (https://flashinfer.ai/2025/03/10/sampling.html):
+        the best tokens of `noisy` are contenders, and one is rejected if likelier tokens already
+        reach `top_p`. `tokens` are the ids of the columns, if those are not the whole vocabulary.
+
+        Returns the columns ``(rows, 1)``, and bool ``(rows, 1)``: whether all were rejected.
         """
-        ops, (rows, width) = self._ops, scores.shape
-        count = min(width, (1 if ops.on_cpu else GPU_CONTENDERS) * self._vocab_size // width)
+        ops = self._ops
+        num_rows, width = scores.shape
+        per_vocabulary = 1 if ops.on_cpu else GPU_CONTENDERS
+        num_contenders = min(width, per_vocabulary * self._vocab_size // width)
         ids = ops.arange(width).reshape(1, 1, -1) if tokens is None else tokens[:, None]
-        weights, others = ops.exp(scores), scores[:, None]
+        weights = ops.exp(scores)
+        all_scores = scores[:, None]
         total = ops.sum(weights)
         while True:
-            contenders = ops.argmax(noisy) if count == 1 else ops.topk(noisy, count)[1]
+            contenders = (
+                ops.argmax(noisy) if num_contenders == 1 else ops.topk(noisy, num_contenders)[1]
+            )
             score = ops.gather(scores, contenders)[:, :, None]
             token = (contenders if tokens is None else ops.gather(tokens, contenders))[:, :, None]
-            likelier = (others > score) | ((others == score) & (ids < token))
-            above = ops.sum((weights[:, None] * likelier).reshape(-1, width))
-            share = above.reshape(rows, count) / total
+            # (rows, contenders, n). Of tied tokens, the lower id counts as likelier.
+            likelier = (all_scores > score) | ((all_scores == score) & (ids < token))
+            likelier_mass = ops.sum((weights[:, None] * likelier).reshape(-1, width))
+            share = likelier_mass.reshape(num_rows, num_contenders) / total
             outside = (share >= top_p) & (share > 0)
             accepted = ops.where(outside, -math.inf, ops.gather(noisy, contenders))
             rejected = ops.max(accepted) == -math.inf
@@ -348,26 +391,28 @@ class Sampler:
             noisy = ops.where(rejected & ~likelier[:, 0], -math.inf, noisy)
 
     def _add_logprobs(
-        self, logits: Array, asked: Sequence[tuple[int, int, int]], results: list[SampleResult]
+        self, logits: Array, rows: Sequence[_LogprobRow], results: list[SampleResult]
     ) -> None:
-        """Give the tokens in `results` the log probabilities that their requests ask for. `asked`
-        has a row of `logits` ``(rows, vocab)``, its token, and how many likeliest ones to add."""
-        ops, scores = self._ops, self._select(logits, [row for row, _, _ in asked])
+        """Replace the tokens of `rows` in `results` with `TokenWithLogprobs`."""
+        ops = self._ops
+        scores = self._select(logits, [row.number for row in rows])
         scores = scores - ops.max(scores)
         scores = scores - ops.log(ops.sum(ops.exp(scores)))
         # The first stage refuses a prompt token beyond the vocabulary, but perhaps a step later.
-        chosen = self._column([token % self._vocab_size for _, token, _ in asked], np.int32)
-        width = min(max(top for _, _, top in asked) + TIE_MARGIN, self._vocab_size)
-        own, values, tokens = ops.to_numpy(ops.gather(scores, chosen), *ops.topk(scores, width))
-        for number, (row, token, top) in enumerate(asked):
-            order = np.lexsort((tokens[number], -values[number]))[:top]
-            logprobs = np.maximum(values[number, order], MIN_LOGPROB).tolist()
-            likeliest = tuple(zip(tokens[number, order].tolist(), logprobs, strict=True))
-            logprob = max(float(own[number, 0]), MIN_LOGPROB)
-            results[row] = TokenWithLogprobs(token, Logprobs(logprob, likeliest))
+        chosen = self._column([row.token % self._vocab_size for row in rows], np.int32)
+        width = min(max(row.num_top for row in rows) + TIE_MARGIN, self._vocab_size)
+        chosen_scores, top_scores, top_tokens = ops.to_numpy(
+            ops.gather(scores, chosen), *ops.topk(scores, width)
+        )
+        for index, row in enumerate(rows):
+            order = np.lexsort((top_tokens[index], -top_scores[index]))[: row.num_top]
+            logprobs = np.maximum(top_scores[index, order], MIN_LOGPROB).tolist()
+            likeliest = tuple(zip(top_tokens[index, order].tolist(), logprobs, strict=True))
+            logprob = max(float(chosen_scores[index, 0]), MIN_LOGPROB)
+            results[row.number] = TokenWithLogprobs(row.token, Logprobs(logprob, likeliest))
 
     def _select(self, logits: Array, rows: Sequence[int]) -> Array:
-        """Some rows, in ascending order, as float32 ``(len(rows), vocab)``."""
+        """Return the ascending `rows` of `logits`, as float32 ``(len(rows), vocab)``."""
         return self._ops.float32(self._take(logits, rows))
 
     def _take(self, logits: Array, rows: Sequence[int]) -> Array:

@@ -31,23 +31,27 @@ def promise_memory(is_promised: bool) -> None:
 
 
 def host_memory() -> int:
-    """Bytes of the host's memory that a stage may still take. If the owner of a Mac has promised
-    them with `--memory`, only the plan limits them: macOS compresses or swaps other programs."""
+    """Return the bytes of host memory that a stage may still take.
+
+    If the owner of a Mac has promised memory with `--memory`, only the plan limits it: macOS
+    compresses or swaps other programs.
+    """
     return hardware.memory_total() if _is_promised else hardware.memory_available()
 
 
 def stage_bytes(model_files: ModelFiles, start: int, end: int) -> int:
-    """Bytes of weights for layers [start, end), including the model's ends that belong to them."""
+    """Return the bytes of weights for layers [start, end), with any embedding and `lm_head`."""
     layers = sum(model_files.layer_bytes[start:end])
     embedding = model_files.embedding_bytes if start == 0 else 0
     lm_head = model_files.lm_head_bytes if end == model_files.layers else 0
     # A tied matrix counts for either end, but exists only once.
-    both = model_files.tied and embedding and lm_head
-    return layers + lm_head + (0 if both else embedding)
+    if model_files.tied and lm_head:
+        return layers + lm_head
+    return layers + lm_head + embedding
 
 
 def check_fits(needed: int, free: int, advice: str) -> None:
-    """Raises `WeightsDoNotFit`, before anything is loaded, if the weights do not fit."""
+    """Check before loading that `needed` bytes of weights fit. Raises `WeightsDoNotFit`."""
     if needed + RESERVE > free:
         raise WeightsDoNotFit(
             f"these layers take {needed / _GIB:.2f} GiB, but this machine has only "
@@ -58,11 +62,16 @@ def check_fits(needed: int, free: int, advice: str) -> None:
 def cache_capacity(
     sizes: CacheSizes, planned: int, free: int, context: int | None, advice: str = ADVICE
 ) -> tuple[int, int]:
-    """How many blocks and states fit into the `planned` bytes, or into less if less is `free`.
-    Raises `NoMemory`."""
-    # Without a budget, a stage without attention must not limit prompts.
-    tokens = max(DEFAULT_KV_TOKENS, 0 if sizes.token_bytes else context or 0)
-    budget = kv_cache_budget(planned or sizes.bytes_for(tokens), free, sizes.block_bytes, advice)
+    """Return how many blocks and states fit in the `planned` bytes, or in what is `free`.
+
+    If `planned` is 0, a default applies. Raises `NoMemory`.
+    """
+    default_tokens = DEFAULT_KV_TOKENS
+    if context and not sizes.token_bytes:
+        # Without a budget, a stage without attention must not limit prompts.
+        default_tokens = max(default_tokens, context)
+    planned = planned or sizes.bytes_for(default_tokens)
+    budget = kv_cache_budget(planned, free, sizes.block_bytes, advice)
     if sizes.state_bytes and not sizes.num_blocks(budget):
         raise NoMemory(
             f"the state of one request takes {sizes.state_bytes / 2**20:.1f} MiB in these layers, "

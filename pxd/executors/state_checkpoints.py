@@ -1,5 +1,4 @@
-"""Saves and restores the state of layers that cannot return to any position: recurrent layers, and
-windows that overwrite their KV.
+"""Saves and restores state that cannot be truncated: recurrent layers', and sliding windows'.
 
 The head decides where to save a checkpoint, and takes blocks for it from its one pool. The state is
 stored in them as bytes, so that it is evicted and offloaded like KV. A stage with less state than
@@ -18,11 +17,11 @@ from pxd.wire import Buffer, Row, Step, Tensor
 
 
 class StateCheckpoints:
-    """Knows which blocks hold checkpoints. `requests` is the engine's own table."""
+    """Stores checkpoints in KV blocks. `requests` is the engine's live table of requests."""
 
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         self._requests = requests
-        self._cache = cast(StatefulKVCache, cache)  # if not, only its `spec` is used
+        self._cache = cast(StatefulKVCache, cache)  # Without state, only its `spec` is used.
         # By block: the position of its checkpoint, and its index there.
         self._held: dict[int, tuple[int, int]] = {}
 
@@ -41,8 +40,10 @@ class StateCheckpoints:
         self._forget([block for block in self._held if block >= first])
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
-        """Raises `StepRejected` unless every row continues from the right state. `seq_lens` are
-        those after the step."""
+        """Check that every row continues from the right state. Raises `StepRejected`.
+
+        `seq_lens` are the requests' lengths after the step.
+        """
         max_requests = self._spec.capabilities.max_requests
         if 0 < max_requests < len(seq_lens):
             raise StepRejected(
@@ -55,6 +56,10 @@ class StateCheckpoints:
         for new in step.new_requests:
             if new.state_blocks:
                 self._check_blocks(new.request, new.state_blocks)
+        self._check_restores(step)
+        self._check_saves(step, seq_lens)
+
+    def _check_restores(self, step: Step) -> None:
         new_requests = {new.request: RequestState.of(new) for new in step.new_requests}
         requests = {**self._requests, **new_requests}
         waiting = {number for number, request in requests.items() if request.lacks_state}
@@ -71,6 +76,8 @@ class StateCheckpoints:
         for row in step.rows:
             if row.request in waiting:
                 raise rejected(row.request, "has a cached prefix, but no checkpoint for it")
+
+    def _check_saves(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         running = {row.request for row in step.rows}
         for save in step.saves:
             self._check_blocks(save.request, save.blocks)
@@ -94,7 +101,7 @@ class StateCheckpoints:
         if not self._spec.state_bytes:
             return
         for restore in step.restores:
-            if not self._held.keys() >= set(restore.blocks):
+            if any(block not in self._held for block in restore.blocks):
                 raise ValueError("the step overwrites a checkpoint that it restores")
             data = bytearray()
             for block in restore.blocks[: self._spec.state_blocks]:
@@ -108,8 +115,9 @@ class StateCheckpoints:
             self.write(save.position, save.blocks, self._blocks_of(save.request))
 
     def _blocks_of(self, request: int) -> Iterator[Buffer]:
-        """One at a time: a state may take a GiB."""
-        state, size = memoryview(self._cache.read_state(request)), self._spec.block_bytes
+        """Yield a request's state as padded blocks, one at a time: a state may take a GiB."""
+        state = memoryview(self._cache.read_state(request))
+        size = self._spec.block_bytes
         for index in range(self._spec.state_blocks):
             yield bytearray(state[index * size : (index + 1) * size]).ljust(size, b"\0")
 
@@ -155,7 +163,8 @@ class Replay:
     @classmethod
     def of(cls, step: Step, body: Buffer, request: int, snapshot: object) -> "Replay":
         """Keep the inputs of the rows of `request`."""
-        spans, start = [], 0
+        spans = []
+        start = 0
         for row in step.rows:
             if row.request == request:
                 spans.append((start, start + row.count))
@@ -164,7 +173,7 @@ class Replay:
         return cls(position, snapshot, *_tokens_of(step.tensor, body, spans))
 
     def last(self, count: int) -> "Replay":
-        """Of only the last `count` tokens, and without a snapshot."""
+        """Return a replay of only the last `count` tokens, without a snapshot."""
         end = self.tensor.shape[0]
         inputs = _tokens_of(self.tensor, self.body, [(end - count, end)])
         return Replay(self.position + end - count, None, *inputs)
@@ -179,7 +188,7 @@ class Replay:
 def _tokens_of(
     tensor: Tensor, body: Buffer, spans: Sequence[tuple[int, int]]
 ) -> tuple[Tensor, bytes]:
-    """The tokens [start, end) of each span, out of inputs ``(tokens, …)`` as on the wire."""
+    """Cut the tokens [start, end) of each span out of wire-encoded inputs ``(tokens, …)``."""
     data = memoryview(body).cast("B")
     width = len(data) // tensor.shape[0]
     parts = [data[start * width : end * width] for start, end in spans]

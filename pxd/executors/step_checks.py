@@ -1,4 +1,8 @@
-"""Checks a step before any of it runs, and its hidden states afterwards."""
+"""Checks a step before any of it runs, and its hidden states afterwards.
+
+Steps come from other nodes, so nothing in them is trusted. Unless it says otherwise, a check that
+fails raises `StepRejected`.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -17,11 +21,12 @@ _INFINITY_BITS = {"bf16": (2, 0x7F80), "f16": (2, 0x7C00), "f32": (4, 0x7F80_000
 
 
 def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, int]:
-    """Return the sequence lengths after the step. Raises `StepRejected` unless every row begins
-    where its request ends, or at one of its draft tokens.
+    """Check that each row begins at its request's end, or at one of its draft tokens.
 
-    `requests` are open, without those that the step releases. Each may have several consecutive
-    rows, of which only the last may sample.
+    `requests` are the open ones, without those that the step releases. Each may have several
+    consecutive rows, of which only the last may sample.
+
+    Returns the sequence lengths after the step. Raises `StepRejected`.
     """
     _check_new_requests(step, requests)
     seq_lens = {request: state.seq_len for request, state in requests.items()}
@@ -32,7 +37,8 @@ def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, in
     seen: set[int] = set()
     sampled: set[int] = set()
     for row in step.rows:
-        min_position = seq_len = seq_lens[row.request]
+        seq_len = seq_lens[row.request]
+        min_position = seq_len
         state = None if row.request in seen else requests.get(row.request)
         if state is not None:
             min_position = seq_len - state.num_draft_tokens
@@ -66,7 +72,7 @@ def _check_new_requests(step: Step, requests: Mapping[int, RequestState]) -> Non
 
 
 def check_copies(step: Step, *, has_offload: bool) -> None:
-    """Raises `StepRejected` for copies that this stage cannot even start."""
+    """Check that this stage can start the step's offloading copies."""
     for copy in filter(None, (step.store, step.load)):
         if not has_offload:
             raise StepRejected("bad-step", "this stage has no KV offloading")
@@ -77,15 +83,19 @@ def check_copies(step: Step, *, has_offload: bool) -> None:
 
 
 def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: CacheSpec) -> None:
-    """Raises `StepRejected` for draft tokens that the cache could not roll back, or that the last
-    stage could not verify. Call it after `check_rows`."""
-    states = {**requests, **{new.request: RequestState.of(new) for new in step.new_requests}}
-    rows = tuple(row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored))
-    if rows and not cache.capabilities.can_rollback:
+    """Check that draft tokens can be rolled back and verified. Call this after `check_rows`."""
+    states = dict(requests)
+    states |= {new.request: RequestState.of(new) for new in step.new_requests}
+    draft_rows = tuple(
+        row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored)
+    )
+    if draft_rows and not cache.capabilities.can_rollback:
         reason = "this model's caches cannot roll back draft tokens"
-        raise StepRejected("bad-step", reason, requests_of(rows))
+        raise StepRejected("bad-step", reason, requests_of(draft_rows))
     has_ids = len(step.token_ids) == sum(row.count for row in step.rows)
-    needs_ids = step.mtp_tokens is not None or any(states[r.request].needs_history for r in rows)
+    needs_ids = step.mtp_tokens is not None or any(
+        states[row.request].needs_history for row in draft_rows
+    )
     if not has_ids and (step.token_ids or needs_ids):
         raise StepRejected("bad-step", "the step lacks its token ids", requests_of(step.rows))
     if step.mtp_tokens is not None and len(step.rows) != 1:
@@ -98,8 +108,10 @@ def check_images(
     config: RunnerConfig,
     encoded: Mapping[bytes, ImageEmbeddings],
 ) -> None:
-    """Raises `StepRejected` for images that this stage would compute wrongly, or whose tokens a
-    first stage has not `encoded`. Call it after `check_rows`."""
+    """Check that this stage can run the step's images, and that a first stage has `encoded` them.
+
+    Call this after `check_rows`.
+    """
 
     def rejection(request: int, reason: str) -> StepRejected:
         return StepRejected("bad-step", f"request {request} {reason}", (request,))
@@ -117,7 +129,9 @@ def check_images(
             continue
         if bidirectional_around(spans, end):
             raise rejection(row.request, "has a row that ends inside a bidirectional image")
-        for span in spans if config.first else ():
+        if not config.first:
+            continue
+        for span in spans:
             if span.start < end and row.position < span.end:
                 embeddings = encoded.get(span.digest)
                 if embeddings is None or embeddings.shape[1:2] != (span.count,):
@@ -125,7 +139,7 @@ def check_images(
 
 
 def check_max_len(seq_lens: Mapping[int, int], max_model_len: int) -> None:
-    """Raises `StepRejected` for requests that would outgrow the model's context."""
+    """Check that no request would outgrow the model's context."""
     too_long = tuple(request for request, seq_len in seq_lens.items() if seq_len > max_model_len)
     if too_long:
         reason = f"requests {too_long} are longer than the model's context of {max_model_len}"
@@ -133,8 +147,7 @@ def check_max_len(seq_lens: Mapping[int, int], max_model_len: int) -> None:
 
 
 def check_capacity(step: Step, seq_lens: Mapping[int, int], kv_tokens: int) -> None:
-    """Raises `StepRejected` if the `seq_lens` after the step need more than `kv_tokens` positions
-    in total."""
+    """Check that the `seq_lens` after the step add up to at most `kv_tokens`."""
     total = sum(seq_lens.values())
     if total > kv_tokens:
         raise StepRejected(
@@ -191,20 +204,24 @@ def check_hidden(step: Step, hidden_size: int) -> None:
 
 
 def check_finite(rows: Iterable[Row], tensor: Tensor, body: Buffer) -> None:
-    """Raises `NotFinite` for requests with NaN or infinity in their outgoing hidden states, float
-    ``(tokens, hidden)``. They are on the host by now, so this needs no wait for the device."""
+    """Check outgoing hidden states, float ``(tokens, hidden)``. Raises `NotFinite`.
+
+    They are on the host by now, so this does not wait for the device.
+    """
     size, infinity = _INFINITY_BITS[tensor.dtype]
-    signed, unsigned = (np.frombuffer(body, f"<{kind}{size}") for kind in "iu")
+    sign_bit = 1 << (8 * size - 1)
+    signed = np.frombuffer(body, f"<i{size}").reshape(tensor.shape)
+    unsigned = np.frombuffer(body, f"<u{size}").reshape(tensor.shape)
     # As integers, infinity and NaN are above all finite values of the same sign.
-    bad = signed.reshape(tensor.shape).max(axis=1) >= infinity
-    bad |= unsigned.reshape(tensor.shape).max(axis=1) >= (1 << 8 * size - 1) + infinity
+    bad = signed.max(axis=1) >= infinity
+    bad |= unsigned.max(axis=1) >= sign_bit + infinity
     if bad.any():
         owners = np.array([row.request for row in rows for _ in range(row.count)])
         raise NotFinite("the hidden states", tuple(np.unique(owners[bad]).tolist()))
 
 
 def sample_positions(rows: Iterable[Row]) -> list[tuple[int, int]]:
-    """Request and position of each sampled token, in the order of a `Sampled`."""
+    """Return the request and position of each sampled token, in the order of a `Sampled`."""
     return [
         (row.request, row.position + row.count - behind)
         for row in rows
@@ -217,7 +234,7 @@ def requests_of(rows: tuple[Row, ...]) -> tuple[int, ...]:
 
 
 def draft_tokens_before(step: Step, requests: Mapping[int, RequestState]) -> list[int | None]:
-    """For each of `sample_positions`, the draft token that it follows, if the step tells."""
+    """Return the draft token before each of `sample_positions`; None if none is known."""
     tokens: list[int | None] = []
     end = 0
     for row in step.rows:

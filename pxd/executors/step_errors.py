@@ -30,5 +30,5 @@ def code_of(error: Exception) -> NackCode:
 def is_out_of_memory(error: Exception) -> bool:
     if isinstance(error, MemoryError):
         return True
-    words = str(error).lower()
-    return isinstance(error, RuntimeError) and any(word in words for word in _NO_MEMORY)
+    message = str(error).lower()
+    return isinstance(error, RuntimeError) and any(phrase in message for phrase in _NO_MEMORY)

@@ -30,7 +30,8 @@ class GrammarMasks:
     """
 
     def __init__(self, path: Path, vocab_size: int) -> None:
-        self._path, self._vocab_size = path, vocab_size
+        self._path = path
+        self._vocab_size = vocab_size
         self._server: Future[ForkServer] | None = None
 
     def open(self, new_request: NewRequest) -> "GrammarMask":
@@ -67,19 +68,22 @@ class GrammarMask:
     ) -> None:
         self._grammar = new_request.sampling.grammar
         self._tokens = list(new_request.history.output) if new_request.history else []
-        self._server, self._vocabulary = server, vocabulary
+        self._server = server
+        self._vocabulary = vocabulary
         self._worker: FrameSocket[Masked] | None = None
-        self._masked, self._unread = Masked(b"", ""), 0
+        self._masked = Masked(b"", "")  # the worker's latest reply
+        self._unread = 0  # replies that have yet to be received
 
     def allowed(self) -> NDArray[np.bool_]:
-        """Return bool ``(vocab,)``. Raises `ConstraintError`."""
+        """Return the tokens allowed next, as bool ``(vocab,)``. Raises `ConstraintError`."""
         try:
             worker = self._worker or self._begin()
             while self._unread:
                 self._masked, _ = worker.receive()
                 self._unread -= 1
         except (EOFError, OSError) as error:
-            self._masked, self._unread = Masked(b"", TOO_COMPLEX), 0
+            self._masked = Masked(b"", TOO_COMPLEX)
+            self._unread = 0
             raise GrammarFailed(TOO_COMPLEX) from error
         if self._masked.error:
             raise GrammarFailed(self._masked.error)
@@ -95,7 +99,7 @@ class GrammarMask:
             self._tokens.append(token)
             return
         self._unread += 1
-        # `allowed` finds that the worker has ended.
+        # If the worker has ended, `allowed` will report it.
         with suppress(OSError):
             self._worker.send(Advance([token]))
 
@@ -103,9 +107,10 @@ class GrammarMask:
         try:
             connection = self._server.result().fork()
         except Exception as error:
-            # Tokenizers from any maker are read there.
+            # The server loads a third-party tokenizer, which may raise anything.
             raise ConstraintError(f"the model's tokenizer cannot be used: {error}") from error
-        self._worker, self._unread = FrameSocket(connection, _decoder, FRAMES), 1
+        self._worker = FrameSocket(connection, _decoder, FRAMES)
+        self._unread = 1
         weakref.finalize(self, self._worker.close)
         self._worker.send(Advance(self._tokens, self._grammar))
         return self._worker

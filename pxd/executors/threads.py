@@ -12,7 +12,7 @@ from pathlib import Path
 MAX_WAITING = 0.25
 """How long threads may wait for a core, per second of processor time, on a calm machine."""
 WINDOW_S = 0.1
-"""The processor time per thread after which to judge."""
+"""The processor time per thread between two adjustments."""
 MAX_BACKOFF = 256
 
 
@@ -21,9 +21,13 @@ class ThreadCount:
     there is."""
 
     def __init__(self, max_threads: int) -> None:
-        self.now, self._max_threads = 1, max_threads
-        self._backoff, self._calm = 1, 0
-        self.seconds = self._waited = 0.0
+        self.now = 1  # the current number of threads
+        self._max_threads = max_threads
+        self._backoff = 1  # how many calm windows it takes to double the count
+        self._calm = 0  # calm windows in a row
+        # The totals of processor time and of waiting for a core, at the last `learn`.
+        self.seconds = 0.0
+        self._waited = 0.0
         self.is_fixed = False
 
     def half(self) -> "ThreadCount":
@@ -34,21 +38,28 @@ class ThreadCount:
 
     @contextmanager
     def fixed(self) -> Iterator[None]:
-        """Meanwhile, use half of all threads and learn nothing. This is for health checks: rounding
-        may depend on the count, and what runs beside an idle stage must not slow its next step."""
-        now, self.now, self.is_fixed = self.now, self.half().now, True
+        """Use half of all threads within this context, and learn nothing.
+
+        This is for health checks: rounding may depend on the count, and contention while a stage is
+        idle must not slow its next step.
+        """
+        previous = self.now
+        self.now = self.half().now
+        self.is_fixed = True
         try:
             yield
         finally:
-            self.now, self.is_fixed = now, False
+            self.now = previous
+            self.is_fixed = False
 
     def learn(self, waited: float, seconds: float) -> None:
-        """Judge by the seconds that threads have waited for a core, and have run, so far."""
+        """Adjust the count, given the total seconds that threads have `waited` and have run."""
         disturbed = waited - self._waited > MAX_WAITING * (seconds - self.seconds)
-        self._waited, self.seconds = waited, seconds
+        self._waited = waited
+        self.seconds = seconds
         self._calm = 0 if disturbed else self._calm + 1
         if disturbed and self.now > 1:
-            # The more often more threads were too many, the later they are tried again.
+            # Each failed attempt with more threads delays the next one.
             self._backoff = min(2 * self._backoff, MAX_BACKOFF)
             self.now //= 2
         elif self._calm >= self._backoff:
@@ -60,7 +71,7 @@ class ThreadCount:
 
 @contextmanager
 def adapted(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[None]:
-    """Compute with so many threads meanwhile, and learn from it."""
+    """Compute with `count.now` threads within this context, and adjust the count afterwards."""
     set_threads(count.now)
     yield
     seconds = time.process_time()

@@ -1,4 +1,4 @@
-"""Says why a machine's GPU is not used, and what to do. The CPU never replaces it in silence."""
+"""Explains why a machine's GPU is not used, so that no fallback to the CPU is silent."""
 
 import os
 import shutil
@@ -11,7 +11,8 @@ from pxd.install_advice import how_to_add, is_from_installer, is_from_wheel
 
 REQUIRED = "PXD_NEEDS_GPU"
 """The daemon sets this variable for workers that must not compute on the CPU."""
-UNUSED_GPU, LOST_GPU = "unused GPU", "lost GPU"
+UNUSED_GPU = "unused GPU"
+LOST_GPU = "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
 ACCEPT = "`pxd start --devices cpu` runs without the GPU"
 ADD_LLAMA_CPP = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
@@ -23,22 +24,22 @@ def is_gpu_required() -> bool:
 
 
 def refuse_cpu(why: str) -> None:
-    """In a worker whose library finds no GPU: raise `GpuUnusable` if the daemon counts on one."""
+    """Raise `GpuUnusable` if the daemon requires a GPU. Workers call this when they find none."""
     if is_gpu_required():
         raise GpuUnusable(why.strip().partition("\n")[0][:_MAX_REASON])
 
 
 def expected_maker() -> str:
-    """The maker of a GPU that should compute here, with or without its driver; else empty."""
+    """Return the maker of the GPU that should compute here, even without a driver; else empty."""
     maker = hardware.gpu_maker()
-    # Many processors have graphics of AMD's that ROCm does not support.
+    # Many AMD processors have integrated graphics that ROCm does not support.
     if maker == "AMD" and shutil.which("rocm_agent_enumerator") is None:
         maker = ""
     return maker or ("NVIDIA" if hardware.has_nvidia_card() else "")
 
 
 def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
-    """Why the GPU of `maker` is idle, and what to do. `failure` is what the executors said."""
+    """Return why the GPU of `maker` is idle, and the remedy. `failure` is the executors' error."""
     install = "run `scripts/install`"
     if is_from_installer():
         install = "run `pxd update`"

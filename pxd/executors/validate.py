@@ -19,20 +19,21 @@ from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
-TOLERANCE_FLOAT32, TOLERANCE = 0.001, 0.03
+TOLERANCE_FLOAT32 = 0.001
+TOLERANCE = 0.03
 """The `distance` that rounding explains. A wrong position, or padding that counts as history,
-causes several per cent at least."""
+causes several percent at least."""
 MAX_ROUNDING = 0.15
-"""Some models amplify rounding, and are allowed as much more as that measures. But no more than
-this, or any error would pass."""
+"""A model that amplifies rounding gets its measured rounding error as extra tolerance. This caps
+the extra, or any error would pass."""
 
 LENGTHS = (12, 7, 4)
-"""Of the prompts, by default."""
+"""The default lengths of the test prompts."""
 BLOCK_TABLES = ((3, 0), (2,), (1,))
-"""Of the prompts. Only the first may be longer than a block."""
+"""The blocks of each test prompt. Only the first prompt may be longer than a block."""
 NUM_BLOCKS = 4
 DECODED = 3
-"""So many tokens in a row are decoded."""
+"""How many consecutive tokens a test decodes."""
 
 Floats = NDArray[np.float32]
 Outputs = Mapping[int, Floats]
@@ -51,15 +52,17 @@ class Span(NamedTuple):
 def token_by_token(*spans: Span) -> list[list[Span]]:
     """The steps that decode spans of the same length in a batch."""
     return [
-        [Span(prompt, start + offset, start + offset + 1) for prompt, start, _ in spans]
+        [Span(span.prompt, span.start + offset, span.start + offset + 1) for span in spans]
         for offset in range(spans[0].end - spans[0].start)
     ]
 
 
 def distance(actual: Floats, expected: Floats, baseline: Floats | float = 0.0) -> float:
-    """The difference of two ``(tokens, n)``, as a share of what `expected` adds to `baseline`; NaN
-    if a value is not finite. It is that of the median token, because rounding alone can send single
-    tokens to other experts."""
+    """Return the error of `actual` ``(tokens, n)``, relative to what `expected` adds to `baseline`.
+
+    This is the median over tokens, because rounding alone can send single tokens to other experts.
+    The result is NaN if any value is not finite.
+    """
     with np.errstate(all="ignore"):
         errors = np.linalg.norm(actual - expected, axis=1)
         sizes = np.maximum(np.linalg.norm(expected - baseline, axis=1), 1e-30)
@@ -69,8 +72,10 @@ def distance(actual: Floats, expected: Floats, baseline: Floats | float = 0.0) -
 def judge(
     what: str, error: float, tolerance: float, rounding: Callable[[], float] = lambda: 0.0
 ) -> None:
-    """Raises `Mismatch`, whose message begins with `what`, if an `error` is too large or NaN.
-    `rounding` measures what the last bits alone change, and is called only if that matters."""
+    """Check that `error` is tolerable, and not NaN. Raises `Mismatch`, beginning with `what`.
+
+    `rounding` measures the error that rounding alone causes. It is called only if needed.
+    """
     log.debug("%s by %.3g", what, error)
     if not (error <= tolerance or error <= tolerance + min(rounding(), MAX_ROUNDING)):
         how = "values that are not finite" if np.isnan(error) else f"{error:.1%}"
@@ -87,24 +92,28 @@ class Validator:
     def __init__(
         self, runner: ModelRunner, tolerance: float, lengths: Sequence[int] = LENGTHS
     ) -> None:
-        self.runner, self.tolerance, self._lengths = runner, tolerance, lengths
-        config, source = runner.config, np.random.default_rng(0)
+        self.runner = runner
+        self.tolerance = tolerance
+        self._lengths = lengths
+        config = runner.config
+        rng = np.random.default_rng(0)
         self.prompts: list[NDArray[np.int32] | Floats] = []
         for length in lengths:
             if config.first:
                 # The end of a vocabulary has tokens that were never trained.
-                self.prompts.append(source.integers(0, config.vocab_size // 2, length, np.int32))
+                self.prompts.append(rng.integers(0, config.vocab_size // 2, length, np.int32))
             else:
                 shape = length, runner.input_width(config.hidden_dtype)
-                bits = source.standard_normal(shape, np.float32).view(np.uint32)
+                bits = rng.standard_normal(shape, np.float32).view(np.uint32)
                 self.prompts.append((bits >> 16 << 16).view(np.float32))  # exact in 16 bits, too
 
     def run(self, steps: Sequence[Sequence[Span]], forward: Forward | None = None) -> Outputs:
         """Run steps that continue each prompt from its start, with `forward` if that is given."""
-        runner, cache = self.runner, self.runner.kv_cache
+        runner = self.runner
+        cache = self.runner.kv_cache
         dtype = "i32" if runner.config.first else runner.config.hidden_dtype
         outputs: dict[int, list[Floats]] = {span.prompt: [] for spans in steps for span in spans}
-        opening = Step(
+        open_step = Step(
             pipeline="validation",
             session=0,
             step=0,
@@ -114,7 +123,7 @@ class Validator:
             new_blocks=tuple(NewBlocks(prompt, BLOCK_TABLES[prompt]) for prompt in outputs),
         )
         try:
-            cache.open(opening)
+            cache.open(open_step)
             for spans in steps:
                 rows = [
                     Row(prompt, start, end - start, end - start) for prompt, start, end in spans
@@ -141,63 +150,80 @@ class Validator:
         """The largest `distance` of the spans, relative to what the stage adds to its input."""
         errors = []
         for prompt, start, end in spans:
-            ours, theirs = actual[prompt][start:end], expected[prompt][start:end]
+            actual_span = actual[prompt][start:end]
+            expected_span = expected[prompt][start:end]
             inputs = self.prompts[prompt][start:end]
             baseline: Floats | float = 0.0
             if self.runner.config.last:
                 # Some models suppress tokens with -inf.
-                kept = ~np.isneginf(theirs).all(axis=0)
-                ours, theirs = ours[:, kept], theirs[:, kept]
-                baseline = theirs.mean(axis=1, keepdims=True)
-            elif inputs.shape == theirs.shape:
+                kept = ~np.isneginf(expected_span).all(axis=0)
+                actual_span = actual_span[:, kept]
+                expected_span = expected_span[:, kept]
+                baseline = expected_span.mean(axis=1, keepdims=True)
+            elif inputs.shape == expected_span.shape:
                 baseline = inputs.astype(np.float32)
-            errors.append(distance(ours, theirs, baseline))
+            errors.append(distance(actual_span, expected_span, baseline))
         return float(np.max(errors))
 
     def check_steps(self, whole: Outputs, cuts: Sequence[int], forward: Forward | None) -> None:
-        """Compare `whole_prompts` with the same in a batch, in chunks from `cuts` on, and token by
-        token. Raises `Mismatch`."""
-        first = [Span(n, 0, cut) for n, cut in enumerate(cuts)]
-        alone = Span(0, self._lengths[0] - DECODED, self._lengths[0])
-        ends = [alone.start, *self._lengths[1:]]
-        second = [Span(n, cuts[n], end - DECODED) for n, end in enumerate(ends)]
-        batched = [Span(n, end - DECODED, end) for n, end in enumerate(ends)][::-1]
+        """Check that batching, chunking at `cuts`, and decoding all reproduce `whole`.
+
+        `whole` is the result of `whole_prompts`. Raises `Mismatch`.
+        """
+        first_chunks = [Span(n, 0, cut) for n, cut in enumerate(cuts)]
+        lone_decodes = Span(0, self._lengths[0] - DECODED, self._lengths[0])
+        ends = [lone_decodes.start, *self._lengths[1:]]
+        second_chunks = [Span(n, cuts[n], end - DECODED) for n, end in enumerate(ends)]
+        batched_decodes = [Span(n, end - DECODED, end) for n, end in enumerate(ends)][::-1]
         outputs = self.run(
-            [first, second, *token_by_token(*batched), *token_by_token(alone)], forward
+            [
+                first_chunks,
+                second_chunks,
+                *token_by_token(*batched_decodes),
+                *token_by_token(lone_decodes),
+            ],
+            forward,
         )
         for what, spans in (
-            ("a batch of prompts", first),
-            ("a prompt in chunks", second),
-            ("decoding in a batch", batched),
-            ("decoding", [alone]),
+            ("a batch of prompts", first_chunks),
+            ("a prompt in chunks", second_chunks),
+            ("decoding in a batch", batched_decodes),
+            ("decoding", [lone_decodes]),
         ):
             error = self.error(outputs, whole, spans)
             judge(f"{what} differs from a whole prompt", error, self.tolerance)
 
     def check_batched_decoding(self, nudged: Forward) -> None:
-        """Compare requests of different lengths in a batch with each alone. `nudged` first changes
-        the last bits of the KV cache. Raises `Mismatch`."""
+        """Check that requests of different lengths decode the same in a batch as alone.
+
+        `nudged` is a forward pass that first changes the last bits of the KV cache, to measure the
+        effect of rounding. Raises `Mismatch`.
+        """
 
         def error(lengths: Sequence[int], forward: Forward | None = None) -> float:
+            """Compare plain decoding with a batch or, if given, with unbatched `forward`."""
             prefills = [[Span(n, 0, length)] for n, length in enumerate(lengths)]
             decodes = [Span(n, length, length + 1) for n, length in enumerate(lengths)]
-            leaving = Span(2, lengths[2] + 1, lengths[2] + 2)
-            plain = [*prefills, *([span] for span in decodes), [leaving]]
-            outputs = self.run(plain if forward else [*prefills, decodes, [leaving]], forward)
-            return self.error(outputs, self.run(plain), [*decodes, leaving])
+            after_batch = Span(2, lengths[2] + 1, lengths[2] + 2)
+            plain = [*prefills, *([span] for span in decodes), [after_batch]]
+            outputs = self.run(plain if forward else [*prefills, decodes, [after_batch]], forward)
+            return self.error(outputs, self.run(plain), [*decodes, after_batch])
 
         def rounding() -> float:
-            # A batch has other kernels, also without padding.
+            # A batch uses other kernels, even without padding.
             return error(uneven, nudged) + 3 * error([uneven[2]] * 3)
 
         uneven = [length - 2 for length in self._lengths]
         judge("a batch differs from single requests", error(uneven), self.tolerance, rounding)
 
     def check_draft_tokens(self, nudged: Forward) -> None:
-        """Compare several tokens in one step with the same one by one. One known model has masks
-        that are right only for whole prompts. Raises `Mismatch`."""
+        """Check that several tokens in one step give the same outputs as one by one.
+
+        One known model has masks that are right only for whole prompts. Raises `Mismatch`.
+        """
         draft = Span(0, self._lengths[0] - DECODED, self._lengths[0])
-        prefill, decodes = [Span(0, 0, draft.start)], token_by_token(draft)
+        prefill = [Span(0, 0, draft.start)]
+        decodes = token_by_token(draft)
         plain = self.run([prefill, *decodes])
         judge(
             "several tokens in one step differ from single ones",

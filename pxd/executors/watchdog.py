@@ -1,11 +1,14 @@
 """Decides when a worker that is running a step or encoding an image counts as hung."""
 
 FACTOR = 20.0
-MIN_S, MAX_S = 30.0, 300.0
+MIN_S = 30.0
+MAX_S = 300.0
 DECAY = 0.99
 """Every later step of a size multiplies the longest time known for that size by this."""
 
-MIN_IMAGE_S, MAX_IMAGE_S, IMAGE_TOKEN_S = 300.0, 1800.0, 1.0
+MIN_IMAGE_S = 300.0
+MAX_IMAGE_S = 1800.0
+IMAGE_TOKEN_S = 1.0
 
 
 def image_limit(tokens: int) -> float:
@@ -22,7 +25,9 @@ class StepWatchdog:
     """
 
     def __init__(self, min_s: float = MIN_S, max_s: float = MAX_S, factor: float = FACTOR) -> None:
-        self._min_s, self.max_s, self._factor = min_s, max_s, factor
+        self._min_s = min_s
+        self.max_s = max_s
+        self._factor = factor
         self._durations: dict[int, float] = {}
 
     def record(self, positions: int, seconds: float) -> None:
@@ -41,7 +46,7 @@ class StepWatchdog:
         return min(max(self._factor * expected, self._min_s), self.max_s)
 
     def _expected(self, size: int) -> float | None:
-        """An upper estimate: time grows at most in proportion to the positions."""
+        """Estimate a step's max seconds, assuming time grows at most linearly; None if unknown."""
         smaller = [known for known in self._durations if known <= size]
         if smaller:
             nearest = max(smaller)

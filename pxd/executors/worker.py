@@ -2,9 +2,9 @@
 
 The main thread reads commands from the socket FD, runs them on the engine and replies in order.
 Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Other
-threads report the copies of KV offloading, and encode images. If it rejects a model that the kind
-OTHER can run, the error suggests that one. The process lives exactly as long as the daemon holds
-the other end of the socket.
+threads report the copies of KV offloading, and encode images. If KIND rejects a model that the kind
+OTHER can run, the error suggests OTHER. The process lives exactly as long as the daemon holds the
+other end of the socket.
 """
 
 import logging
@@ -81,6 +81,7 @@ from pxd.process import memory
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.settings import FAST_PATHS
+from pxd.units import cdiv
 from pxd.wire import (
     MAX_REASON,
     Buffer,
@@ -98,7 +99,7 @@ log = logging.getLogger("pxd.executors.worker")
 
 REASON_CHARACTERS = 2000
 PROCESS_GROWTH = 32 << 20
-"""What a process takes more when it serves: mostly the pages of libraries that steps use."""
+"""The extra memory that a process takes once it serves: mostly library pages that steps touch."""
 OVERHEAD_STEP = 8 << 20
 
 _Request = (
@@ -134,7 +135,7 @@ def run_step(
         tensor, hidden = output
         return msgspec.structs.replace(step, tensor=tensor), hidden
     tokens = tuple(
-        _result(request, position, token)
+        _to_sampled_token(request, position, token)
         for (request, position), token in zip(sample_positions(step.rows), output, strict=True)
         if token is not None
     )
@@ -142,17 +143,19 @@ def run_step(
     return sampled, b""
 
 
-def _result(request: int, position: int, result: SampleResult | TokenWithDrafts) -> SampledToken:
+def _to_sampled_token(
+    request: int, position: int, result: SampleResult | TokenWithDrafts
+) -> SampledToken:
     match result:
         case TokenWithDrafts():
-            token = _result(request, position, result.result)
+            token = _to_sampled_token(request, position, result.result)
             return msgspec.structs.replace(token, drafts=result.drafts)
         case ConstraintError():
             return SampledToken(request, position, 0, failure=result.failure)
         case bytes():
             return SampledToken(request, position, 0, vector=result)
         case TokenWithLogprobs():
-            return SampledToken(request, position, *result)
+            return SampledToken(request, position, result.token, result.logprobs)
     return SampledToken(request, position, result)
 
 
@@ -172,8 +175,8 @@ def _try_chat(path: Path) -> ToolSupport:
         log.info("testing the chat template, if it has one")
         limit_time(CHAT_S)
         tokenizer.probes()
-        form = tokenizer.vocabulary.tool_format
-        return ToolSupport(bool(form.refusal), form.describe()[:MAX_REASON])
+        tool_format = tokenizer.vocabulary.tool_format
+        return ToolSupport(bool(tool_format.refusal), tool_format.describe()[:MAX_REASON])
     except ModelError as error:
         # Remote code runs only in the tokenizer's process, and only with --trust-remote-code.
         if not has_code(path):
@@ -190,7 +193,8 @@ class Worker:
         self, frames: FrameSocket[Command], backend: Backend, other: Backend | None
     ) -> None:
         self._frames = frames
-        self._backend, self._other = backend, other
+        self._backend = backend
+        self._other = other
         self._engine: Engine | EncoderEngine | None = None
         self._is_confined = False
         self._health_check: HealthCheck | None = None
@@ -199,8 +203,10 @@ class Worker:
         self._group: GroupMembership | None = None
 
     def run(self) -> None:
-        """Serve until the daemon closes the socket. Its bugs may raise `WireError` or
-        `ExecutorError`."""
+        """Serve until the daemon closes the socket.
+
+        Raises `WireError` or `ExecutorError` only because of a bug in the daemon.
+        """
         while True:
             self._wait_for_command()
             try:
@@ -229,7 +235,7 @@ class Worker:
                 self._frames.send(self._reply_to(command))
 
     def _wait_for_command(self) -> None:
-        """In a group, run the steps of rank 0 meanwhile."""
+        """Until a command arrives, keep the heartbeat and, in a TP group, run rank 0's steps."""
         while True:
             if self._heartbeat is not None:
                 self._heartbeat.run_until((self._group or self._frames).wait)
@@ -282,7 +288,7 @@ class Worker:
                 self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
                 return Loaded(self._load(spec))
             case Resize(kv_bytes):
-                memory.trim()  # What steps have freed is working memory, which is counted apart.
+                memory.trim()  # Memory that steps have freed is budgeted as working memory.
                 return Resized(self._engine_or_new().resize(kv_bytes))
             case Rebuild(target):
                 engine = self._engine_or_new()
@@ -322,11 +328,12 @@ class Worker:
         return msgspec.structs.replace(info, findings=findings)
 
     def _load_stage(self, spec: LoadSpec) -> StageInfo:
-        # Once it holds a stage, the sandbox lets it read no other model.
-        if self._health_check is None and is_encoder(Path(spec.path)):
+        is_first_load = self._health_check is None
+        # After the first load, the sandbox lets the worker read no other model.
+        if is_first_load and is_encoder(Path(spec.path)):
             return self._load_encoder(spec)
         group = None
-        if spec.shard is not None and self._health_check is None:
+        if is_first_load and spec.shard is not None:
             self._engine = self._backend.shard_engine(self._frames.send)
             group = GroupMembership(self._engine, self._frames)
         engine = self._engine_or_new()
@@ -337,14 +344,16 @@ class Worker:
             info = engine.load(spec, self._progress)
         self._health_check = HealthCheck(engine, spec.start, spec.findings.baseline)
         self._group = group
-        if engine.runner is not None and engine.runner.config.needs_heartbeat:
-            self._heartbeat = Heartbeat(engine.runner.ops)
-        if engine.runner is not None and (encode := engine.runner.config.encode_image):
-            self._images = ImageThread(encode, engine.encoded_images, self._frames.send)
+        if (runner := engine.runner) is not None:
+            if runner.config.needs_heartbeat:
+                self._heartbeat = Heartbeat(runner.ops)
+            if encode := runner.config.encode_image:
+                self._images = ImageThread(encode, engine.encoded_images, self._frames.send)
         if spec.working_bytes:
             tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
-            limits = {"step_tokens": tokens, "step_samples": samples}
-            capabilities = msgspec.structs.replace(info.capabilities, **limits)
+            capabilities = msgspec.structs.replace(
+                info.capabilities, step_tokens=tokens, step_samples=samples
+            )
             info = msgspec.structs.replace(info, capabilities=capabilities)
         memory.release()
         return info
@@ -352,13 +361,16 @@ class Worker:
     def _load_encoder(self, spec: LoadSpec) -> StageInfo:
         with memory.unpooled():
             engine = self._backend.encoder_engine(spec, self._progress)
-        self._engine, self._health_check = engine, HealthCheck(engine, 0, spec.findings.baseline)
+        self._health_check = HealthCheck(engine, 0, spec.findings.baseline)
+        self._engine = engine
         memory.release()
         return msgspec.structs.replace(engine.info, fast_paths=fast_paths())
 
     def _measure(self) -> Device:
-        """Where the device uses the host's memory, its overhead includes this process as it is when
-        it has loaded the bundled model."""
+        """Measure the device.
+
+        If it uses host memory, its overhead includes this process, with the bundled model loaded.
+        """
         device = self._backend.measure()
         if device.has_own_memory:
             return device
@@ -369,9 +381,9 @@ class Worker:
             engine.load(LoadSpec(path=str(DEMO_DIRECTORY), start=1, end=2), lambda _: None)
             _try_chat(DEMO_DIRECTORY)
         memory.release()
-        # Rounded, so that the same `--memory` holds the same after each measurement.
-        own = -(-memory.resident() // OVERHEAD_STEP) * OVERHEAD_STEP
-        overhead = device.overhead + own + PROCESS_GROWTH
+        # Round up, so that the same `--memory` gives the same capacity after each measurement.
+        process_bytes = cdiv(memory.resident(), OVERHEAD_STEP) * OVERHEAD_STEP
+        overhead = device.overhead + process_bytes + PROCESS_GROWTH
         return msgspec.structs.replace(device, overhead=overhead)
 
     def _confine(self, model: str, writable: str) -> None:
@@ -389,7 +401,7 @@ class Worker:
                 description = self._backend.describe(path, variant)
             return msgspec.structs.replace(description, outcomes=outcomes)
         except ExecutorError as error:
-            if self._other is None or not _runs(self._other, path, variant):
+            if self._other is None or not _can_run(self._other, path, variant):
                 raise
             advice = f"`pxd start --executor {self._other.kind}` runs it, but slowly"
             raise ExecutorError(f"{error}; {advice}") from error
@@ -408,7 +420,7 @@ def _lacks_memory(error: Exception) -> bool:
     return isinstance(error, NoMemory) or is_out_of_memory(cause)
 
 
-def _runs(backend: Backend, path: Path, variant: ModelVariant) -> bool:
+def _can_run(backend: Backend, path: Path, variant: ModelVariant) -> bool:
     try:
         backend.describe(path, variant)
     except ExecutorError:

@@ -1,10 +1,14 @@
 """Defines the frames between the daemon and a worker process, in the framing of `pxd.wire`.
 
 The daemon sends commands. The worker runs them strictly in order and sends exactly one reply to
-each, except `SkipTo`, which has none; `LoadProgress` and `Suspects` may come before the reply to
-`Load`, and `CopyDone`, `OffloadedBlocks` and `GroupEvent`s at any time. `EncodeImageInputs` runs
-beside later commands, so its reply may come at any time, too. The first command
-that names a model confines the worker to that model's files.
+each, with these exceptions:
+
+- `SkipTo` has no reply.
+- `LoadProgress` and `Suspects` may come before the reply to `Load`.
+- `CopyDone`, `OffloadedBlocks` and `GroupEvent`s may come at any time.
+- `EncodeImageInputs` runs beside later commands, so its reply may come at any time, too.
+
+The first command that names a model confines the worker to that model's files.
 """
 
 from typing import Annotated
@@ -50,13 +54,13 @@ class SkipTo(msgspec.Struct, frozen=True, tag="skip-to"):
 
 
 class Rebuild(msgspec.Struct, frozen=True, tag="rebuild"):
-    """See `Engine.rebuild`. The reply is `Loaded`."""
+    """Replace the KV cache with an empty one; see `Engine.rebuild`. The reply is `Loaded`."""
 
     target: CacheTarget
 
 
 class Resize(msgspec.Struct, frozen=True, tag="resize"):
-    """See `Engine.resize`."""
+    """Fit the KV cache to a new budget; see `Engine.resize`."""
 
     kv_bytes: Count
 
@@ -72,10 +76,10 @@ class Check(msgspec.Struct, frozen=True, tag="check"):
 class Describe(msgspec.Struct, frozen=True, tag="describe"):
     path: str
     offload_directory: str = ""
-    """For a later `Load`: the sandbox cannot be widened then."""
+    """Where a later `Load` may offload. It is needed now, because the sandbox cannot be widened."""
     variant: ModelVariant = DEFAULT_VARIANT
     outcomes: dict[str, bytes] | None = None
-    """From the description of another variant. With None, no trial is remembered."""
+    """Cached trials from describing another variant (`findings.py`). None turns caching off."""
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
@@ -111,7 +115,7 @@ class Done(msgspec.Struct, frozen=True, tag="done"):
 
 
 class Following(msgspec.Struct, frozen=True, tag="following"):
-    """Sent about once a second while rank 0 has this rank run steps."""
+    """Sent about once a second while this rank runs the steps of rank 0."""
 
 
 class GroupBroke(msgspec.Struct, frozen=True, tag="group-broke"):
@@ -135,8 +139,10 @@ class LoadProgress(msgspec.Struct, frozen=True, tag="progress"):
 
 
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
-    """The fast paths to leave out if the load fails now: those in use or, `by_trial`, those whose
-    trial runs or has failed."""
+    """The fast paths to leave out if the load fails now.
+
+    With `by_trial`, their validation is running or has failed. Otherwise they are all those in use.
+    """
 
     paths: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=16)] = ()
     by_trial: bool = False
@@ -176,10 +182,11 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     """A command other than a step failed; the worker keeps running."""
 
     reason: Reason
-    refused: bool = False  # as `ModelRefused` says
-    no_gpu: bool = False  # as `GpuUnusable` says
-    no_memory: bool = False  # as `NoMemory` says
-    stage_rejected: bool = False  # as `StageRejected` says
+    # Each flag names the exception that the daemon raises.
+    refused: bool = False  # `ModelRefused`
+    no_gpu: bool = False  # `GpuUnusable`
+    no_memory: bool = False  # `NoMemory`
+    stage_rejected: bool = False  # `StageRejected`
 
 
 Command = (

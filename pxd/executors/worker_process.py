@@ -97,8 +97,11 @@ log = logging.getLogger("pxd.executors")
 REPLY_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 1.0
 OVERDUE = 0.8
-COMPILER_AFTER_S, MAX_COMPILE_S = 3.0, 4 * 3600.0
-"""After what silence to look for a compiler, and for how long in all that counts as progress."""
+"""A reply is overdue after this share of its time limit."""
+COMPILER_AFTER_S = 3.0
+"""After this much silence, check whether the worker is waiting for a compiler."""
+MAX_COMPILE_S = 4 * 3600.0
+"""The total time for which compiling counts as progress."""
 CHECK_TOKENS = 16
 """A health check may take as long as a step of this many tokens."""
 
@@ -147,7 +150,8 @@ class _ImageCall(_Call):
 
     def __init__(self, tokens: int) -> None:
         super().__init__(None)
-        self.limit, self.waited = image_limit(tokens), 0.0
+        self.limit = image_limit(tokens)
+        self.waited = 0.0
 
 
 class _StepCall:
@@ -181,10 +185,22 @@ class _WithSockets(NamedTuple):
     sockets: Sequence[socket.socket]
 
 
+def _to_error(failed: Failed) -> ExecutorError:
+    if failed.no_gpu:
+        return GpuUnusable(failed.reason)
+    if failed.no_memory:
+        return NoMemory(failed.reason)
+    if failed.stage_rejected:
+        return StageRejected(failed.reason)
+    if failed.refused:
+        return ModelRefused(failed.reason)
+    return ExecutorError(failed.reason)
+
+
 class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     """Controls one worker process.
 
-    Use it as an async context manager. Cancelling a caller while it waits does no harm: the reply
+    Use it as an async context manager. Canceling a caller while it waits does no harm: the reply
     is read and dropped. Callbacks run in the executor's own task and must neither block nor raise.
     `offload` receives the stage's reports on KV offloading.
     """
@@ -214,17 +230,18 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self.encoding_until = -math.inf
         """When the vision encoder last ran; infinity while it does. It slows steps down."""
         self._watchdog = watchdog or StepWatchdog()
-        # When the worker started on the oldest one, and how long it has been silent since.
-        self._started, self._silence = 0.0, 0.0
+        # When the worker started on the oldest pending call, and how long it has been silent since.
+        self._started = 0.0
+        self._silence = 0.0
         self._death: str | None = None
         self._died = trio.Event()
         self._closing = False
-        self._hang = ""
+        self._hang = ""  # why the worker counts as hung; empty if it does not
         self._was_stopped = False
         self.suspects = Suspects()
-        """Of the latest load."""
+        """The fast paths to blame if the latest load fails."""
         self.compiling = False
-        """Whether it waits for a compiler."""
+        """Whether the worker is waiting for a compiler."""
         self.on_group_event: Callable[[GroupEvent], None] = lambda _: None
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
@@ -232,7 +249,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._send_rest, self._rest = trio.open_memory_channel[list[Buffer] | _WithSockets](
             math.inf
         )
-        self._backlog = 0
+        self._backlog = 0  # frames that `_write` has yet to finish
         self._nursery_manager = trio.open_nursery()
 
     async def __aenter__(self) -> Self:
@@ -270,7 +287,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         return self._death or ""
 
     async def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
-        """Raises `ExecutorError`, after which another load may be tried, or `ExecutorDied`."""
+        """Load a stage. Raises `ExecutorDied`, or `ExecutorError`, which allows another try."""
         return (await self._request(Load(spec), Loaded, progress)).info
 
     async def describe(
@@ -299,12 +316,12 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         return (await self._request(ReadMemory(), Memory, positions=1)).report
 
     async def join_group(self, command: JoinGroup, sockets: Sequence[socket.socket]) -> None:
-        """The worker gets copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
+        """Join a TP group over copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
         self._watchdog.forget()  # Another rank may be new, and compile in its first steps.
         await self._request(command, Done, sockets=sockets)
 
     async def leave_group(self) -> None:
-        """Return when all earlier commands are over. Raises `ExecutorError` and `ExecutorDied`."""
+        """Leave the TP group, after earlier commands. Raises `ExecutorError` and `ExecutorDied`."""
         await self._request(LeaveGroup(), Done)
 
     async def encode_image(
@@ -313,11 +330,13 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """Run `EncodeImageInputs` beside the steps. Raises `ExecutorError` and `ExecutorDied`."""
         while self._image is not None:
             await self._image.done.wait()  # Its caller has gone, but the encoder runs on.
-        call, body = _ImageCall(len(inputs.tokens)), msgspec.msgpack.encode(inputs)
+        call = _ImageCall(len(inputs.tokens))
+        body = msgspec.msgpack.encode(inputs)
         if len(body) > Limits().body:
             raise ExecutorError(f"it has {len(body) >> 20} MiB of pixels; send a smaller image")
         self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
-        self._image, self.encoding_until = call, math.inf
+        self._image = call
+        self.encoding_until = math.inf
         del inputs, body
         await call.done.wait()
         if not isinstance(call.reply, ImageEncoded):
@@ -328,7 +347,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     def _end_image(self, reply: ImageEncoded | None) -> None:
         if (call := self._image) is not None:
-            self._image, self.encoding_until, self._silence = None, trio.current_time(), 0.0
+            self._image = None
+            self.encoding_until = trio.current_time()
+            self._silence = 0.0
             call.reply = reply
             call.done.set()
 
@@ -361,13 +382,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._enqueue(command, b"", call, sockets)
         await call.done.wait()
         if isinstance(call.reply, Failed):
-            if call.reply.no_gpu:
-                raise GpuUnusable(call.reply.reason)
-            if call.reply.no_memory:
-                raise NoMemory(call.reply.reason)
-            if call.reply.stage_rejected:
-                raise StageRejected(call.reply.reason)
-            raise (ModelRefused if call.reply.refused else ExecutorError)(call.reply.reason)
+            raise _to_error(call.reply)
         if not isinstance(call.reply, expected):
             raise ExecutorDied(self._death or "the worker sent an unexpected reply")
         return call.reply
@@ -379,7 +394,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         call: _Call | _StepCall | None,
         sockets: Sequence[socket.socket] = (),
     ) -> None:
-        """`call` is None for a command without a reply. The worker gets copies of `sockets`."""
+        """Send a command and copies of `sockets`. `call` gets the reply, if one is due in order."""
         if self._death is not None or self._closing:
             raise ExecutorDied(self._death or "it was stopped")
         if sockets:
@@ -389,7 +404,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             self._send([encode(command, len(body)), body])
         if call is not None:
             if not self._pending:
-                self._started, self._silence = trio.current_time(), 0.0
+                self._started = trio.current_time()
+                self._silence = 0.0
             self._pending.append(call)
 
     def _send(self, parts: Sequence[Buffer]) -> None:
@@ -434,7 +450,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                     self.on_group_event(reply)
                     continue
                 if isinstance(reply, Suspects):
-                    self.suspects, self._silence = reply, 0.0
+                    self.suspects = reply
+                    self._silence = 0.0
                     continue
                 if not self._pending:
                     return "it sent an unexpected reply"
@@ -450,7 +467,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             return f"it sent an unreadable frame: {error}"
 
     def _resolve(self, call: _Call | _StepCall, reply: WorkerReply, body: Buffer) -> None:
-        started, self._started = self._started, trio.current_time()
+        started = self._started
+        self._started = trio.current_time()
         if isinstance(call, _StepCall) and isinstance(reply, (Step, Sampled)):
             self._watchdog.record(call.positions, self._started - started)
         call.resolve(reply, body)
@@ -459,7 +477,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         with suppress(trio.BrokenResourceError):  # the reader notices it too
             async for parts in self._rest:
                 if isinstance(parts, _WithSockets):
-                    await self._write_with_sockets(*parts)
+                    await self._write_with_sockets(parts.frame, parts.sockets)
                 else:
                     # Leave no reference to a body, which may be as large as an image's pixels.
                     while parts:
@@ -479,21 +497,26 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         Silence is counted in polls, not by the clock, so that time when this process did not run
         either, such as a laptop's sleep, does not count.
         """
-        pause = min(POLL_INTERVAL_S, self._reply_timeout / 4)
-        compiled_s, look_after = 0.0, min(COMPILER_AFTER_S, self._reply_timeout / 2)
+        poll_s = min(POLL_INTERVAL_S, self._reply_timeout / 4)
+        compiled_s = 0.0
+        compiler_after_s = min(COMPILER_AFTER_S, self._reply_timeout / 2)
         while True:
-            await trio.sleep(pause)
+            await trio.sleep(poll_s)
             if (image := self._image) is not None:
-                image.waited += pause
+                image.waited += poll_s
                 if image.waited >= image.limit:
                     self._hang = f"its vision encoder took more than {image.limit:.0f} s"
-            is_silent = bool(self._pending) and (self.compiling or self._silence >= look_after)
+            is_silent = bool(self._pending) and (
+                self.compiling or self._silence >= compiler_after_s
+            )
             self.compiling = is_silent and self._compilers.have_worked()
             if self.compiling and compiled_s < MAX_COMPILE_S:
-                compiled_s, self._silence = compiled_s + pause, 0.0
+                compiled_s += poll_s
+                self._silence = 0.0
             if self._pending:
-                self._silence += pause
-                if self._silence >= (limit := self._limit_of(self._pending[0])):
+                self._silence += poll_s
+                limit = self._limit_of(self._pending[0])
+                if self._silence >= limit:
                     self._hang = f"no reply for {limit:.3g} s"
             if self._hang:
                 self.kill_as_hung(self._hang)
@@ -521,7 +544,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has died or was killed; `wait_died` may not have returned yet."""
+        """Whether the process has died or was killed; `wait_died` may not have returned yet."""
         return self._child.ended or self.hung
 
     @property
@@ -530,7 +553,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it will soon count as hung."""
+        """Whether the worker will soon count as hung."""
         return bool(self._pending) and self._silence > OVERDUE * self._limit_of(self._pending[0])
 
     def kill_as_hung(self, why: str) -> None:
@@ -579,17 +602,21 @@ def open_executor(
 ) -> WorkerExecutor:
     """Make an executor of `kind` in a new process; enter it with ``async with``.
 
-    When it refuses a model that the kind `other` runs, it advises that. `environment` chooses
-    its device.
-    It keeps temporary files in `scratch_root`, or in the system's directory for them. Raises
-    `ExecutorError` at once for an unknown kind, or one whose environment is out of date. If the
-    kind is not installed, the first command fails.
+    Args:
+        other: A kind to recommend if it can run a model that `kind` refuses.
+        scratch_root: Where to keep temporary files, instead of the system's directory.
+        environment: The variables that select the device.
+
+    Raises:
+        ExecutorError: The kind is unknown, or its environment is out of date. If it is merely not
+            installed, the first command fails instead.
     """
     check_kind(kind)
     python, variables = python_for(kind)
     # -P keeps the daemon's working directory out of the module search path.
     command = [python, "-P", "-X", "faulthandler", "-m", "pxd.executors.worker", kind]
-    command += [other] if other else []
+    if other:
+        command.append(other)
     directory = scratch.name_directory(scratch_root)
     return WorkerExecutor(
         command,
