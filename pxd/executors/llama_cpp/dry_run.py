@@ -28,7 +28,7 @@ NO_LAYER = -1
 _CELLS = 16_384
 """More than any window or top-k, so that the graph shows those."""
 _UNWRITTEN = 0xA5
-_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$")
+_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$|(?<=^conv_states_all-)\d+")
 _VARYING_NAME = re.compile(rb"^leaf_\d+|-\d+$")
 _SHAPE = slice(GgmlTensor.ne.offset, GgmlTensor.nb.offset)
 _OPERATION = slice(GgmlTensor.ne.offset, GgmlTensor.flags.offset)

@@ -154,7 +154,7 @@ class LlamaRunner:
             if is_last:
                 row_outputs = row.count if is_pooled else row.num_samples
             runs_alone = is_pooled or is_image
-            can_share = not runs_alone and (row.count == 1 or not self._context.model.is_recurrent)
+            can_share = not runs_alone and self._can_share_call(row)
             fits = (
                 end - start + row.count <= size.batch and num_outputs + row_outputs <= size.outputs
             )
@@ -179,6 +179,16 @@ class LlamaRunner:
                 takes_more_rows = False
         if end > start:
             yield slice(start, end), None
+
+    def _can_share_call(self, row: Row) -> bool:
+        """Whether llama.cpp would run the row in one graph with others, and in their order."""
+        if not self._context.model.is_recurrent:
+            return True
+        # Without attention, it batches only consecutive sequences. Ports need a single graph.
+        ports = self._context.ports
+        if self._context.paged_kv == 0 and (ports.input or ports.output):
+            return False
+        return row.count == 1
 
     def to_wire(self, hidden_states: Floats) -> tuple[Tensor, Buffer]:
         return Tensor("f32", hidden_states.shape), hidden_states.data.cast("B")

@@ -21,7 +21,8 @@ from pxd.units import cdiv
 CPU_BATCH = 512
 GPU_BATCH = 2048
 MIN_BATCH = 32
-_CACHE_TENSOR = re.compile(rb"(?:cache|dsv4)_\w+_l(\d+)")
+_CACHE_TENSOR = re.compile(rb"(?:(?:cache|dsv4)_\w+_l|conv_states_all-)(\d+)")
+"""Matches the name of a layer's KV or state. Kimi Linear's graph renames one."""
 
 
 class LayerSizes(NamedTuple):

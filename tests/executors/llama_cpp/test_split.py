@@ -53,7 +53,7 @@ def check_exact(
         np.testing.assert_array_equal(logits, expected, f"cut at {cuts}")
 
 
-@pytest.mark.extended("deepseek4-16", "glm4moe-16", "nemotron_h_moe-8")
+@pytest.mark.extended("deepseek4-16", "glm4moe-16", "kimi-linear-8")
 @pytest.mark.parametrize("kv_bits", [16, 8])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
