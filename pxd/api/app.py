@@ -39,19 +39,18 @@ PageRoutes = Callable[[Daemon, SignIn, Endpoint], list[RuledRoute]]
 def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     salt = secrets.token_bytes(16)
     dialects = [module.dialect() for module in DIALECTS]
-    status, sign_in = StatusRoutes(daemon), SignIn(daemon.control_token)
-    files = PullAndDelete(daemon)
-    routes = [
-        *(
-            RuledRoute(
-                path, InferenceEndpoint(daemon, dialect, path, salt).__call__, GENERATE, "POST"
-            )
-            for dialect in dialects
-            for path in (*dialect.routes, *dialect.private_routes)
-        ),
+    status = StatusRoutes(daemon)
+    sign_in = SignIn(daemon.control_token)
+    model_files = PullAndDelete(daemon)
+    routes = []
+    for dialect in dialects:
+        for path in (*dialect.routes, *dialect.private_routes):
+            endpoint = InferenceEndpoint(daemon, dialect, path, salt)
+            routes.append(RuledRoute(path, endpoint.__call__, GENERATE, "POST"))
+    routes += [
         *ModelRoutes(daemon).routes(),
-        RuledRoute("/api/pull", files.pull, PULL, "POST"),
-        RuledRoute("/api/delete", files.delete, PULL, "DELETE"),
+        RuledRoute("/api/pull", model_files.pull, PULL, "POST"),
+        RuledRoute("/api/delete", model_files.delete, PULL, "DELETE"),
         *(page(daemon, sign_in, status.healthz) if page else ()),
         RuledRoute("/health", status.healthz, PUBLIC),
         RuledRoute("/healthz", status.healthz, READ),
@@ -77,7 +76,8 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         exception_handlers=HANDLERS,
     )
     app.router.redirect_slashes = False
-    app.state.daemon, app.state.sign_in = daemon, sign_in
+    app.state.daemon = daemon
+    app.state.sign_in = sign_in
     app.state.error_bodies = {
         dialect.begin: dialect.error_body for dialect in dialects if dialect.begin
     }
@@ -89,18 +89,22 @@ class NormalizePath:
     however many slashes its path has."""
 
     def __init__(self, app: ASGIApp, below_v1: Collection[str]) -> None:
-        self._app, self._below_v1 = app, below_v1
+        self._app = app
+        self._below_v1 = below_v1
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            scope["path"] = self._own(scope["path"])
+            scope["path"] = self._normalize(scope["path"])
         await self._app(scope, receive, send)
 
-    def _own(self, path: str) -> str:
+    def _normalize(self, path: str) -> str:
         # A model's name may be a path itself.
-        path, found, model = path.partition("/models/")
-        parts = [part for part in f"{path}{found}".split("/") if part]
-        while parts[:1] == ["v1"]:
+        route, separator, model = path.partition("/models/")
+        parts = [part for part in (route + separator).split("/") if part]
+        while parts and parts[0] == "v1":
             del parts[0]
-        begin = ["v1"] if parts and parts[0] in self._below_v1 else []
-        return "/" + "/".join([*begin, *parts, *filter(None, [model.rstrip("/")])])
+        if parts and parts[0] in self._below_v1:
+            parts.insert(0, "v1")
+        if model := model.rstrip("/"):
+            parts.append(model)
+        return "/" + "/".join(parts)

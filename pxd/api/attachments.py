@@ -1,6 +1,6 @@
 """Turns the attachments of a chat, as clients write them, into the bytes of image files.
 
-It looks at neither a file's content nor its declared media type, which clients often get wrong.
+A file's content is not checked here. Nor is an image's media type, which clients often get wrong.
 """
 
 import binascii
@@ -24,12 +24,15 @@ _AS_BASE64 = "send the file itself, in base64"
 
 
 class UnusableAttachment(Exception):
-    """The message says why, and never quotes the file."""
+    """An attachment cannot be loaded. The message says why, and never quotes the file."""
 
 
 class Attachment(MessageImage, frozen=True):
-    """A part of a message that is not text, until `load_images` has read it. It has no `file` yet,
-    but a `source` or a `refusal`."""
+    """A non-text part of a message that `load_images` has not loaded yet.
+
+    Its `file` is still empty. It has either a `source` to load, or a `refusal` that says why it
+    cannot be used.
+    """
 
     source: EncodedFile | None = None
     """Base64, a data URL or a URL."""
@@ -39,21 +42,20 @@ class Attachment(MessageImage, frozen=True):
 def image_attachment(source: EncodedFile | None, field: str, file_id: object = None) -> Attachment:
     if source is not None and source.text:
         return Attachment(b"", 0, field, source)
-    why = (
-        "pxd does not store files, so `file_id` is not supported"
-        if file_id
-        else "this image has no data"
-    )
-    return refused_attachment(f"{why}; {_AS_BASE64}", field)
+    if file_id:
+        reason = "pxd does not store files, so `file_id` is not supported"
+    else:
+        reason = "this image has no data"
+    return refused_attachment(f"{reason}; {_AS_BASE64}", field)
 
 
 def file_attachment(source: EncodedFile | None, field: str) -> Attachment:
-    """A file of any kind, which is used if it says that it is an image."""
-    found = _DATA_URL.match(source.text) if source else None
-    if found and found[1].lower().startswith("image/"):
+    """Return an attachment for a generic file, which is refused unless it is an image data URL."""
+    data_url = _DATA_URL.match(source.text) if source else None
+    if data_url and data_url[1].lower().startswith("image/"):
         return image_attachment(source, field)
-    why = "pxd does not support PDFs, other files or `file_id`; send their text, or images"
-    return refused_attachment(why, field)
+    reason = "pxd does not support PDFs, other files or `file_id`; send their text, or images"
+    return refused_attachment(reason, field)
 
 
 def refused_attachment(refusal: str, field: str) -> Attachment:
@@ -61,16 +63,20 @@ def refused_attachment(refusal: str, field: str) -> Attachment:
 
 
 def omit_refused(chat: Chat) -> Chat:
-    """Leave only the attachments that may be images; see `omit`."""
-    attachments = (each for each in images_of(chat) if isinstance(each, Attachment))
-    return omit(chat, {each.field: each.refusal for each in attachments if each.refusal})
+    """Omit the refused attachments from a chat, as `omit` describes."""
+    attachments = (part for part in images_of(chat) if isinstance(part, Attachment))
+    return omit(chat, {part.field: part.refusal for part in attachments if part.refusal})
 
 
 async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
-    """Decode or fetch each attachment, and free its source. For one that cannot be had see `omit`,
-    also for errors."""
-    chat, files, reasons = omit_oldest(chat), dict[str, bytes](), dict[str, str]()
-    new = {image.field for image in new_images(chat)}
+    """Replace each attachment by its decoded or downloaded image, and free its source.
+
+    Attachments that fail to load are passed to `omit`, which may raise `InvalidRequest`.
+    """
+    chat = omit_oldest(chat)
+    files: dict[str, bytes] = {}
+    reasons: dict[str, str] = {}
+    new_fields = {image.field for image in new_images(chat)}
     # The latest first, since downloads are limited.
     for image in reversed(images_of(chat)):
         assert isinstance(image, Attachment)
@@ -80,34 +86,34 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
             files[image.field] = await _load(image.source.take(), fetch)
         except UnusableAttachment as error:
             reasons[image.field] = str(error)
-            if image.field in new:
+            if image.field in new_fields:
                 break
-    return tuple(
-        replace(
-            message,
-            images=tuple(MessageImage(files[i.field], i.at, i.field) for i in message.images),
+    messages = []
+    for message in omit(chat, reasons):
+        images = tuple(
+            MessageImage(files[part.field], part.at, part.field) for part in message.images
         )
-        for message in omit(chat, reasons)
-    )
+        messages.append(replace(message, images=images))
+    return tuple(messages)
 
 
 async def _load(source: str, fetch: FetchImage) -> bytes:
-    if found := _DATA_URL.match(source):
-        if not found[1].lower().rstrip().endswith("base64"):
+    if data_url := _DATA_URL.match(source):
+        if not data_url[1].lower().rstrip().endswith("base64"):
             raise UnusableAttachment("write the data URL as data:image/png;base64,…")
-        return _decode(source[found.end() :])
-    if not (found := _SCHEME.match(source)):
+        return _decode(source[data_url.end() :])
+    scheme = _SCHEME.match(source)
+    if not scheme:
         return _decode(source)
-    if found[1].lower() not in ("http", "https"):
+    if scheme[1].lower() not in ("http", "https"):
         raise UnusableAttachment(
-            f"pxd does not open URLs that begin with {found[1]}:; {_AS_BASE64}"
+            f"pxd does not open URLs that begin with {scheme[1]}:; {_AS_BASE64}"
         )
     return await fetch(source.strip())
 
 
 def _decode(text: str) -> bytes:
-    """Base64, also in lines, without padding or in the alphabet for URLs. No other character is
-    skipped."""
+    """Decode base64 strictly, but allow whitespace, missing padding and the URL-safe alphabet."""
     try:
         data = text.encode("ascii").translate(_URL_SAFE, b" \t\r\n")
         file = binascii.a2b_base64(data + b"=" * (-len(data) % 4), strict_mode=True)

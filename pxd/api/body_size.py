@@ -9,12 +9,15 @@ import numpy as np
 from pxd.api.errors import ApiError
 
 MAX_TEXT = 16 << 20
-"""Bytes of a body without its files."""
+"""The maximum bytes of a body, not counting its files."""
 MAX_DECODED = 24 << 20
-"""Bytes that those may take once they are decoded."""
+"""The maximum bytes of a body as Python objects, not counting its files."""
 VALUE_BYTES = 64
-EXPONENT_BYTES, DIGIT_BYTES, FREE_DIGITS = 1024, 8, 20
-"""What numbers that are slow to convert count for: `1e-320` takes as long as a KiB of text."""
+"""The overhead of one decoded JSON value."""
+# Numbers that are slow to parse are charged extra: `1e-320` takes as long as a KiB of text.
+EXPONENT_BYTES = 1024
+DIGIT_BYTES = 8
+FREE_DIGITS = 20
 _LONG_STRING = 4096
 
 
@@ -25,19 +28,20 @@ def decoded_size(body: bytes) -> int:
     """
     rest = _without_long_strings(body)
     check_text(rest, len(rest))
-    width = _width(rest)
-    if (size := width * len(rest) + _values_size(rest)) > MAX_DECODED:
+    width = _bytes_per_character(rest)
+    size = width * len(rest) + _values_size(rest)
+    if size > MAX_DECODED:
         raise _too_large(MAX_DECODED, " once it is decoded")
-    long = len(body) - len(rest)
-    # Those that are no files may be joined with wide text, as far as `check_text` allows.
-    return size + long + (width - 1) * min(long, MAX_DECODED // width)
+    long_string_bytes = len(body) - len(rest)
+    # Long strings that are not files may be joined with wide text, as far as `check_text` allows.
+    return size + long_string_bytes + (width - 1) * min(long_string_bytes, MAX_DECODED // width)
 
 
 def check_text(body: bytes, length: int) -> None:
-    """Raises `ApiError` (413) if it is too much that `length` bytes of a body are not files."""
+    """Raise `ApiError` (413) if the body has too much text: `length` bytes outside its files."""
     if length > MAX_TEXT:
         raise _too_large(MAX_TEXT)
-    if 4 * length > MAX_DECODED and _width(body) * length > MAX_DECODED:
+    if 4 * length > MAX_DECODED and _bytes_per_character(body) * length > MAX_DECODED:
         raise _too_large(MAX_DECODED, " once it is decoded")
 
 
@@ -46,36 +50,51 @@ def _too_large(limit: int, when: str = "") -> ApiError:
     return ApiError(413, message, code="request_too_large")
 
 
-def _width(body: bytes) -> int:
-    """Bytes for each character: one emoji makes all characters of its string four bytes wide."""
-    wide = any(prefix in body for prefix in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD"))
-    return 4 if wide else 1 if body.isascii() and b"\\u" not in body else 2
+def _bytes_per_character(body: bytes) -> int:
+    """Return the widest character size: one emoji makes a whole Python string four bytes wide."""
+    if any(prefix in body for prefix in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD")):
+        return 4
+    if body.isascii() and b"\\u" not in body:
+        return 1
+    return 2
 
 
 def _values_size(body: bytes) -> int:
-    """What the values take beside their characters: `[[],[],…]` grows twentyfold. Time is charged
-    by this size, too, so exponents and very long numbers count for more."""
-    text, quoted = body.replace(b"\\\\", b"").replace(b'\\"', b""), False
-    counts, exponents = np.zeros(256, np.int64), 0
+    """Estimate the bytes that values take beyond their characters: `[[],[],…]` grows twentyfold.
+
+    CPU time is charged by this size too, so exponents and very long numbers count extra.
+    """
+    text = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    starts_in_string = False
+    byte_counts = np.zeros(256, np.int64)
+    num_exponents = 0
     for begin in range(0, len(text), 1 << 20):
         part = np.frombuffer(text, np.uint8)[begin : begin + (1 << 20)]
-        in_string = np.logical_xor.accumulate(part == ord('"')) ^ quoted
-        bare, quoted = part[~in_string], in_string[-1]
-        counts += np.bincount(bare, minlength=256)
+        in_string = np.logical_xor.accumulate(part == ord('"')) ^ starts_in_string
+        unquoted = part[~in_string]
+        starts_in_string = in_string[-1]
+        byte_counts += np.bincount(unquoted, minlength=256)
         # `true` and `false` have an "e", too, but not after a digit.
-        exponents += int(np.count_nonzero((bare[1:] | 32 == ord("e")) & (bare[:-1] <= ord("9"))))
+        is_e = (unquoted[1:] | 32) == ord("e")  # Setting this bit makes a letter lowercase.
+        follows_digit = unquoted[:-1] <= ord("9")
+        num_exponents += int(np.count_nonzero(is_e & follows_digit))
 
     def count(characters: bytes) -> int:
-        return int(counts[list(characters)].sum())
+        return int(byte_counts[list(characters)].sum())
 
-    values = count(b",:[") + 3 * count(b"{")
-    digits = max(0, count(b"0123456789") - FREE_DIGITS * values)
-    return VALUE_BYTES * values + EXPONENT_BYTES * exponents + DIGIT_BYTES * digits
+    num_values = count(b",:[") + 3 * count(b"{")
+    num_excess_digits = max(0, count(b"0123456789") - FREE_DIGITS * num_values)
+    return (
+        VALUE_BYTES * num_values + EXPONENT_BYTES * num_exponents + DIGIT_BYTES * num_excess_digits
+    )
 
 
 def _without_long_strings(body: bytes) -> bytes:
     """Empty the long strings that take one byte for each character, as base64 does."""
-    kept, begin, probe = [], 0, _LONG_STRING
+    kept = []
+    begin = 0
+    probe = _LONG_STRING
+    # Probing every `_LONG_STRING` bytes hits each long string, and skips most short ones.
     while (closing := body.find(b'"', probe)) >= 0:
         opening = body.rfind(b'"', 0, probe)
         if opening > 0 and closing - opening > _LONG_STRING and _is_narrow(body, opening, closing):
@@ -86,10 +105,12 @@ def _without_long_strings(body: bytes) -> bytes:
 
 
 def _is_narrow(body: bytes, opening: int, closing: int) -> bool:
-    """Whether two neighbouring quotes enclose a whole string, with one byte for each character."""
+    """Whether two consecutive quotes enclose a whole string, with one byte for each character."""
     run = body[opening + 1 : closing]
-    # Only these can follow a string's end; at anything else the parser would stop.
-    if run[:1] in b",:]} \t\r\n" or b"\\" in (body[opening - 1 : opening], run[-1:]):
+    # These follow a closing quote, so the run may lie between two strings and not inside one.
+    may_be_between_strings = run[:1] in b",:]} \t\r\n"
+    may_be_escaped = b"\\" in (body[opening - 1 : opening], run[-1:])
+    if may_be_between_strings or may_be_escaped:
         return False
     if b"\\" not in run:
         return run.isascii()

@@ -9,7 +9,6 @@ import hashlib
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
-from functools import partial
 from weakref import WeakValueDictionary
 
 import trio
@@ -28,20 +27,26 @@ from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 MAX_MEMORY = 192 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
 MAX_SEQUENCES = 64
-"""A key's sequences that run at once, unless it has a limit of its own. Further ones wait."""
+"""How many sequences a key may run at once, unless it has its own limit. Further ones wait."""
 MAX_KEYLESS_SEQUENCES = 1024
-"""The same for an address without a key, which may be many people's. Its bursts must wait here,
-as a pipeline refuses what exceeds its queue."""
+"""How many sequences an address without a key may run at once. Many people may share an address.
+Their bursts must wait here, because a pipeline refuses what exceeds its queue.
+"""
 MAX_LOAD_WAITERS = 32
-"""A caller's requests that follow the loading of a model. Each change in the cluster wakes them
-all, so further ones queue behind them."""
+"""How many of a caller's requests may watch a model being loaded. Each change in the cluster wakes
+them all, so further ones queue behind them.
+"""
 
-REQUEST_S, BYTE_S = 1e-3, 1e-8
-"""About how long a request, and each byte of it, keep the event loop busy."""
+# Estimates of how long a request, one byte of it, and the smallest chunk of its body keep the
+# event loop busy.
+REQUEST_S = 1e-3
+BYTE_S = 1e-8
 PIECE_S = 4e-5
-"""The same for a piece of a body, however small it is."""
-CPU_SHARE, CPU_BURST_S = 0.1, 0.5
-"""A caller may use this share of the event loop, and this much at once. Then it has to wait."""
+
+CPU_SHARE = 0.1
+"""The fraction of the event loop's time that one caller may use on average."""
+CPU_BURST_S = 0.5
+"""The event loop time that one caller may use in a burst, before it has to wait."""
 MAX_CHARGE_S = 0.25
 """The process's time includes the work of others, so one request is charged this much at most."""
 
@@ -59,11 +64,15 @@ class CallerQuotas:
         self._cpu: dict[str, TokenBucket] = {}
 
     def charge(self, caller: str, seconds: float) -> float:
-        """Charge seconds of the event loop. Returns when the caller may go on."""
+        """Charge `seconds` of event loop time, and return the time when the caller may go on."""
         now = trio.current_time()
         if caller not in self._cpu:
             # A full bucket is the same as none.
-            self._cpu = {name: b for name, b in self._cpu.items() if not b.has(now, CPU_BURST_S)}
+            self._cpu = {
+                name: bucket
+                for name, bucket in self._cpu.items()
+                if not bucket.has(now, CPU_BURST_S)
+            }
             self._cpu[caller] = TokenBucket(CPU_SHARE, CPU_BURST_S)
         self._cpu[caller].charge(now, seconds)
         return self._cpu[caller].ready_at(0)
@@ -72,37 +81,43 @@ class CallerQuotas:
 class Caller:
     """The sender of one request, and what that request holds of its quotas.
 
-    `name` is the same for all its requests. A client has a key, or needs none.
+    Attributes:
+        name: Identifies the caller across requests.
+        is_client: Whether the caller has a key, or needs none.
+        is_admitted: Whether it is a client and within its share of connections.
     """
 
     def __init__(
         self, name: str, key: ApiKey | None, quotas: CallerQuotas, *, owner: bool, asks: bool
     ) -> None:
-        self.name, self.key, self.is_owner, self.needs_key = name, key, owner, asks
+        self.name = name
+        self.key = key
+        self.is_owner = owner
+        self.needs_key = asks
         self.is_client = owner or key is not None or not asks
         self.is_admitted = owner or (self.is_client and quotas.connections.acquire(name, 1))
         self._quotas = quotas
-        self._held = 0
+        self._held_bytes = 0
 
     @property
     def may_load(self) -> bool:
-        """Whether its requests may have models loaded."""
+        """Whether the caller's requests may load models."""
         return self.key is None or not self.key.no_load
 
     @property
     def is_restricted(self) -> bool:
-        """Whether it has no say in how long models stay loaded."""
+        """Whether the caller's key forbids it to control how long models stay loaded."""
         return self.key is not None and (self.key.no_load or bool(self.key.models))
 
     def close(self) -> None:
         """Release all that the request holds."""
         if self.is_admitted and not self.is_owner:
             self._quotas.connections.release(self.name, 1)
-        if self._held:
-            self._quotas.memory.release(self.name, self._held)
+        if self._held_bytes:
+            self._quotas.memory.release(self.name, self._held_bytes)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
-        """Its tenant in the cluster. A request's own `cache_salt` divides the cache further."""
+        """Return the caller's tenant. A request's `cache_salt` splits the prefix cache further."""
         salt = b"" if self.key is None or self.key.shares_cache else self.key.hash
         if cache_salt:
             salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
@@ -110,10 +125,13 @@ class Caller:
 
     async def compute(self, seconds: float) -> None:
         """Charge `seconds` of event loop time, and wait while the caller is over its quota."""
-        if self.is_owner or (due := self._quotas.charge(self.name, seconds)) <= trio.current_time():
+        if self.is_owner:
+            return
+        ready_at = self._quotas.charge(self.name, seconds)
+        if ready_at <= trio.current_time():
             return
         try:
-            await trio.sleep_until(due)
+            await trio.sleep_until(ready_at)
         except trio.Cancelled:
             self._quotas.charge(self.name, -seconds)
             raise
@@ -133,11 +151,15 @@ class Caller:
                 self._quotas.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
 
     def hold(self, size: int) -> None:
-        """Count `size` bytes until the request ends. Raises `Overloaded`, or `InvalidRequest` if
-        no retry could help."""
+        """Charge `size` bytes to the caller's memory quota until the request ends.
+
+        Raises:
+            Overloaded: The quota is used up for now.
+            InvalidRequest: This request alone exceeds the quota, so no retry could help.
+        """
         if size <= 0 or self.is_owner:
             return
-        if self._held + size > MAX_MEMORY // 2:
+        if self._held_bytes + size > MAX_MEMORY // 2:
             raise InvalidRequest(
                 f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
                 "fewer prompts or images, ask for fewer log probabilities, or stream them"
@@ -147,19 +169,26 @@ class Caller:
                 "your requests are using their full share of this node's memory; send fewer at "
                 "once, or ask for fewer choices, embeddings or log probabilities"
             )
-        self._held += size
+        self._held_bytes += size
 
     def sequences(self) -> list[trio.Semaphore]:
-        """Limit the sequences that run at once: those of a key, or else those of this request and
-        of its address. A sequence acquires each, in this order."""
-        shared = partial(self._quotas.sequences.setdefault, self.name)
+        """Return the semaphores that a sequence must acquire, in this order, before it runs.
+
+        A key has one limit for all its requests. Without a key, there is a limit for this request
+        and, except for the owner, another for the address.
+        """
+        by_caller = self._quotas.sequences
         if self.key:
-            return [shared(trio.Semaphore(self.key.parallel or MAX_SEQUENCES))]
-        own = trio.Semaphore(MAX_SEQUENCES)
-        return [own] if self.is_owner else [own, shared(trio.Semaphore(MAX_KEYLESS_SEQUENCES))]
+            limit = self.key.parallel or MAX_SEQUENCES
+            return [by_caller.setdefault(self.name, trio.Semaphore(limit))]
+        per_request = trio.Semaphore(MAX_SEQUENCES)
+        if self.is_owner:
+            return [per_request]
+        per_address = by_caller.setdefault(self.name, trio.Semaphore(MAX_KEYLESS_SEQUENCES))
+        return [per_request, per_address]
 
     def load_waiters(self, model: str | None) -> trio.Semaphore:
-        """Limits its requests that wait for that model to be loaded."""
+        """Return the semaphore that limits the caller's requests waiting for `model` to load."""
         limit = trio.Semaphore(MAX_LOAD_WAITERS)
         return self._quotas.load_waiters.setdefault((self.name, model), limit)
 
@@ -177,7 +206,9 @@ class IdentifyCaller:
     """
 
     def __init__(self, app: ASGIApp, daemon: Daemon, sign_in: SignIn) -> None:
-        self._app, self._daemon, self._sign_in = app, daemon, sign_in
+        self._app = app
+        self._daemon = daemon
+        self._sign_in = sign_in
         self._quotas = CallerQuotas()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -185,11 +216,12 @@ class IdentifyCaller:
             await self._app(scope, receive, send)
             return
         request = Request(scope)
-        caller = request.state.caller = self._caller(request)
+        caller = request.state.caller = self._identify(request)
         usage: ConnectionUsage = scope["state"].get("usage") or ConnectionUsage()
-        usage.key, usage.is_admitted = caller.name if caller.key else "", caller.is_admitted
+        usage.key = caller.name if caller.key else ""
+        usage.is_admitted = caller.is_admitted
 
-        async def paced() -> Message:
+        async def throttled_receive() -> Message:
             message = await receive()
             if size := len(message.get("body", b"")):
                 await caller.compute(max(size * BYTE_S, PIECE_S))
@@ -197,25 +229,31 @@ class IdentifyCaller:
 
         with closing(caller):
             await caller.compute(REQUEST_S)
-            await self._app(scope, paced, send)
+            await self._app(scope, throttled_receive, send)
 
-    def _caller(self, request: Request) -> Caller:
-        key, owner = self._key(request), self._sign_in.controls(request)
-        name = key.hash[:16].hex() if key else f"@{request.client.host if request.client else ''}"
+    def _identify(self, request: Request) -> Caller:
+        key = self._find_key(request)
+        owner = self._sign_in.controls(request)
+        if key:
+            name = key.hash[:16].hex()
+        else:
+            address = request.client.host if request.client else ""
+            name = f"@{address}"
         return Caller(
             name, key, self._quotas, owner=owner, asks=self._daemon.sharing.needs_key(request)
         )
 
-    def _key(self, request: Request) -> ApiKey | None:
+    def _find_key(self, request: Request) -> ApiKey | None:
         scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
         credentials = credentials.strip()
         if scheme.lower() == "basic":
             # For clients that know only a name and a password. The password is the key.
             with suppress(ValueError):
                 credentials = base64.b64decode(credentials).decode().partition(":")[2]
-        shown = (
-            credentials if scheme.lower() in ("basic", "bearer") else "",
-            request.headers.get("x-api-key", ""),
-        )
-        found = (self._daemon.api_keys.find(secret) for secret in shown if secret)
-        return next(filter(None, found), None)
+        elif scheme.lower() != "bearer":
+            credentials = ""
+        for secret in (credentials, request.headers.get("x-api-key", "")):
+            key = self._daemon.api_keys.find(secret) if secret else None
+            if key:
+                return key
+        return None

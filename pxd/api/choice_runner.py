@@ -25,8 +25,9 @@ from pxd.serving.requests.recovery import RequestStream
 
 REQUEST_ID = "x-request-id"
 """The response header with the id of the first choice in the daemon's log."""
-LOGPROB_BYTES, ELEMENT_BYTES = 160, 4
-"""Bytes that a log probability and an embedding element hold until they are sent."""
+# The memory that a log probability, and an embedding element or token id, hold until they are sent.
+LOGPROB_BYTES = 160
+ELEMENT_BYTES = 4
 
 
 class ChoiceRunner:
@@ -40,31 +41,37 @@ class ChoiceRunner:
         formatter: ResponseFormatter,
         client: str,
     ) -> None:
-        self.formatter, self.clients = formatter, daemon.clients
+        self.formatter = formatter
+        self.clients = daemon.clients
         self.choices = [
             Choice(index, parsed.model or "") for index in range(len(parsed.prompts) * parsed.n)
         ]
         self.request_id = ""
         """The first choice's id in the daemon's log."""
-        self.is_named = False
-        """Whether the client knows the choices' ids already."""
+        self.ids_are_sent = False
+        """Whether the choices' ids were sent to the client, and so must no longer change."""
         self.notice = WaitNotice()
-        self._daemon, self._caller, self._parsed, self._client = daemon, caller, parsed, client
+        self._daemon = daemon
+        self._caller = caller
+        self._parsed = parsed
+        self._client = client
         self._slots = caller.sequences()
         self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
         self._lease = ModelLease(parsed.model or "")
         self._accepted = trio.Event()
         self._failure: RequestError | None = None
 
-    async def run(self, take: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+    async def run(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
         """Run all choices to completion. Raises the first `RequestError` of any.
 
-        `take` gets no delta until all choices that may run at once are accepted, so that a bad
+        `on_delta` is not called until all choices that may run at once are accepted, so that a bad
         prompt among them is still an HTTP error.
         """
-        parsed, loader = self._parsed, self._daemon.loader
-        tasks = (task_asked(each, parsed.generation) or "completion" for each in parsed.prompts)
-        capability, may_load = next(tasks, ""), self._caller.may_load
+        parsed = self._parsed
+        loader = self._daemon.loader
+        tasks = (task_asked(prompt, parsed.generation) or "completion" for prompt in parsed.prompts)
+        capability = next(tasks, "")
+        may_load = self._caller.may_load
         async with AsyncExitStack() as stack:
             stack.enter_context(self._daemon.api_keys.until_revoked(self._caller.key))
             name = await loader.find(
@@ -73,7 +80,7 @@ class ChoiceRunner:
             # A stream may begin while the model is being loaded, and names it only once.
             for choice in self.choices:
                 choice.model = name
-            using = loader.use(
+            model_use = loader.use(
                 name,
                 self.notice,
                 capability=capability,
@@ -82,16 +89,18 @@ class ChoiceRunner:
                 deadline=self._deadline,
             )
             async with self._acquired(self._caller.load_waiters(parsed.model)):
-                self._lease = await stack.enter_async_context(using)
-            await self._run_all(take)
+                self._lease = await stack.enter_async_context(model_use)
+            await self._run_all(on_delta)
 
-    async def _run_all(self, take: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+    async def _run_all(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
         try:
             async with trio.open_nursery() as nursery:
                 for choice in self.choices:
-                    if choice.index and not all(slots.value for slots in self._slots):
+                    has_free_slot = all(slots.value for slots in self._slots)
+                    if choice.index > 0 and not has_free_slot:
+                        # Earlier choices have to finish before this one can start.
                         self._accepted.set()
-                    await nursery.start(self._run_one, choice, take, nursery.cancel_scope)
+                    await nursery.start(self._run_choice, choice, on_delta, nursery.cancel_scope)
                 self._accepted.set()
         finally:
             if self._caller.key is not None:
@@ -100,33 +109,34 @@ class ChoiceRunner:
         if self._failure is not None:
             raise self._failure
 
-    async def _run_one(
+    async def _run_choice(
         self,
         choice: Choice,
-        take: Callable[[Choice, Delta], Awaitable[None]],
-        everything: trio.CancelScope,
+        on_delta: Callable[[Choice, Delta], Awaitable[None]],
+        all_choices: trio.CancelScope,
         *,
         task_status: "trio.TaskStatus[None]",
     ) -> None:
         try:
-            async with self._acquired(*self._slots), await self._start(choice) as source:
-                self._note_start(choice, source)
+            async with self._acquired(*self._slots), await self._start(choice) as stream:
+                self._record_start(choice, stream)
                 task_status.started()
                 await self._accepted.wait()
-                async for delta in source:
-                    self._note_piece(choice, delta, source)
-                    await take(choice, delta)
+                async for delta in stream:
+                    self._record_delta(choice, delta, stream)
+                    await on_delta(choice, delta)
             if not choice.finish:
                 raise GenerationFailed("the output ended unexpectedly")
         except RequestError as error:
             if isinstance(error, ContextExceeded) and len(self._parsed.prompts) > 1:
                 error = error.at_index(choice.index // self._parsed.n)
             self._failure = self._failure or error
-            everything.cancel()
+            all_choices.cancel()
             await trio.lowlevel.checkpoint()
 
     @asynccontextmanager
     async def _acquired(self, *semaphores: trio.Semaphore) -> AsyncIterator[None]:
+        """Hold all `semaphores`. Raises `DeadlineExceeded` if the request times out first."""
         async with AsyncExitStack() as held:
             with trio.move_on_at(self._deadline) as waiting:
                 for semaphore in semaphores:
@@ -140,16 +150,17 @@ class ChoiceRunner:
     async def _start(self, choice: Choice) -> RequestStream:
         await self._caller.compute(REQUEST_S if choice.index else 0)
         parsed = self._parsed
-        prompt, sample = divmod(choice.index, parsed.n)
-        generation = _seeded(parsed.generation, sample)
-        if generation.timeout is not None and (left := self._deadline - trio.current_time()) > 0:
+        prompt_index, sample_index = divmod(choice.index, parsed.n)
+        generation = _with_choice_seed(parsed.generation, sample_index)
+        remaining_s = self._deadline - trio.current_time()
+        if generation.timeout is not None and remaining_s > 0:
             generation = msgspec.structs.replace(
-                generation, timeout=min(generation.timeout, math.ceil(left))
+                generation, timeout=min(generation.timeout, math.ceil(remaining_s))
             )
         tenant = self._caller.tenant(generation.cache_salt)
         return await self._daemon.ingress.generate(
             self._lease.model,
-            parsed.prompts[prompt],
+            parsed.prompts[prompt_index],
             generation,
             self._client,
             parsed.session,
@@ -157,25 +168,26 @@ class ChoiceRunner:
             self.notice,
         )
 
-    def _note_start(self, choice: Choice, source: RequestStream) -> None:
-        self.request_id = self.request_id or source.id
-        if not self.is_named:
-            choice.id = source.id
-        choice.model, choice.prompt_tokens = source.model, source.prompt_tokens
-        choice.may_reason = source.may_reason
+    def _record_start(self, choice: Choice, stream: RequestStream) -> None:
+        self.request_id = self.request_id or stream.id
+        if not self.ids_are_sent:
+            choice.id = stream.id
+        choice.model = stream.model
+        choice.prompt_tokens = stream.prompt_tokens
+        choice.may_reason = stream.may_reason
         choice.load_s = self._lease.waited
         if self.formatter.echoes:
-            choice.prompt = source.prompt
+            choice.prompt = stream.prompt
             self._caller.hold(len(choice.prompt))
         if self.formatter.returns_ids:
-            choice.prompt_ids = source.prompt_ids
+            choice.prompt_ids = stream.prompt_ids
             self._caller.hold(ELEMENT_BYTES * choice.prompt_tokens)
         if self._parsed.generation.score_prompt:
             self._hold_logprobs(choice.prompt_tokens)
 
-    def _note_piece(self, choice: Choice, delta: Delta, source: RequestStream) -> None:
-        self._caller.hold(ELEMENT_BYTES * (len(source.embedding) - len(choice.embedding)))
-        choice.add(delta, source)
+    def _record_delta(self, choice: Choice, delta: Delta, stream: RequestStream) -> None:
+        self._caller.hold(ELEMENT_BYTES * (len(stream.embedding) - len(choice.embedding)))
+        choice.add(delta, stream)
         if self.formatter.returns_ids and not self._parsed.stream:
             self._caller.hold(ELEMENT_BYTES * delta.tokens)
             choice.token_ids += delta.token_ids
@@ -183,12 +195,13 @@ class ChoiceRunner:
             self._hold_logprobs(len(delta.logprobs))
             choice.logprobs += delta.logprobs
 
-    def _hold_logprobs(self, tokens: int) -> None:
-        self._caller.hold(tokens * (1 + (self._parsed.generation.logprobs or 0)) * LOGPROB_BYTES)
+    def _hold_logprobs(self, num_tokens: int) -> None:
+        logprobs_per_token = 1 + (self._parsed.generation.logprobs or 0)
+        self._caller.hold(num_tokens * logprobs_per_token * LOGPROB_BYTES)
 
 
-def _seeded(generation: Generation, sample: int) -> Generation:
+def _with_choice_seed(generation: Generation, sample_index: int) -> Generation:
     """Give each choice of a prompt its own seed, so that they differ."""
-    if generation.seed is None or sample == 0:
+    if generation.seed is None or sample_index == 0:
         return generation
-    return msgspec.structs.replace(generation, seed=(generation.seed + sample) % (1 << 63))
+    return msgspec.structs.replace(generation, seed=(generation.seed + sample_index) % (1 << 63))

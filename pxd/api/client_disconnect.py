@@ -17,10 +17,14 @@ async def while_connected(
     work: Callable[[], Awaitable[None]],
     writing: trio.Lock | None = None,
 ) -> bool:
-    """Run `work` until it ends or the client is gone; say whether it ended.
+    """Run `work` until it ends or the client disconnects. Return whether `work` ended.
 
-    The request's body must have been read. Raises the `RequestError` that `work` raises, or one
-    that says that this node leaves; `work` holds `writing` while it must not be cut off for that.
+    Args:
+        receive: Is watched for the disconnect, so the request's body must have been read.
+        writing: A lock that `work` holds while a shutdown must not interrupt it.
+
+    Raises:
+        RequestError: `work` raised it, or this node is leaving the cluster.
     """
     writing = writing or trio.Lock()
     failure: RequestError | None = None
@@ -28,20 +32,20 @@ async def while_connected(
     with clients.request():
         async with trio.open_nursery() as nursery:
 
-            async def watch() -> None:
+            async def cancel_on_disconnect() -> None:
                 while (await receive())["type"] != "http.disconnect":
                     pass
                 nursery.cancel_scope.cancel()
 
-            async def part() -> None:
+            async def cancel_on_shutdown() -> None:
                 nonlocal failure
-                over = await clients.wait_over()
+                shutdown_error = await clients.wait_over()
                 async with writing:
-                    failure = over
+                    failure = shutdown_error
                     nursery.cancel_scope.cancel()
 
-            nursery.start_soon(watch)
-            nursery.start_soon(part)
+            nursery.start_soon(cancel_on_disconnect)
+            nursery.start_soon(cancel_on_shutdown)
             try:
                 await work()
             except RequestError as error:

@@ -30,31 +30,39 @@ class CustomFormat(Grammar):
 
 
 def custom_tool(name: str, description: str, form: CustomFormat | None) -> Tool:
-    """A tool that takes free text. A regular expression is enforced; a Lark grammar is only shown
-    to the model, as it cannot be applied within a JSON string."""
-    grammar = (form.grammar or form) if form and form.type == "grammar" else None
-    text: dict[str, Any] = {"type": "string", "description": "The tool's whole input."}
+    """Return a function that stands in for a tool with free text as its input.
+
+    A regular expression is enforced. A Lark grammar is only shown to the model, as it cannot be
+    applied within a JSON string.
+    """
+    grammar = None
+    if form and form.type == "grammar":
+        grammar = form.grammar or form
+    input_schema: dict[str, Any] = {"type": "string", "description": "The tool's whole input."}
     if grammar and grammar.syntax == "regex":
-        text["pattern"] = f"^(?:{grammar.definition})$"
+        input_schema["pattern"] = f"^(?:{grammar.definition})$"
     elif grammar:
         description += f"\n\n`input` must follow this Lark grammar:\n{grammar.definition}"
     schema = {
         "type": "object",
-        "properties": {"input": text},
+        "properties": {"input": input_schema},
         "required": ["input"],
         "additionalProperties": False,
     }
-    return Tool(name, description.strip(), schema, strict="pattern" in text)
+    return Tool(name, description.strip(), schema, strict="pattern" in input_schema)
 
 
 def custom_arguments(text: str) -> str:
-    """The arguments of a call of a `custom_tool` with this input."""
+    """Return the JSON arguments that call a `custom_tool` with `text` as its input."""
     return msgspec.json.encode({"input": text}).decode()
 
 
 def custom_input(arguments: str) -> str:
-    """The input in such arguments, under any key. If there is no single text, the client gets them
-    as they are, and can tell the model what is wrong."""
+    """Extract the input from the JSON arguments of a `custom_tool`, whatever its key.
+
+    Anything but a single string is returned unchanged, so that the client can tell the model what
+    is wrong.
+    """
     match list(msgspec.json.decode(arguments).values()):
         case [str(text)]:
             return text
@@ -62,7 +70,7 @@ def custom_input(arguments: str) -> str:
 
 
 def predefined_tool(name: str, arguments: type[msgspec.Struct]) -> Tool:
-    """The tool whose arguments and description a struct of this module has."""
+    """Build a tool from the fields and the docstring of one of this module's structs."""
     schema = dict(_schema(arguments))
     del schema["title"]
     return Tool(name, " ".join(schema.pop("description").split()), schema)
@@ -70,7 +78,8 @@ def predefined_tool(name: str, arguments: type[msgspec.Struct]) -> Tool:
 
 @cache
 def _schema(arguments: type[msgspec.Struct]) -> dict[str, Any]:
-    return dict(msgspec.json.schema_components([arguments])[1][arguments.__name__])
+    _, schemas = msgspec.json.schema_components([arguments])
+    return dict(schemas[arguments.__name__])
 
 
 _OPTIONAL = ("advisor", "image_generation", "tool_search", "web_fetch", "web_search")
@@ -78,9 +87,10 @@ _OPTIONAL = ("advisor", "image_generation", "tool_search", "web_fetch", "web_sea
 
 
 def skip_server_tools(types: Sequence[str], *, alone: bool) -> None:
-    """Raises `InvalidRequest` unless tools of these types, which pxd cannot offer, may be left out.
+    """Check that server tools of these types, which pxd cannot run, may be left out.
 
-    If they come `alone`, the request is about them, and the model would make up their results.
+    Raises `InvalidRequest` if one is not optional, or if they come `alone`: then the request is
+    about them, and the model would make up their results.
     """
     for kind in types:
         if alone or not kind.startswith(_OPTIONAL):
@@ -179,4 +189,4 @@ ANTHROPIC_TOOLS: dict[str, type[msgspec.Struct]] = {
     "text_editor_": TextEditor,
     "memory_": MemoryFiles,
 }
-"""By how their types begin; the first match counts."""
+"""The struct for each prefix of a tool's type. The first match wins."""

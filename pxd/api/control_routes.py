@@ -129,7 +129,11 @@ class LogsBody(NodeBody):
 
 
 def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
+    """Build the routes. The table at the end maps each path to its handler."""
+
     def read(path: str, handler: Callable[[], Awaitable[object]]) -> RuledRoute:
+        """Make a GET route that responds with the handler's result as JSON."""
+
         async def respond(_: Request) -> Response:
             return json_response(await handler(), headers=NOT_STORED)
 
@@ -142,6 +146,8 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         status: int = 200,
         rule: Rule = CONTROL,
     ) -> RuledRoute:
+        """Make a POST route that decodes its body as `kind` and passes it to the handler."""
+
         async def respond(request: Request) -> Response:
             body = parse_body(await read_json_body(request) or b"{}", kind)
             return json_response(await handler(body), status, NOT_STORED)
@@ -180,7 +186,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
     async def create_key(body: CreateKeyBody) -> object:
         # A key keeps its models when an alias moves to another one.
         models = tuple(map(resolve, body.models))
-        made = await daemon.api_keys.create(
+        created = await daemon.api_keys.create(
             body.name,
             body.expires_in,
             models,
@@ -188,7 +194,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             shares_cache=body.shares_cache,
             no_load=body.no_load,
         )
-        return with_address(made, daemon.sharing.status())
+        return with_address(created, daemon.sharing.status())
 
     async def launch_key(_: EmptyBody) -> object:
         return {"key": await daemon.api_keys.launch_key(daemon.settings.files.launch_key)}
@@ -206,7 +212,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
     async def add(body: NamedBody) -> object:
         return await daemon.downloads.add(resolve(body.model), body.quantize, body.name)
 
-    async def without_pin(name: str) -> ModelChoiceResult:
+    async def remove_pin(name: str) -> ModelChoiceResult:
         if daemon.operations.served_models.is_pinned(name):
             return await daemon.operations.served_models.stop(name)
         pinned = [model.name for model in daemon.status().models if not model.on_demand]
@@ -216,12 +222,12 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         name = await daemon.loader.find(resolve(body.model))
         if daemon.operations.served_models.is_pinned(name):
             daemon.loader.keep(name)
-        return await without_pin(name)
+        return await remove_pin(name)
 
     async def stop_model(body: ModelBody) -> object:
         name = await daemon.loader.find(resolve(body.model))
         was_loaded = any(model.name == name for model in daemon.status().models)
-        result = await without_pin(name)
+        result = await remove_pin(name)
         daemon.loader.stop(name)
         return msgspec.structs.replace(result, changed=result.changed or was_loaded)
 
@@ -289,7 +295,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
 
 
 def parse_body(data: bytes, kind: type[BodyT]) -> BodyT:
-    """Raises `ApiError` 400."""
+    """Decode a JSON body as `kind`. Raises `ApiError` (400) if it does not match."""
     try:
         return msgspec.json.decode(data, type=kind)
     except DECODE_ERRORS as error:

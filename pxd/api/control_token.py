@@ -19,17 +19,19 @@ CONTROL_HEADER = "X-Pxd-Control"
 
 def is_here(request: Request, host: str) -> bool:
     """Whether an IP address is loopback, or the address on which the request came in."""
-    server, address = request.scope.get("server"), host_address(host)
+    server = request.scope.get("server")
+    address = host_address(host)
     listening = host_address(str(server[0])) if server else None
     return address is not None and (address.is_loopback or address == listening)
 
 
 def comes_from_here(request: Request) -> bool:
-    """Whether its connection does, which may be that of a proxy."""
+    """Whether the connection comes from this machine. Its other end may still be a proxy."""
     return is_here(request, request.client.host if request.client else "")
 
 
 def is_called_as_here(request: Request) -> bool:
+    """Whether the request's Host header names this machine."""
     name = host_name(request)
     return name == "localhost" or is_here(request, name)
 

@@ -10,7 +10,7 @@ def _origins(setting: str) -> list[str]:
 
 
 def cors_middleware(setting: str) -> list[Middleware]:
-    """The middleware for a comma-separated list of origins; none if it is empty."""
+    """Return the middleware for a comma-separated list of origins, or none for an empty list."""
     if not (origins := _origins(setting)):
         return []
     return [
@@ -19,8 +19,10 @@ def cors_middleware(setting: str) -> list[Middleware]:
 
 
 def is_from_foreign_page(request: Request, setting: str) -> bool:
-    """Whether the browser says that a web page sent this which is neither the node's nor among the
-    origins of `setting`. Browsers say so only to loopback and over TLS."""
+    """Whether a web page sent the request that is neither the node's own nor listed in `setting`.
+
+    This relies on the `Sec-Fetch-*` headers, which browsers send only to loopback and over TLS.
+    """
     headers = request.headers
     if headers.get("sec-fetch-site") not in ("cross-site", "same-site"):
         return False
@@ -28,6 +30,8 @@ def is_from_foreign_page(request: Request, setting: str) -> bool:
         return False  # Somebody follows a link to the node's page.
     # An image or a frame names no origin, and a page's `fetch` always does. Desktop apps and
     # extensions name none either, or one with a scheme of their own.
-    origin = headers.get("origin", "" if headers.get("sec-fetch-mode") == "cors" else "null")
+    default_origin = "" if headers.get("sec-fetch-mode") == "cors" else "null"
+    origin = headers.get("origin", default_origin)
     is_page = origin == "null" or origin.startswith(("http:", "https:"))
-    return is_page and not {origin, "*"} & set(_origins(setting))
+    allowed = _origins(setting)
+    return is_page and origin not in allowed and "*" not in allowed

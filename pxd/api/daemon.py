@@ -47,13 +47,13 @@ class Daemon(Protocol):
     def loader(self) -> ModelLoader: ...
 
     def status(self) -> ClusterStatus:
-        """The cluster as this node sees it, without the speed of its pipelines."""
+        """Return the cluster as this node sees it, without the speed of its pipelines."""
 
     async def status_with_speeds(self) -> ClusterStatus:
         """Like `status`, with the speed of each pipeline and the price of an agent's context."""
 
     def metrics(self) -> bytes:
-        """This node's metrics as Prometheus reads them."""
+        """Return this node's metrics in the Prometheus text format."""
 
     async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""
@@ -62,25 +62,25 @@ class Daemon(Protocol):
         """Have the nodes time all-reduces with each other, for a few seconds at most."""
 
     def planning(self) -> Planning | None:
-        """The inputs that a plan made now would have; None while the cluster is being formed."""
+        """Return the planner's current inputs, or None while the cluster is forming."""
 
     async def recommendations(self) -> list[Recommendation]:
-        """Well-known models, and what to expect of them on these machines."""
+        """Return well-known models, and what to expect of them on these machines."""
 
     async def search_models(self, words: str, limit: int) -> SearchResult:
-        """Models of the hub and the catalogue, and whether they fit these machines."""
+        """Search the hub and the catalog, and say which results fit these machines."""
 
     def ticket(self) -> str:
-        """The line that lets another machine join. Holds the cluster key: never log it."""
+        """Return the ticket that lets a machine join. It holds the cluster key: never log it."""
 
     async def started(self) -> Started:
-        """What a person needs to know once this node is up."""
+        """Return what to tell the user once this node is up."""
 
     def invite(self) -> InvitationStatus:
         """Make a code with which one machine can join."""
 
     def invited(self) -> InvitationStatus | None:
-        """The status of the latest invitation; None if there was none."""
+        """Return the status of the latest invitation, or None if there was none."""
 
     async def join(self, ticket: Ticket) -> None:
         """Move this node, alone so far, to another cluster. Raises `AccessError`."""
@@ -88,5 +88,5 @@ class Daemon(Protocol):
     def stop(self, *, now: bool = False) -> float:
         """Begin to leave. Returns at once, with the maximum seconds that leaving can take.
 
-        `now` waits for nothing. A second call may add it.
+        With `now`, the node waits for nothing. A second call can set it to hurry up the first.
         """

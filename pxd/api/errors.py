@@ -52,22 +52,30 @@ class ApiError(Exception):
         overflow: ContextExceeded | None = None,
     ) -> None:
         super().__init__(message)
-        self.status, self.message = status, message
-        self.type, self.param, self.code = type, param, code
+        self.status = status
+        self.message = message
+        self.type = type
+        self.param = param
+        self.code = code
         self.headers = dict(headers or {})
         self.overflow = overflow
-        """For dialects that have their own wording for it."""
+        """The context overflow behind this error, for dialects that word it in their own way."""
 
     def body(self) -> dict[str, Any]:
-        shown = {"message": self.message, "type": self.type, "param": self.param, "code": self.code}
-        return {"error": shown}
+        fields = {
+            "message": self.message,
+            "type": self.type,
+            "param": self.param,
+            "code": self.code,
+        }
+        return {"error": fields}
 
     def response(self, request: Request) -> Response:
-        """In the shape of the dialect that the request speaks."""
-        shapes = request.app.state.error_bodies
-        path = request.url.path
-        body = next((shape for begin, shape in shapes.items() if path.startswith(begin)), None)
-        return json_response(body(self) if body else self.body(), self.status, self.headers)
+        """Return this error as a response, in the format of the request's dialect."""
+        for path_prefix, format_error in request.app.state.error_bodies.items():
+            if request.url.path.startswith(path_prefix):
+                return json_response(format_error(self), self.status, self.headers)
+        return json_response(self.body(), self.status, self.headers)
 
 
 def json_response(
@@ -181,20 +189,20 @@ class CatchExceptions:
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
-        began = False
+        response_started = False
 
-        async def tracked(message: Message) -> None:
-            nonlocal began
-            began = True
+        async def tracked_send(message: Message) -> None:
+            nonlocal response_started
+            response_started = True
             await send(message)
 
         try:
-            await self.app(scope, receive, tracked)
+            await self.app(scope, receive, tracked_send)
         except ClientDisconnect:
             log.debug("a client left before its request was complete")
         except Exception:
             log.exception("%s %s failed; this is a bug in pxd", scope["method"], scope["path"])
-            if not began:
+            if not response_started:
                 message = "Internal error; see `pxd logs`"
                 error = ApiError(500, message, type=SERVER)
                 await error.response(Request(scope))(scope, receive, send)

@@ -1,6 +1,6 @@
 """Decodes the JSON body of a request, and names the field that is wrong.
 
-A field that would change the output is honoured or refused by name, never dropped. Fields that
+A field that would change the output is honored or refused by name, never dropped. Fields that
 change nothing here, and fields that nobody knows, are ignored. Null means the same as absence.
 """
 
@@ -33,12 +33,16 @@ class EncodedFile:
 
     def take(self) -> str:
         """Return the text, and no longer keep it in memory."""
-        text, self.text = self.text, ""
+        text = self.text
+        self.text = ""
         return text
 
 
 def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
-    """Raises msgspec's errors, and `ApiError` (413) if too much of it is not files."""
+    """Decode JSON as `kind`, which may have `EncodedFile` fields.
+
+    Raises msgspec's errors, and `ApiError` (413) if there is too much text outside those fields.
+    """
     files = []
 
     def as_file(_: type[Any], value: object) -> EncodedFile:
@@ -55,28 +59,32 @@ def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
 
 
 def decode_body(body: bytes, kind: type[BodyT], within: str = "") -> BodyT:
-    """Raises `InvalidRequest`, with `param` naming the field where there is one, and
-    `ApiError` (413).
+    """Decode a request's body as `kind`, and refuse the fields that pxd does not support.
 
-    `within` comes before the names of fields in errors.
+    Args:
+        within: A prefix for field names in errors, such as "options.".
+
+    Raises:
+        InvalidRequest: The body is invalid. `param` names the field, if there is one.
+        ApiError: The body has too much text (413).
     """
     try:
         refuse_unsupported(msgspec.json.decode(body, type=dict[str, msgspec.Raw]), kind, within)
         return decode_json(body, kind)
     except msgspec.ValidationError as error:
-        raise _invalid(error, within) from error
+        raise _to_invalid_request(error, within) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidRequest(f"The request body is not valid JSON: {error}") from error
     except RecursionError as error:
         raise InvalidRequest("The request body is nested too deeply") from error
 
 
-def _invalid(error: msgspec.ValidationError, within: str) -> InvalidRequest:
-    """msgspec's message, with the path it names as the error's `param`."""
+def _to_invalid_request(error: msgspec.ValidationError, within: str) -> InvalidRequest:
+    """Convert msgspec's error. The path in its message becomes the `param`."""
     text = str(error)
-    found = _ERROR_PATH.search(text)
-    # An entry of a map has no name of its own there.
-    path = found["path"].removesuffix("[...]") if found else ""
+    match = _ERROR_PATH.search(text)
+    # msgspec writes "[...]" in place of a map's key.
+    path = match["path"].removesuffix("[...]") if match else ""
     text = _ERROR_PATH.sub("", text)[:_MAX_ERROR]
     if missing := _MISSING.search(text):
         path = f"{path}.{missing['field']}" if path else missing["field"]

@@ -16,8 +16,9 @@ from hypercorn.typing import AppWrapper, ConnectionState
 from hypercorn.utils import parse_socket_addr
 
 MAX_CONNECTIONS = 3072
-"""Each can take 100 KiB before its caller is charged. A caller's share is above 1,000, because
-programs such as Open WebUI send all chunks of a document at once, and retry none."""
+"""A connection can take 100 KiB before its caller is charged. A caller's share is above 1,000,
+because programs such as Open WebUI send all chunks of a document at once, and retry none.
+"""
 SEND_TIMEOUT_S = 30.0
 PIECE_BYTES = 64 << 10
 RECEIVE_BYTES = 8 << 10
@@ -28,9 +29,9 @@ class ConnectionUsage:
     """What the app reports about a connection's latest request, in `scope["state"]["usage"]`."""
 
     key: str = ""
-    """Names the API key that it had."""
+    """Identifies the request's API key; empty if it had none."""
     is_admitted: bool = False
-    """Whether it is within its caller's share of connections."""
+    """Whether the request is within its caller's share of connections."""
 
 
 class _Http11(H11Protocol):
@@ -44,7 +45,7 @@ def _over_tls(stream: trio.SocketStream, tls: ssl.SSLContext) -> trio.SSLStream[
 
 
 class HttpConnection(TCPServer):
-    """Overrides private methods of hypercorn 0.18, the version that pyproject.toml pins."""
+    """One client connection. Overrides private methods of hypercorn 0.18, which is pinned."""
 
     stream: trio.SocketStream | trio.SSLStream[trio.SocketStream]  # type: ignore[assignment]
 
@@ -56,18 +57,19 @@ class HttpConnection(TCPServer):
         stream: trio.SocketStream,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        spoken = stream if tls is None else _over_tls(stream, tls)
+        transport = stream if tls is None else _over_tls(stream, tls)
         self.usage = ConnectionUsage()
         self.cancel_scope = trio.CancelScope()
         state = ConnectionState({"usage": self.usage})
-        super().__init__(app, config, context, state, spoken)  # type: ignore[arg-type]
-        self._tcp, self._tls = stream, tls is not None
+        super().__init__(app, config, context, state, transport)  # type: ignore[arg-type]
+        self._tcp = stream
+        self._is_tls = tls is not None
         self.waits_since = trio.current_time()
         self._http: _Http11 | None = None
 
     @property
-    def may_give_way(self) -> bool:
-        """Whether its next request has not arrived in full, or was not admitted."""
+    def is_evictable(self) -> bool:
+        """Whether the connection still waits for a complete request, or was not admitted."""
         if self._http is None or not self.usage.is_admitted:
             return True
         return self._http.connection.their_state in (IDLE, SEND_BODY)
@@ -87,7 +89,7 @@ class HttpConnection(TCPServer):
                 self.context,
                 tasks,
                 ConnectionState(self.state),
-                self._tls,
+                self._is_tls,
                 client,
                 server,
                 self.protocol_send,
@@ -106,10 +108,9 @@ class HttpConnection(TCPServer):
         await self.protocol.handle(Closed())
 
     async def protocol_send(self, event: Event) -> None:
-        """Drop a client that reads less than `PIECE_BYTES`, or less than the rest, in
-        `SEND_TIMEOUT_S`.
+        """Send an event, and drop the client if a piece of it takes over `SEND_TIMEOUT_S`.
 
-        hypercorn waits for it forever, and shields that wait from the daemon's own shutdown.
+        hypercorn would wait forever, and shields that wait from the daemon's own shutdown.
         """
         if isinstance(event, Updated) and event.idle:
             self.waits_since = trio.current_time()

@@ -32,7 +32,7 @@ CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""
 MAX_KEY_KEEP_ALIVE_S = 3600.0
 """The longest `keep_alive` of a request with an API key, unless `--keep-alive` is longer."""
-_SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
+_SESSION_HEADERS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
 
 class BufferedResponse(Response):
@@ -43,74 +43,96 @@ class BufferedResponse(Response):
         self._runner = runner
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def nothing(*_: object) -> None:
+        async def ignore_delta(*_: object) -> None:
             pass
 
         runner = self._runner
-        # The response is sent outside: at its end the server says "disconnect", too.
-        if await while_connected(runner.clients, receive, partial(runner.run, nothing)):
-            whole = json_response(
+        # Send only afterwards: the server reports the end of a response as a disconnect too.
+        if await while_connected(runner.clients, receive, partial(runner.run, ignore_delta)):
+            response = json_response(
                 runner.formatter.whole(runner.choices), headers={REQUEST_ID: runner.request_id}
             )
             # While the client reads, the encoded bytes take far less memory than the choices.
             runner.choices.clear()
-            await whole(scope, receive, send)
+            await response(scope, receive, send)
 
 
 class InferenceEndpoint:
     """The endpoint of one route of a dialect."""
 
     def __init__(self, daemon: Daemon, dialect: ApiDialect, path: str, salt: bytes) -> None:
-        self._daemon, self._dialect, self._path, self._salt = daemon, dialect, path, salt
+        self._daemon = daemon
+        self._dialect = dialect
+        self._path = path
+        self._salt = salt
 
     async def __call__(self, request: Request) -> Response:
         caller = caller_of(request)
         body = await read_json_body(request)
-        parsed, formatter = self._read(body, caller)
-        del body
+        parsed, formatter = self._parse(body, caller)
+        del body  # Frees up to 64 MiB before the request waits.
         caller.hold(parsed.referenced_bytes)
         await caller.compute(parsed.referenced_bytes * BYTE_S)
         model = permitted(request, self._daemon, parsed.model)
-        if parsed.prompts and images_of(chat := as_chat(parsed.prompts[0])):
+        chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
+        if images_of(chat):
             chat = await self._with_images(request, model, chat)
             parsed = msgspec.structs.replace(parsed, prompts=(chat,))
         if not isinstance(formatter, ResponseFormatter):
-            return json_response(formatter(await self._count(model, parsed, caller)))
-        if not parsed.prompts and parsed.keep_alive == 0:
+            # This route only counts the prompt's tokens.
+            num_tokens = await self._count_tokens(model, parsed, caller)
+            return json_response(formatter(num_tokens))
+        asks_to_unload = not parsed.prompts and parsed.keep_alive == 0
+        if asks_to_unload:
             if caller.is_restricted:
                 raise LoadForbidden("this API key may not unload models")
             await self._daemon.loader.unload(model)
             return json_response(formatter.whole(()))
-        if (count := len(parsed.prompts) * parsed.n) > MAX_CHOICES:
+        return self._generate(request, model, parsed, formatter)
+
+    def _generate(
+        self, request: Request, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
+    ) -> Response:
+        """Return a response that generates the request's choices once the server sends it."""
+        caller = caller_of(request)
+        num_choices = len(parsed.prompts) * parsed.n
+        if num_choices > MAX_CHOICES:
             what = "embeddings" if parsed.generation.embeds else "choices"
             raise InvalidRequest(
                 f"A request can have at most {MAX_CHOICES} {what}; send several requests"
             )
-        caller.hold(count * CHOICE_BYTES)
-        headers = (request.headers.get(name, "") for name in _SESSIONS)
+        caller.hold(num_choices * CHOICE_BYTES)
+        headers = (request.headers.get(name, "") for name in _SESSION_HEADERS)
         session = next(filter(None, headers), "") or parsed.session or parsed.user
         parsed = msgspec.structs.replace(
             parsed,
             model=model,
             session=session,
-            keep_alive=self._keep_alive(caller, parsed.keep_alive),
+            keep_alive=self._limit_keep_alive(caller, parsed.keep_alive),
         )
         runner = ChoiceRunner(
-            self._daemon, caller, parsed, formatter, self._client(request, parsed.user)
+            self._daemon, caller, parsed, formatter, self._client_id(request, parsed.user)
         )
         return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
 
-    def _keep_alive(self, caller: Caller, seconds: float | None) -> float | None:
-        """Only the owner keeps a model loaded for as long as it likes."""
+    def _limit_keep_alive(self, caller: Caller, seconds: float | None) -> float | None:
+        """Cap the `keep_alive` of a request with an API key. None stands for the default."""
         if caller.is_restricted or seconds is None:
             return None
+        if caller.is_owner or caller.key is None:
+            return seconds
         limit = max(MAX_KEY_KEEP_ALIVE_S, self._daemon.settings.keep_alive_s)
-        return seconds if caller.is_owner or caller.key is None else min(seconds, limit)
+        return min(seconds, limit)
 
     async def _with_images(self, request: Request, model: str | None, chat: Chat) -> Chat:
-        """Replace attachments by images or notes, once for all choices, and before a model that
-        cannot see is loaded in vain. Raises `InvalidRequest`."""
-        daemon, caller, chat = self._daemon, caller_of(request), omit_refused(chat)
+        """Replace each attachment by its image, or by a note that it was omitted.
+
+        This runs once for all choices, and before a model without image support is loaded in vain.
+        Raises `InvalidRequest`.
+        """
+        daemon = self._daemon
+        caller = caller_of(request)
+        chat = omit_refused(chat)
         if refusal := daemon.ingress.image_refusal(model, may_load=caller.may_load):
             if new_images(chat):
                 status = daemon.status()
@@ -119,20 +141,21 @@ class InferenceEndpoint:
         fetcher = ImageFetcher(caller.hold, allowed=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)
 
-    async def _count(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:
-        [prompt], daemon = parsed.prompts, self._daemon
+    async def _count_tokens(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:
+        [prompt] = parsed.prompts
+        daemon = self._daemon
         async with daemon.loader.use(model, WaitNotice(), may_load=caller.may_load) as lease:
             return await daemon.ingress.count(
                 lease.model, prompt, parsed.generation, caller.tenant()
             )
 
-    def _read(self, body: bytes, caller: Caller) -> Parsed:
-        if read := self._dialect.private_routes.get(self._path):
-            return read(body, caller.tenant().id)
+    def _parse(self, body: bytes, caller: Caller) -> Parsed:
+        if parse := self._dialect.private_routes.get(self._path):
+            return parse(body, caller.tenant().id)
         return self._dialect.routes[self._path](body)
 
-    def _client(self, request: Request, user: str) -> str:
-        """An opaque client id for fair scheduling; other nodes learn nothing else from it."""
+    def _client_id(self, request: Request, user: str) -> str:
+        """Return an opaque id for fair scheduling, which tells other nodes nothing else."""
         address = request.client.host if request.client else ""
         key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
         identity = "\0".join((address, key, user))

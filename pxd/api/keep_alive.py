@@ -12,12 +12,15 @@ from pxd.units import parse_signed_duration
 
 class KeepAliveFields(msgspec.Struct, kw_only=True):
     keep_alive: float | Annotated[str, msgspec.Meta(max_length=64)] | None = None
-    """Ollama's: seconds, or a duration such as "10m". Any negative one means no limit."""
+    """Ollama's field: seconds, or a duration such as "10m". A negative value means no limit."""
     ttl: float | None = None
-    """LM Studio's, in seconds."""
+    """LM Studio's field, in seconds."""
 
     def keep_alive_s(self) -> float | None:
-        """Seconds, perhaps infinite; None if the request does not say. Raises `InvalidRequest`."""
+        """Return how many seconds to keep the model loaded, or None if the request does not say.
+
+        The result may be infinite. Raises `InvalidRequest` for a malformed duration.
+        """
         value = self.ttl if self.keep_alive in (None, "") else self.keep_alive
         if value is None:
             return None

@@ -20,11 +20,11 @@ PRIVATE_DOMAINS = (".internal", ".localhost", ".home.arpa")
 
 
 def known_names(settings: Settings) -> frozenset[str]:
-    """The names of this machine and node, and those given with `--known-hosts`."""
+    """Return the names of this machine and node, and those given with `--known-hosts`."""
     machine = socket.gethostname()
     listening, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
-    own = {machine, machine.partition(".")[0], settings.name}
-    names = {"localhost", listening, *own, *(f"{name}.local" for name in own)}
+    node_names = {machine, machine.partition(".")[0], settings.name}
+    names = {"localhost", listening, *node_names, *(f"{name}.local" for name in node_names)}
     return _normalized(names) | given_names(settings)
 
 
@@ -37,17 +37,20 @@ def _normalized(names: Iterable[str]) -> frozenset[str]:
 
 
 class KnownHosts:
-    """Middleware behind `IdentifyCaller`."""
+    """Middleware that refuses unknown Host headers. It must run after `IdentifyCaller`."""
 
     def __init__(self, app: ASGIApp, names: frozenset[str]) -> None:
-        self._app, self._names = app, names
+        self._app = app
+        self._names = names
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
             request = Request(scope)
-            name, caller = host_name(request), request.state.caller
-            # Every browser sends one.
-            if name and not caller.needs_key and caller.key is None and not self._knows(name):
+            name = host_name(request)
+            caller = request.state.caller
+            is_keyless = not caller.needs_key and caller.key is None
+            # Every browser sends a Host header, so a request without one is safe.
+            if name and is_keyless and not self._knows(name):
                 error = forbidden(
                     f"this node does not recognize the host name {name!r}; to allow it, start "
                     "the node with `pxd start --known-hosts NAME`, send an API key, or require "
@@ -62,6 +65,7 @@ class KnownHosts:
 
 
 def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parse an IP address, dropping any zone and IPv4 mapping. Return None for other text."""
     try:
         address = ipaddress.ip_address(text.partition("%")[0])
     except ValueError:
@@ -70,7 +74,7 @@ def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | N
 
 
 def host_name(request: Request) -> str:
-    """The host of the Host header, without port and brackets."""
+    """Return the host in the Host header, without port and brackets."""
     header = request.headers.get("host", "").lower()
     if header.startswith("["):
         return header[1:].partition("]")[0]

@@ -11,7 +11,7 @@ from pxd.api.fields import EncodedFile
 from pxd.serving.requests.generation import InvalidRequest, Message
 
 MAX_MESSAGES = 1 << 13
-"""Messages in a conversation, and parts in a message. Dialects translate them in the event loop."""
+"""Limits messages per conversation and parts per message, as they are parsed in the event loop."""
 
 Piece = str | Attachment
 
@@ -36,34 +36,42 @@ Content = str | Annotated[list[ContentPart], Meta(max_length=MAX_MESSAGES)] | No
 
 
 def joined(parts: Iterable[str]) -> str:
-    """The text of a message in parts. As in llama.cpp and vLLM, each begins a line."""
+    """Join the text parts of a message with newlines, as llama.cpp and vLLM do."""
     return "\n".join(filter(None, parts))
 
 
-def message_of(role: Any, pieces: Iterable[Piece], **more: Any) -> Message:
-    """Texts are `joined`, but nothing is put beside an attachment, as in transformers. `more` are
-    other fields of the message."""
-    texts, attachments = list[str](), list[Attachment]()
-    length, after_text = 0, False
+def message_of(role: Any, pieces: Iterable[Piece], **message_fields: Any) -> Message:
+    """Build a message from texts and attachments, and record each attachment's offset in the text.
+
+    Consecutive texts are joined with newlines. As in transformers, no separator is put next to an
+    attachment.
+    """
+    texts: list[str] = []
+    attachments: list[Attachment] = []
+    length = 0
+    after_text = False
     for piece in pieces:
         if isinstance(piece, Attachment):
             attachments.append(msgspec.structs.replace(piece, at=length))
             after_text = False
         elif piece:
-            texts += ["\n", piece] if after_text else [piece]
-            length += after_text + len(piece)
+            if after_text:
+                texts.append("\n")
+                length += 1
+            texts.append(piece)
+            length += len(piece)
             after_text = True
-    return Message(role, "".join(texts), images=tuple(attachments), **more)
+    return Message(role, "".join(texts), images=tuple(attachments), **message_fields)
 
 
 def content_pieces(content: str | Sequence[ContentPart] | None, param: str) -> list[Piece]:
     """Read a string, or a list of OpenAI's parts. Raises `InvalidRequest`."""
     if content is None or isinstance(content, str):
         return [content or ""]
-    return [_piece(part, f"{param}[{number}]") for number, part in enumerate(content)]
+    return [_parse_part(part, f"{param}[{index}]") for index, part in enumerate(content)]
 
 
-def _piece(part: ContentPart, param: str) -> Piece:
+def _parse_part(part: ContentPart, param: str) -> Piece:
     if part.type in ("image_url", "input_image"):
         return image_attachment(part.image_url, param, part.file_id)
     if part.type in ("file", "input_file"):
@@ -77,9 +85,11 @@ def _piece(part: ContentPart, param: str) -> Piece:
 
 
 def unsupported_part(kind: str, param: str) -> Attachment:
-    """Audio and video are refused like any attachment. A part of an unknown kind may be anything,
-    and raises `InvalidRequest` wherever it is."""
-    why = f"pxd supports text and images, but not parts of type {kind[:64]!r}"
+    """Return a refused attachment for audio or video.
+
+    Any other kind of part raises `InvalidRequest`: it may be anything, so it cannot be omitted.
+    """
+    reason = f"pxd supports text and images, but not parts of type {kind[:64]!r}"
     if kind not in _MEDIA_TYPES:
-        raise InvalidRequest(f"{param}: {why}", param=param, code="unsupported_content")
-    return refused_attachment(why, param)
+        raise InvalidRequest(f"{param}: {reason}", param=param, code="unsupported_content")
+    return refused_attachment(reason, param)

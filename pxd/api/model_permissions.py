@@ -1,5 +1,7 @@
 """Restricts an API key to the models that it was created for."""
 
+from collections.abc import Iterable
+
 from starlette.requests import Request
 
 from pxd.api.callers import caller_of
@@ -10,20 +12,24 @@ from pxd.views.status_types import ClusterStatus
 
 
 def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:
-    """Resolve the requested model name, which may be an alias. Raises `ApiError` if its key is for
-    other models."""
-    asked = asked and daemon.model_settings.resolve(asked)
+    """Resolve the requested model name or alias, and check that the caller's key may use it.
+
+    If no model is requested, a restricted key gets the first of its models that the cluster has.
+    Raises `ApiError` (403) if the key is for other models.
+    """
+    if asked:
+        asked = daemon.model_settings.resolve(asked)
     key = caller_of(request).key
     if key is None or not key.models:
         return asked
-    served = _sources(daemon.status())
-    allowed = {name for each in key.models if (name := asked_for(each, served))}
-    names = (asked,) if asked else key.models
-    found = next(filter(None, (asked_for(each, served) for each in names)), None)
-    if found is None and asked in key.models:
-        # The ingress says why it is not served, and when to ask again.
+    sources = _sources(daemon.status())
+    allowed = _match_models(key.models, sources)
+    matches = _match_models([asked], sources) if asked else allowed
+    model = matches[0] if matches else None
+    if model is None and asked in key.models:
+        # The ingress says why the model is not served, and when to ask again.
         return asked
-    if found not in allowed:
+    if model not in allowed:
         raise ApiError(
             403,
             f"The API key {key.name} is for {', '.join(key.models)} only",
@@ -31,20 +37,28 @@ def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None
             param="model",
             code="model_not_allowed",
         )
-    return found
+    return model
 
 
 def usable_models(request: Request, status: ClusterStatus) -> set[str]:
-    """The models, loaded or on disk, that the request's caller would get answers from."""
-    caller, sources = caller_of(request), _sources(status)
+    """Return the models, loaded or on disk, that the request's caller can use."""
+    caller = caller_of(request)
+    sources = _sources(status)
     names = {model.name for model in status.models if model.state != "stopping"}
     if caller.may_load:
         names |= {model.name for model in status.stored if model.complete}
     if caller.key is not None and caller.key.models:
-        names &= {asked_for(each, sources) for each in caller.key.models}
+        names &= {asked_for(name, sources) for name in caller.key.models}
     return names
 
 
+def _match_models(names: Iterable[str], sources: dict[str, str]) -> list[str]:
+    """Return the cluster's model for each of the `names` that matches one."""
+    matches = (asked_for(name, sources) for name in names)
+    return [model for model in matches if model]
+
+
 def _sources(status: ClusterStatus) -> dict[str, str]:
+    """Map the name of each stored or loaded model to its source."""
     stored = {model.name: model.source for model in status.stored}
     return stored | {model.name: model.source for model in status.models}

@@ -11,7 +11,7 @@ def is_forwarded(request: Request) -> bool:
 
 
 def forwarded_clients(request: Request) -> list[str]:
-    """The addresses of the client and of earlier proxies."""
+    """Return the addresses of the client and of earlier proxies."""
     lines = (line for header in _CLIENT_HEADERS for line in request.headers.getlist(header))
     return [address.strip() for line in lines for address in line.split(",")]
 

@@ -47,29 +47,30 @@ class PullAndDelete:
         self._daemon = daemon
 
     async def pull(self, request: Request) -> Response:
-        asked = await self._read(request)
-        name = without_affixes(self._daemon.model_settings.resolve(asked.model or asked.name))
+        body = await self._authorize_and_parse(request)
+        name = without_affixes(self._daemon.model_settings.resolve(body.model or body.name))
         permitted(request, self._daemon, name)
         hub_only = not caller_of(request).is_owner
         if hub_only:
-            name = self._public(name)
+            name = self._resolve_public_name(name)
         pull = _Pull(self._daemon, name, hub_only=hub_only)
-        if asked.stream is False:
+        if body.stream is False:
             await pull.run()
             return json_response({"status": "success"})
-        return _Lines(partial(_stream, pull))
+        return _JsonLinesResponse(partial(_stream, pull))
 
     async def delete(self, request: Request) -> Response:
-        asked, key = await self._read(request), caller_of(request).key
+        body = await self._authorize_and_parse(request)
+        key = caller_of(request).key
         if key is not None and key.models:
             raise forbidden(f"the API key {key.name} is restricted, so it may not delete models")
-        removed = await self._daemon.operations.remover.remove(asked.model or asked.name)
+        removed = await self._daemon.operations.remover.remove(body.model or body.name)
         if any(copy.error for copy in removed.copies):
             raise ApiError(500, " ".join(removal_sentences(removed)), type=SERVER)
         return json_response({"status": "success"})
 
-    async def _read(self, request: Request) -> PullRequest:
-        """Raises `ApiError` 403 for those who may neither add nor remove models."""
+    async def _authorize_and_parse(self, request: Request) -> PullRequest:
+        """Read the body. Raises `ApiError` (403) if the caller may not add or remove models."""
         caller = caller_of(request)
         require_here(request)
         if "origin" in request.headers:
@@ -83,15 +84,14 @@ class PullAndDelete:
             raise forbidden("this API key may not load models, so it may not pull or remove any")
         return decode_body(await read_json_body(request), PullRequest)
 
-    def _public(self, name: str) -> str:
-        """Return a name of the hub or of a listed model; local files play no part. Raises
-        `ApiError`."""
+    def _resolve_public_name(self, name: str) -> str:
+        """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
         if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repositories_of(name)[0])):
             return name
         status = self._daemon.status()
         names = [model.name for model in listed_models(status)]
-        if found := asked_for(name, {each: each for each in names}):
-            return found
+        if match := asked_for(name, {listed: listed for listed in names}):
+            return match
         if re.fullmatch(r"\w[\w.:-]*", name):
             message = f"there is no model {name!r}; {unknown_model_advice(name, names)}"
             raise ApiError(404, message, code="model_not_found")
@@ -102,10 +102,14 @@ class PullAndDelete:
 
 
 class _Pull:
+    """One download, with its progress in Ollama's format."""
+
     def __init__(self, daemon: Daemon, asked: str, *, hub_only: bool) -> None:
-        self._daemon, self._asked, self._hub_only = daemon, asked, hub_only
+        self._daemon = daemon
+        self._asked = asked
+        self._hub_only = hub_only
         self._name = ""
-        """Known only once the model is described, which may take its whole download."""
+        """The model's name; empty until it is described, which may take its whole download."""
         self.total = 0
 
     async def run(self) -> None:
@@ -115,22 +119,27 @@ class _Pull:
         await downloads.completed(self._name)
 
     def progress(self, status: ClusterStatus) -> Line:
-        repositories = {each.lower() for each in repositories_of(self._asked)}
-        repositories |= {each.partition(":")[0] for each in repositories}
-        for each in (each for each in status.downloads if each.node == status.self_id):
-            if each.model == self._name or each.repository.lower() in repositories:
-                return self.transferred(each.done, each.total)
-        added = next((each for each in status.added if each.name == self._name), None)
-        model = next((each for each in status.stored if each.name == self._name), None)
-        # A download from the hub has sizes of its own, which may come a moment later.
-        on_peers = model and any(copy.node != status.self_id for copy in model.copies)
-        if added and added.progress and model and model.size and on_peers:
-            return self.transferred(round(added.progress * model.size), model.size)
+        repositories = {repository.lower() for repository in repositories_of(self._asked)}
+        repositories |= {repository.partition(":")[0] for repository in repositories}
+        for download in status.downloads:
+            if download.node != status.self_id:
+                continue
+            if download.model == self._name or download.repository.lower() in repositories:
+                return self.transferred(download.done, download.total)
+        added = next((entry for entry in status.added if entry.name == self._name), None)
+        model = next((entry for entry in status.stored if entry.name == self._name), None)
+        if added and added.progress and model and model.size:
+            # A download from the hub has sizes of its own, which may come a moment later.
+            is_on_peers = any(copy.node != status.self_id for copy in model.copies)
+            if is_on_peers:
+                return self.transferred(round(added.progress * model.size), model.size)
         return {"status": "checking the model" if self.total else "pulling manifest"}
 
     def transferred(self, done: int, total: int) -> Line:
+        """Return a progress line for `done` of `total` bytes, and remember the total."""
         # Clients draw one bar for each digest, and none without.
-        digest, self.total = hashlib.sha256(self._asked.encode()).hexdigest(), total
+        digest = hashlib.sha256(self._asked.encode()).hexdigest()
+        self.total = total
         sizes = {"total": total, "completed": done}
         return {"status": f"pulling {digest[:12]}", "digest": f"sha256:{digest}", **sizes}
 
@@ -155,7 +164,7 @@ async def _stream(pull: _Pull, send: Callable[[Line], Awaitable[None]]) -> None:
     await send(last)
 
 
-class _Lines(StreamingResponse):
+class _JsonLinesResponse(StreamingResponse):
     """Streams the lines of JSON that `produce` sends. Unlike a generator, that may run tasks."""
 
     def __init__(

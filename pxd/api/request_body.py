@@ -9,19 +9,19 @@ from pxd.api.callers import BYTE_S, caller_of
 from pxd.api.errors import ApiError
 
 MAX_BODY = 64 << 20
-"""With images; see `body_size` for all else."""
+"""The maximum bytes of a body, including images. `body_size` has tighter limits for text."""
 BODY_TIMEOUT_S = 60.0
 LINGER_S = 3.0
 LINGER_BYTES = 2 * MAX_BODY
 
 
 def _too_large(max_body: int) -> ApiError:
-    size = f"{max_body >> 20} MiB" if max_body >> 20 else f"{max_body >> 10} KiB"
+    size = f"{max_body >> 20} MiB" if max_body >= 1 << 20 else f"{max_body >> 10} KiB"
     return ApiError(413, f"The request body is larger than {size}", code="request_too_large")
 
 
 def _announced_length(request: Request) -> int:
-    """0 if the headers do not say. Raises `ApiError` (413, 415)."""
+    """Check the headers and return the Content-Length, or 0. Raises `ApiError` (413, 415)."""
     # A browser sends JSON to another site only after asking for permission, which pxd gives only to
     # the origins in `--cors`, so no other web page can make this cluster compute. Forms and plain
     # text need no permission. A request without an Origin comes from a program such as curl, which
@@ -40,13 +40,16 @@ def _announced_length(request: Request) -> int:
 
 
 async def read_json_body(request: Request) -> bytes:
-    """The raw JSON body, within the size that the route's rule allows. Its decoded size counts for
-    the caller's share of memory until the request ends.
+    """Read the raw JSON body, up to the size that the route's rule allows.
+
+    The body's decoded size counts toward the caller's memory quota until the request ends.
 
     Raises `ApiError` (408, 413, 415), `Overloaded`, and `ClientDisconnect` when the client leaves.
     """
-    caller, received, announced = caller_of(request), bytearray(), _announced_length(request)
-    # At once: large bodies that grew side by side would all be refused halfway.
+    caller = caller_of(request)
+    received = bytearray()
+    announced = _announced_length(request)
+    # Reserve it all up front: large bodies that grew side by side would all be refused halfway.
     caller.hold(announced)
     try:
         with trio.fail_after(BODY_TIMEOUT_S):
@@ -60,9 +63,9 @@ async def read_json_body(request: Request) -> bytes:
         raise ApiError(408, message, code="request_timeout") from None
     body = bytes(received)
     del received
-    size = decoded_size(body)
-    caller.hold(size - len(body))
-    await caller.compute((size - len(body)) * BYTE_S)
+    decoding_bytes = decoded_size(body) - len(body)
+    caller.hold(decoding_bytes)
+    await caller.compute(decoding_bytes * BYTE_S)
     return body
 
 
@@ -103,11 +106,11 @@ class DiscardUnreadBody:
 
 async def _linger(receive: Receive) -> None:
     """Discard what the client sends until it is done or its time is up."""
-    taken = 0
+    discarded_bytes = 0
     with trio.move_on_after(LINGER_S):
-        while taken < LINGER_BYTES:
+        while discarded_bytes < LINGER_BYTES:
             message = await receive()
-            taken += len(message.get("body", b""))
+            discarded_bytes += len(message.get("body", b""))
             if not message.get("more_body", False):
                 return
 

@@ -8,7 +8,7 @@ import msgspec
 from pxd.serving.requests.generation import Constraint, InvalidRequest
 
 MAX_CONSTRAINT = 1 << 19
-"""Characters of a schema, a regular expression, a grammar, or all choices."""
+"""The maximum characters of a schema, a regular expression, a grammar, or all choices."""
 
 
 class StructuredOutputs(msgspec.Struct, kw_only=True):
@@ -38,7 +38,7 @@ _ENVELOPE = {"description", "name", "schema", "strict"}
 
 
 def json_schema(schema: str | dict[str, Any]) -> Constraint:
-    """Clients mix up a schema and OpenAI's envelope around one, so this takes both."""
+    """Build a constraint from a schema, or from OpenAI's envelope of one: clients mix them up."""
     if isinstance(schema, dict) and isinstance(schema.get("schema"), dict):
         schema = schema["schema"]
     elif isinstance(schema, dict) and schema.get("schema") is not None:
@@ -59,12 +59,12 @@ class ResponseFormat(msgspec.Struct):
     name: str = "answer"
 
     def constraint(self, param: str) -> Constraint | None:
-        """Raises `InvalidRequest`, which names `param`."""
+        """Return the constraint, or None for plain text. An `InvalidRequest` names `param`."""
         if self.type == "text":
             return None
-        given = self.json_schema or {}
-        if given.get("schema") is not None or given.keys() - _ENVELOPE:
-            return json_schema(given)
+        envelope = self.json_schema or {}
+        if envelope.get("schema") is not None or envelope.keys() - _ENVELOPE:
+            return json_schema(envelope)
         if self.schema is not None:
             return json_schema(self.schema)
         if self.type == "json_schema" and self.json_schema is None:
@@ -73,6 +73,7 @@ class ResponseFormat(msgspec.Struct):
 
 
 def one_of(texts: list[str]) -> Constraint:
-    # Before escaping, which is slow.
+    """Build a constraint that allows exactly one of the `texts`."""
+    # Check the length before escaping, which is slow.
     bounded_constraint("regex", "|".join(texts))
     return Constraint("regex", "|".join(re.escape(text) for text in texts))

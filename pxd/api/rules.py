@@ -31,7 +31,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     costly: bool = False
     """Whether a caller's requests run one at a time, and are charged the time that they take."""
     counted: bool = False
-    """Whether it counts as a request of its key in `pxd key list`."""
+    """Whether requests to the route count toward their key's total in `pxd key list`."""
 
 
 PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
@@ -52,13 +52,14 @@ class RuledRoute(Route):
         self.rule = rule
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request, began = Request(scope), False
+        request = Request(scope)
+        response_started = False
         self._check_access(request)
         request.state.max_body = self.rule.max_body
 
-        async def tracked(message: Message) -> None:
-            nonlocal began
-            began = True
+        async def tracked_send(message: Message) -> None:
+            nonlocal response_started
+            response_started = True
             await send(message)
 
         with trio.move_on_after(self.rule.timeout_s) as timeout:
@@ -68,21 +69,22 @@ class RuledRoute(Route):
                     request.app.state.daemon.api_keys.count_request(caller.key)
                 if self.rule.costly:
                     await stack.enter_async_context(caller.exclusive())
-                await super().handle(scope, receive, tracked)
-        if timeout.cancelled_caught and not began:
+                await super().handle(scope, receive, tracked_send)
+        if timeout.cancelled_caught and not response_started:
             message = f"The request did not finish within {self.rule.timeout_s:g} s"
             raise ApiError(504, message, type=SERVER, code="deadline_exceeded")
 
     def knows_caller(self, request: Request) -> bool:
         """Whether the request has a key, or needs none."""
         # The browser itself asks for the page, without the page's header.
-        page = request.method == "GET" and (self.path == "/" or self.path.startswith("/page/"))
+        is_page = request.method == "GET" and (self.path == "/" or self.path.startswith("/page/"))
         sign_in = request.app.state.sign_in
-        return caller_of(request).is_client or (page and sign_in.is_signed_in(request))
+        return caller_of(request).is_client or (is_page and sign_in.is_signed_in(request))
 
     def _check_access(self, request: Request) -> None:
-        """Raises `ApiError` 401 or 403, and `Overloaded`."""
-        caller, sign_in = caller_of(request), request.app.state.sign_in
+        """Enforce who may use the route. Raises `ApiError` (401, 403) or `Overloaded`."""
+        caller = caller_of(request)
+        sign_in = request.app.state.sign_in
         if self.rule.who == "anybody":
             return
         if not self.knows_caller(request):

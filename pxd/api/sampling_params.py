@@ -42,7 +42,7 @@ REPEAT_LAST_N = 64
 
 
 class SamplingFields(KeepAliveFields, kw_only=True):
-    """What OpenAI, vLLM, SGLang and llama.cpp send alike. As in vLLM, -1 means no limit."""
+    """The sampling fields of OpenAI, vLLM, SGLang and llama.cpp. As in vLLM, -1 means no limit."""
 
     temperature: Temperature | None = None
     default_temperature: Temperature | None = None
@@ -85,11 +85,15 @@ class SamplingFields(KeepAliveFields, kw_only=True):
         max_tokens: int | None = None,
         constraint: Constraint | None = None,
         options: Mapping[str, Any] | None = None,
-        **more: Any,
+        **generation_fields: Any,
     ) -> Generation:
-        """These fields as a `Generation`, with `more` of its fields. Raises `InvalidRequest`.
+        """Convert these fields to a `Generation`. Raises `InvalidRequest`.
 
-        A dialect's own `max_tokens` comes first, and its `options` of the chat template last.
+        Args:
+            max_tokens: The limit from the dialect's own field. It overrides the fields here.
+            constraint: The structured output from the dialect's own field.
+            options: Chat template options. `chat_template_kwargs` overrides them.
+            generation_fields: Passed on to `Generation`.
         """
         limits = (max_tokens, self.max_tokens, self.n_predict)
         limit = next((limit for limit in limits if limit is not None), None)
@@ -104,13 +108,12 @@ class SamplingFields(KeepAliveFields, kw_only=True):
                 param="min_tokens",
             )
         seed = self.seed
+        default_temperature = 1.0 if self.default_temperature is None else self.default_temperature
         return Generation(
             max_tokens=MAX_CONTEXT if limit == -1 else limit,
             sampling=Sampling(
                 temperature=self.temperature,
-                default_temperature=1.0
-                if self.default_temperature is None
-                else self.default_temperature,
+                default_temperature=default_temperature,
                 top_p=self.top_p,
                 top_k=None if self.top_k is None else max(self.top_k, 0),
                 min_p=self.min_p,
@@ -125,39 +128,37 @@ class SamplingFields(KeepAliveFields, kw_only=True):
             stop=stop_strings(self.stop),
             stop_token_ids=tuple(self.stop_token_ids or ()),
             ignore_eos=bool(self.ignore_eos),
-            # OpenAI's seeds are signed, pxd's are not; which number it is matters to nobody.
+            # OpenAI's seeds are signed and pxd's are not. Any fixed mapping will do.
             seed=None if seed is None else seed % (1 << _SEED_BITS),
             priority=self.priority or 0,
             timeout=self.timeout,
             cache_salt=self.cache_salt or "",
             template_options={**(options or {}), **(self.chat_template_kwargs or {})},
             constraint=self._constraint(constraint),
-            **more,
+            **generation_fields,
         )
 
-    def _constraint(self, own: Constraint | None) -> Constraint | None:
-        """The request's only structured output constraint; `own` is the dialect's."""
-        wanted = self.structured_outputs or StructuredOutputs()
+    def _constraint(self, from_dialect: Constraint | None) -> Constraint | None:
+        """Return the request's constraint, if any. Raises `InvalidRequest` if it has several."""
+        structured = self.structured_outputs or StructuredOutputs()
         for name in ("structural_tag", "whitespace_pattern", "disable_additional_properties"):
-            if getattr(wanted, name):
+            if getattr(structured, name):
                 raise refused(f"structured_outputs.{name}", "pxd does not support it")
-        schemas = (self.guided_json, self.json_schema, wanted.json)
-        grammars = (self.guided_grammar, self.ebnf, self.grammar, wanted.grammar)
-        found = [
-            *([own] if own else ()),
-            *(json_schema(schema) for schema in schemas if schema is not None),
-            *([ANY_OBJECT] if wanted.json_object else ()),
-            *(
-                bounded_constraint("regex", t)
-                for t in (self.guided_regex, self.regex, wanted.regex)
-                if t
-            ),
-            *(one_of(texts) for texts in (self.guided_choice, wanted.choice) if texts),
-            *(bounded_constraint("gbnf", text) for text in grammars if text),
-        ]
-        if len(found) > 1:
+        schemas = (self.guided_json, self.json_schema, structured.json)
+        grammars = (self.guided_grammar, self.ebnf, self.grammar, structured.grammar)
+        regexes = (self.guided_regex, self.regex, structured.regex)
+        choices = (self.guided_choice, structured.choice)
+
+        constraints = [from_dialect] if from_dialect else []
+        constraints += [json_schema(schema) for schema in schemas if schema is not None]
+        if structured.json_object:
+            constraints.append(ANY_OBJECT)
+        constraints += [bounded_constraint("regex", regex) for regex in regexes if regex]
+        constraints += [one_of(texts) for texts in choices if texts]
+        constraints += [bounded_constraint("gbnf", grammar) for grammar in grammars if grammar]
+        if len(constraints) > 1:
             raise InvalidRequest("Specify structured output in only one way")
-        return found[0] if found else None
+        return constraints[0] if constraints else None
 
 
 class ReasoningFields(SamplingFields, kw_only=True):
@@ -168,19 +169,24 @@ class ReasoningFields(SamplingFields, kw_only=True):
     thinking_budget_tokens: TokenCount | None = None
     thinking_budget: TokenCount | None = None
 
-    def reasoning_budget(self, *more: int | None) -> int | None:
-        """The smallest of these and a dialect's `more`. As in llama.cpp, -1 sets none."""
+    def reasoning_budget(self, *dialect_budgets: int | None) -> int | None:
+        """Return the smallest budget that is set, in tokens. As in llama.cpp, -1 means unset."""
         budgets = (
-            *(self.thinking_token_budget, self.reasoning_budget_tokens),
-            *(self.thinking_budget_tokens, self.thinking_budget, *more),
+            self.thinking_token_budget,
+            self.reasoning_budget_tokens,
+            self.thinking_budget_tokens,
+            self.thinking_budget,
+            *dialect_budgets,
         )
-        return min((each for each in budgets if each is not None and each >= 0), default=None)
+        limits = [budget for budget in budgets if budget is not None and budget >= 0]
+        return min(limits, default=None)
 
 
 def stop_strings(stop: str | list[str] | None) -> tuple[str, ...] | None:
     if stop is None:
         return None
-    return tuple(text for text in ([stop] if isinstance(stop, str) else stop) if text)
+    texts = [stop] if isinstance(stop, str) else stop
+    return tuple(text for text in texts if text)
 
 
 def _logit_bias(biases: dict[str, float]) -> tuple[tuple[int, float], ...]:

@@ -22,6 +22,7 @@ from pxd.process.open_files import connections_allowed
 log = logging.getLogger("pxd.api")
 
 KEYLESS_WEIGHT = 8
+"""When one must be evicted, a connection without a key counts as this many with a key."""
 BACKLOG = MAX_CONNECTIONS
 IDLE_TIMEOUT_S = 30.0
 GRACE_S = 3.0
@@ -35,9 +36,9 @@ async def _bind(host: str, port: int) -> list[trio.SocketListener]:
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
-        shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         raise BindError(
-            f"the API cannot listen on {shown} ({error.strerror or error}); "
+            f"the API cannot listen on {endpoint} ({error.strerror or error}); "
             "choose another address with --http HOST:PORT"
         ) from error
     limit_segments((listener.socket for listener in listeners), COMMON)
@@ -50,7 +51,7 @@ async def _bind(host: str, port: int) -> list[trio.SocketListener]:
 
 
 def _url(listener: trio.SocketListener, scheme: str) -> str:
-    """The URL at which this machine reaches a listener."""
+    """Return the URL at which this machine reaches a listener."""
     host, port = listener.socket.getsockname()[:2]
     address = ipaddress.ip_address(host.partition("%")[0])
     if address.is_unspecified:
@@ -82,7 +83,7 @@ class _Server:
         connection = HttpConnection(self._app, self._config, context, stream, self._tls)
         self._connections.add(connection)
         if len(self._connections) > connections_allowed(MAX_CONNECTIONS):
-            victim = _gives_way(self._connections)
+            victim = _choose_victim(self._connections)
             self._connections.discard(victim)
             victim.cancel_scope.cancel()
         try:
@@ -94,15 +95,15 @@ class _Server:
             self._connections.discard(connection)
 
 
-def _gives_way(connections: Iterable[HttpConnection]) -> HttpConnection:
-    """The connection to evict when there are too many; at least one must be new.
+def _choose_victim(connections: Iterable[HttpConnection]) -> HttpConnection:
+    """Choose the connection to evict when there are too many. At least one must be evictable.
 
-    Those without a key go first. But every connection begins as one of them, so the last few are
-    spared while a key has many that it does not use.
+    Connections without a key go first. But every connection begins as one of them, so the last few
+    are spared while a key has many idle ones.
     """
     by_key = defaultdict(list)
     for connection in connections:
-        if connection.may_give_way:
+        if connection.is_evictable:
             by_key[connection.usage.key].append(connection)
     key = max(by_key, key=lambda key: len(by_key[key]) * (1 if key else KEYLESS_WEIGHT))
     # An honest client sends its request at once, and reconnects when it has another.
@@ -130,13 +131,18 @@ class NetworkListener:
     def is_open(self) -> bool:
         return self._scope is not None
 
-    def attach(self, own: list[trio.SocketListener], accept: Accept, nursery: trio.Nursery) -> None:
-        self._own, self._accept, self._nursery = own, accept, nursery
-        self.hosts = [listener.socket.getsockname()[0] for listener in own]
-        self.port = own[0].socket.getsockname()[1]
+    def attach(
+        self, listeners: list[trio.SocketListener], accept: Accept, nursery: trio.Nursery
+    ) -> None:
+        """Connect this object to the running server. Called by `serve`."""
+        self._listeners = listeners
+        self._accept = accept
+        self._nursery = nursery
+        self.hosts = [listener.socket.getsockname()[0] for listener in listeners]
+        self.port = listeners[0].socket.getsockname()[1]
 
     async def open(self) -> None:
-        """Raises OSError."""
+        """Start listening on all IPv4 addresses. Raises `OSError` if the port is unavailable."""
         if not self.is_open:
             await self._nursery.start(self._listen)
 
@@ -148,20 +154,20 @@ class NetworkListener:
 
     async def _listen(self, *, task_status: "trio.TaskStatus[None]") -> None:
         context = WorkerContext(None)
-        with trio.socket.socket() as wide:
-            wide.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with trio.socket.socket() as wildcard:
+            wildcard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if sys.platform == "linux":
-                # Only then may the two overlap there. Other users still cannot take the port.
-                for each in (wide, *(listener.socket for listener in self._own)):
-                    each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            await wide.bind(("0.0.0.0", self.port))
-            wide.listen(BACKLOG)
-            limit_segments([wide], COMMON)
+                # Linux needs this for the addresses to overlap. Other users cannot take the port.
+                for sock in (wildcard, *(listener.socket for listener in self._listeners)):
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            await wildcard.bind(("0.0.0.0", self.port))
+            wildcard.listen(BACKLOG)
+            limit_segments([wildcard], COMMON)
             self._closed = trio.Event()
             try:
                 with trio.CancelScope() as self._scope:
                     task_status.started()
-                    await self._accept([trio.SocketListener(wide)], context)
+                    await self._accept([trio.SocketListener(wildcard)], context)
             finally:
                 await context.terminated.set()
                 self._scope = None
@@ -186,7 +192,8 @@ async def serve(
     """
     listeners = await _bind(host, port)
     shutdown = trio.Event() if shutdown is None else shutdown
-    server, own = _Server(app, tls), WorkerContext(None)
+    server = _Server(app, tls)
+    main_context = WorkerContext(None)
     async with trio.open_nursery() as connections:
 
         async def accept(sockets: list[trio.SocketListener], context: WorkerContext) -> None:
@@ -194,11 +201,11 @@ async def serve(
             await trio.serve_listeners(handle, sockets, handler_nursery=connections)
 
         async with trio.open_nursery() as accepting:
-            accepting.start_soon(accept, listeners, own)
+            accepting.start_soon(accept, listeners, main_context)
             if network is not None:
                 network.attach(listeners, accept, accepting)
             task_status.started(_url(listeners[0], "https" if tls else "http"))
             await shutdown.wait()
             accepting.cancel_scope.cancel()
-        await own.terminated.set()
+        await main_context.terminated.set()
         connections.cancel_scope.deadline = trio.current_time() + grace

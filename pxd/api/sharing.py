@@ -35,15 +35,21 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class Sharing:
-    """Raises `StartupError` if its file cannot be read: the default might need no key."""
+    """Decides whether other machines reach the API, and which requests need a key.
+
+    The constructor raises `StartupError` if the saved state cannot be read, because falling back to
+    the default might let clients in without a key.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.listener = NetworkListener()
         """To be passed to `serve`."""
-        self._settings, self._lock = settings, trio.Lock()
+        self._settings = settings
+        self._lock = trio.Lock()
         self._path = settings.files.sharing
         host, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
         self._is_fixed = not is_loopback(host)
+        """Whether `--http` exposes the API already, so that `pxd share` cannot open or close it."""
         self._saved = _Saved()
         try:
             with suppress(FileNotFoundError):
@@ -54,24 +60,30 @@ class Sharing:
             ) from error
 
     def needs_key(self, request: Request) -> bool:
-        """If not all clients do, those still do whom a proxy has marked as forwarded, unless they
-        call a name in `--known-hosts`."""
+        """Whether a request needs an API key.
+
+        Even on an unshared loopback API, a request that a proxy has marked as forwarded needs one,
+        unless the node is open or the request's host is in `--known-hosts`.
+        """
         if self._all_need_key or self._is_fixed:
             return self._all_need_key
-        server = host_address(str((request.scope.get("server") or [""])[0]))
+        endpoint = request.scope.get("server")
+        server = host_address(str(endpoint[0])) if endpoint else None
         if server is not None and not server.is_loopback:
-            return True  # Its connection is from when the API was shared.
+            return True  # This connection was opened while the API was shared.
         exempt = self._settings.open or host_name(request) in given_names(self._settings)
         return is_forwarded(request) and not exempt
 
     @property
     def has_proxy(self) -> bool:
-        """Whether people have said that others come through a proxy or a forwarded port."""
+        """Whether the owner has said that clients come through a proxy or a forwarded port."""
         return bool(self._saved.url)
 
     @property
     def _all_need_key(self) -> bool:
-        return not self._settings.open if self._is_fixed else self._saved != _Saved()
+        if self._is_fixed:
+            return not self._settings.open
+        return self._saved.network or self.has_proxy
 
     def status(self) -> SharingStatus:
         network = self._is_fixed or self.listener.is_open
@@ -95,7 +107,7 @@ class Sharing:
                 log.error("%s; `pxd share` tries again", error.message)
 
     async def share(self, url: str = "") -> SharingStatus:
-        """Listen for other machines, or with `url` note where a proxy does. Raises `ApiError`."""
+        """Listen for other machines, or record the `url` of a proxy. Raises `ApiError`."""
         if url:
             await self._change(_Saved(self._saved.network, _base_url(url)))
         elif not self._is_fixed:
@@ -103,14 +115,15 @@ class Sharing:
         return self.status()
 
     async def stop(self) -> SharingStatus:
-        """Running responses finish. Raises `ApiError`."""
+        """Stop sharing, and let running responses finish. Raises `ApiError`."""
         await self._change(_Saved())
         return self.status()
 
     async def _change(self, wanted: _Saved) -> None:
+        """Apply and save a new state, and roll back if either step fails."""
         async with self._lock:
             before = self._saved
-            # A client that hangs up must not leave it half done.
+            # A client that hangs up must not leave the change half done.
             with trio.CancelScope(shield=True):
                 try:
                     await self._apply(wanted)
@@ -127,7 +140,7 @@ class Sharing:
                     raise ApiError(500, nothing_changed(error), type=SERVER) from error
 
     async def _apply(self, wanted: _Saved) -> None:
-        """Keys are needed before the port opens, and until it is closed."""
+        """Open or close the port, in such an order that it is never open without needing keys."""
         if not wanted.network:
             await self.listener.close()
         self._saved = wanted
@@ -135,20 +148,21 @@ class Sharing:
             await self.listener.open()
 
     def _own_urls(self) -> list[str]:
-        """Where other machines reach this node, or would; the likeliest first."""
+        """Return the URLs at which other machines would reach this node, the likeliest first."""
         scheme = "https" if self._settings.tls_cert else "http"
         listening = self.listener.hosts if self._is_fixed else ["0.0.0.0"]
-        hosts = reachable_hosts(listening, local_addresses())
-        return [
-            f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.listener.port}"
-            for host in hosts
-            # Browsers take no zone, without which a link-local address is of no use.
-            if not is_loopback(host) and not host.startswith("fe80:")
-        ]
+        urls = []
+        for host in reachable_hosts(listening, local_addresses()):
+            # A link-local address needs a zone, which browsers do not accept.
+            if is_loopback(host) or host.startswith("fe80:"):
+                continue
+            url_host = f"[{host}]" if ":" in host else host
+            urls.append(f"{scheme}://{url_host}:{self.listener.port}")
+        return urls
 
 
 def _base_url(text: str) -> str:
-    """Raises `ApiError` 400."""
+    """Validate a URL, and strip a trailing slash or `/v1`. Raises `ApiError` (400)."""
     with suppress(ValueError):
         parts = urlsplit(text)
         is_plain = text.isascii() and text.isprintable() and not set(text) & set(" ?#@")

@@ -24,8 +24,9 @@ from pxd.api.proxies import forwarded_clients, is_forwarded, is_forwarded_from_t
 
 PAGE_HEADER = "X-Pxd-Page"
 LINK_S = 300.0
+"""How long a sign-in link is valid."""
 UNUSED_S = 86400.0
-"""A sign-in ends when it was not used for so long."""
+"""A session expires after being unused for this long."""
 
 
 class BrowserSession(msgspec.Struct):
@@ -40,18 +41,20 @@ class _Link(msgspec.Struct):
 
 
 def cookie_name(request: Request) -> str:
-    """Several nodes on one machine have the same cookies."""
+    """Return a name with this node's port, since the nodes on one machine share their cookies."""
     return f"pxd-{request.scope['server'][1]}"
 
 
 class SignIn:
+    """Keeps the sign-in links and browser sessions, and recognizes the owner's requests."""
+
     def __init__(self, token: str) -> None:
         self._token = token
         self._links: dict[str, _Link] = {}
         self._sessions: dict[str, BrowserSession] = {}
 
     def link(self) -> str:
-        """The code of a new link."""
+        """Create a sign-in link, and return its code."""
         now = trio.current_time()
         self._links = {code: link for code, link in self._links.items() if link.ends > now}
         code = secrets.token_urlsafe(24)
@@ -59,7 +62,7 @@ class SignIn:
         return code
 
     def enter(self, request: Request, code: str) -> BrowserSession:
-        """Raises `ApiError` 403 if the link does not work, or no longer."""
+        """Redeem a link's code for a session. Raises `ApiError` (403) if it is used or expired."""
         _require_private(request)
         now = trio.current_time()
         link = self._links.get(code)
@@ -72,9 +75,11 @@ class SignIn:
                 "this link was already used, and that session is now signed out; `pxd open` "
                 "creates a new one"
             )
-        self._sessions = {key: each for key, each in self._sessions.items() if each.ends > now}
+        self._sessions = {
+            cookie: session for cookie, session in self._sessions.items() if session.ends > now
+        }
         session = BrowserSession(
-            now + UNUSED_S, secrets.token_urlsafe(32), secrets.token_urlsafe(32)
+            ends=now + UNUSED_S, cookie=secrets.token_urlsafe(32), key=secrets.token_urlsafe(32)
         )
         link.session = self._sessions[session.cookie] = session
         return session
@@ -92,22 +97,29 @@ class SignIn:
         return True
 
     def require(self, request: Request) -> None:
-        """Raises `ApiError` 403 unless the request may control the daemon: the `pxd` command's
-        have the control token, the page's both secrets of a browser that is signed in."""
+        """Raise `ApiError` (403) unless the request may control the daemon.
+
+        The `pxd` command sends the control token. The page sends both secrets of its session.
+        """
         if CONTROL_HEADER in request.headers or PAGE_HEADER not in request.headers:
             require_control(request, self._token)
             return
         _require_private(request)
-        session, key = self._session(request), request.headers[PAGE_HEADER]
+        session = self._session(request)
+        key = request.headers[PAGE_HEADER]
         if session is None or not hmac.compare_digest(key.encode(), session.key.encode()):
             raise forbidden("this browser is not signed in; run `pxd open`")
-        own = f"{request.url.scheme}://{request.headers.get('host', '')}"
+        node_origin = f"{request.url.scheme}://{request.headers.get('host', '')}"
         # A proxy changes what this node takes for its origin, but not what the browser says.
-        site = request.headers.get("sec-fetch-site")
-        if site != "same-origin" and (site or request.headers.get("origin", own) != own):
+        if site := request.headers.get("sec-fetch-site"):
+            is_same_origin = site == "same-origin"
+        else:
+            is_same_origin = request.headers.get("origin", node_origin) == node_origin
+        if not is_same_origin:
             raise forbidden("only the node's own web page may do this")
 
     def _session(self, request: Request) -> BrowserSession | None:
+        """Return the session of the request's cookie, if it is valid, and extend it."""
         now = trio.current_time()
         session = self._sessions.get(request.cookies.get(cookie_name(request), ""))
         if session is None or session.ends <= now:
@@ -125,10 +137,11 @@ def is_encrypted(request: Request) -> bool:
 def _require_private(request: Request) -> None:
     """Raises `ApiError` 403 if others on the network could read the request's secrets."""
     clients = forwarded_clients(request)
+    proxy_hides_client = is_forwarded(request) and not clients
     is_local = (
         comes_from_here(request)
         and is_called_as_here(request)
-        and bool(clients or not is_forwarded(request))
+        and not proxy_hides_client
         and all(is_here(request, client) for client in clients)
     )
     if not (is_local or is_encrypted(request)):

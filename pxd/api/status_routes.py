@@ -20,23 +20,27 @@ class StatusRoutes:
         return json_response({"status": "ok"})
 
     async def readyz(self, _: Request) -> Response:
-        """200 while a model is served or a request would load one, and this node is not leaving;
-        else 503 with the reason."""
+        """Respond with 200 if this node is ready, or else with 503 and the reason.
+
+        A node is ready if it is not leaving, and a model is served or a request would load one.
+        """
         status = self._daemon.status()
         models = [*status.models, *status.pending]
         if any(node.leaving for node in status.nodes if node.id == status.self_id):
             return _not_ready("this node is leaving the cluster")
         if any(model.state == "serving" for model in models):
             return json_response({"status": "ready"})
-        is_coming = not status.default_model or any(not model.on_demand for model in models)
-        if status.epoch and not is_coming and any(model.complete for model in status.stored):
+        loads_on_demand = bool(status.default_model) and all(model.on_demand for model in models)
+        if status.epoch and loads_on_demand and any(model.complete for model in status.stored):
             return json_response({"status": "ready"})
         reasons = [model_sentence_with_reason(model) for model in models]
         # A model that has to be fetched, quantized or merged first is not in the plan yet.
-        reasons += filter(None, (status.describing, *(node.problem for node in status.nodes)))
-        planned = status.epoch is not None
-        nothing = "no model is pinned" if planned else "the cluster has no plan yet"
-        return _not_ready("; ".join(reasons) or nothing)
+        if status.describing:
+            reasons.append(status.describing)
+        reasons += [node.problem for node in status.nodes if node.problem]
+        has_plan = status.epoch is not None
+        default_reason = "no model is pinned" if has_plan else "the cluster has no plan yet"
+        return _not_ready("; ".join(reasons) or default_reason)
 
     async def metrics(self, _: Request) -> Response:
         return Response(self._daemon.metrics(), headers={"content-type": CONTENT_TYPE_LATEST})
@@ -49,14 +53,16 @@ class StatusRoutes:
         return json_response({"events": self._daemon.events.current()}, headers=NOT_STORED)
 
     async def time_links(self, request: Request) -> Response:
-        """As `planning`, after the nodes have timed all-reduces. It is a POST of JSON, since any
-        web page can send a GET."""
+        """Have the nodes time all-reduces, and then respond as `planning` does.
+
+        This is a POST of JSON, since any web page can send a GET.
+        """
         await read_json_body(request)
         await self._daemon.time_links()
         return await self.planning(request)
 
     async def planning(self, _: Request) -> Response:
-        """The current inputs of a plan, for `pxd plan`."""
+        """Respond with the planner's current inputs, for `pxd plan`."""
         planning = self._daemon.planning()
         if planning is None:
             raise ApiError(

@@ -29,8 +29,9 @@ from pxd.serving.requests.notice import WaitNotice
 
 KEEP_ALIVE_S = 10.0
 BEGIN_S = 40.0
-"""No keep-alive event starts a response before this, so that a failure is still an HTTP error;
-unless the request is known to wait, as for its model to be loaded."""
+"""How long to wait before a keep-alive event starts the response. Until then, a failure is still an
+HTTP error. This does not apply if the request is known to wait, e.g. for its model to load.
+"""
 NOTICES = b"x-pxd-notices"
 
 
@@ -39,19 +40,20 @@ class EventStreamResponse(Response):
 
     def __init__(self, runner: ChoiceRunner) -> None:
         super().__init__()
-        self._runner, self._formatter = runner, runner.formatter
+        self._runner = runner
+        self._formatter = runner.formatter
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         body = _BodyWriter(send, self._formatter.media_type, self._runner.notice)
-        is_asked = any(name == NOTICES for name, _ in scope["headers"])
+        wants_notices = any(name == NOTICES for name, _ in scope["headers"])
         relay = partial(
             body.keep_alive,
-            partial(self._keep_alive, body),
-            partial(self._send_notices, body, is_asked=is_asked),
+            partial(self._keep_alive_event, body),
+            partial(self._send_notices, body, wants_notices=wants_notices),
             partial(self._relay, body),
         )
         try:
-            if not await while_connected(self._runner.clients, receive, relay, body.turn):
+            if not await while_connected(self._runner.clients, receive, relay, body.lock):
                 return
         except RequestError as error:
             if not body.began:
@@ -60,28 +62,35 @@ class EventStreamResponse(Response):
         await body.end()
 
     def _preamble(self, body: "_BodyWriter") -> bytes:
-        """What comes first, unless it was sent. It waits for a delta or a keep-alive event: until
-        then a failure can be an HTTP error, and nobody knows how much of the prompt was cached."""
-        if self._runner.is_named:
+        """Return the stream's opening events, or nothing if they were sent already.
+
+        They wait for the first delta or keep-alive event. Until then a failure can still be an HTTP
+        error, and the number of cached prompt tokens is unknown.
+        """
+        if self._runner.ids_are_sent:
             return b""
-        self._runner.is_named = True
+        self._runner.ids_are_sent = True
         if self._runner.request_id:
             body.headers[REQUEST_ID] = self._runner.request_id
         return self._formatter.begin(self._runner.choices)
 
-    def _keep_alive(self, body: "_BodyWriter") -> bytes:
+    def _keep_alive_event(self, body: "_BodyWriter") -> bytes:
         choice = next((choice for choice in self._runner.choices if not choice.finish), None)
-        return self._preamble(body) + self._formatter.keep_alive(choice) if choice else b""
+        if choice is None:
+            return b""
+        return self._preamble(body) + self._formatter.keep_alive(choice)
 
-    async def _send_notices(self, body: "_BodyWriter", *, is_asked: bool) -> None:
+    async def _send_notices(self, body: "_BodyWriter", *, wants_notices: bool) -> None:
         if not self._formatter.media_type.startswith("text/event-stream"):
             return
-        if not is_asked:
-            await body.beginning.wait()
-        notice, sent = self._runner.notice, ": waiting:"
+        if not wants_notices:
+            await body.started.wait()
+        notice = self._runner.notice
+        sent = ": waiting:"
         while True:
-            changed, line = notice.changed.event, f": waiting: {notice.text}".rstrip()
-            if is_asked and notice.progress:
+            changed = notice.changed.event
+            line = f": waiting: {notice.text}".rstrip()
+            if wants_notices and notice.progress:
                 line = f": progress: {msgspec.json.encode(notice.progress).decode()}"
             if line != sent:
                 sent = line
@@ -89,10 +98,10 @@ class EventStreamResponse(Response):
             await changed.wait()
 
     async def _relay(self, body: "_BodyWriter") -> None:
-        async def take(choice: Choice, delta: Delta) -> None:
+        async def send_delta(choice: Choice, delta: Delta) -> None:
             await body.write(self._preamble(body) + self._formatter.piece(choice, delta))
 
-        await self._runner.run(take)
+        await self._runner.run(send_delta)
         await body.write(self._formatter.end(self._runner.choices))
 
 
@@ -100,40 +109,44 @@ class _BodyWriter:
     """Writes a response's body in pieces. The response begins with the first of them."""
 
     def __init__(self, send: Send, media_type: str, notice: WaitNotice) -> None:
-        self._send, self._notice = send, notice
+        self._send = send
+        self._notice = notice
         self.headers = {
             "content-type": media_type,
             "cache-control": "no-cache",
             "x-accel-buffering": "no",
         }
-        self.turn = trio.Lock()
-        self.beginning = trio.Event()
-        self._last = trio.current_time()
+        self.lock = trio.Lock()
+        self.started = trio.Event()
+        self._last_event_at = trio.current_time()
 
     @property
     def began(self) -> bool:
-        return self.beginning.is_set()
+        return self.started.is_set()
 
     async def write(self, data: bytes, *, is_event: bool = True) -> None:
-        """Only events postpone the next keep-alive event: clients do not notice comments."""
+        """Send a chunk of the body, after the headers if it is the first.
+
+        Only events postpone the next keep-alive event, because clients do not notice comments.
+        """
         if not data:
             return
         try:
-            self.turn.acquire_nowait()
+            self.lock.acquire_nowait()
         except trio.WouldBlock:
-            await self.turn.acquire()
+            await self.lock.acquire()
         try:
             # A cancellation after this point would break the connection.
             await trio.lowlevel.checkpoint_if_cancelled()
             if not self.began:
-                self.beginning.set()
+                self.started.set()
                 headers = [(name.encode(), text.encode()) for name, text in self.headers.items()]
                 await self._send({"type": "http.response.start", "status": 200, "headers": headers})
             await self._send({"type": "http.response.body", "body": data, "more_body": True})
             if is_event:
-                self._last = trio.current_time()
+                self._last_event_at = trio.current_time()
         finally:
-            self.turn.release()
+            self.lock.release()
 
     async def keep_alive(
         self,
@@ -141,27 +154,27 @@ class _BodyWriter:
         send_notices: Callable[[], Awaitable[None]],
         work: Callable[[], Awaitable[None]],
     ) -> None:
-        """Run `work`, and `send_notices` beside it. Whenever it has been silent for long, write
-        what `keep_alive_event` returns."""
+        """Run `work` and `send_notices`, and write `keep_alive_event()` after long silences."""
         failure: RequestError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._break_silence, keep_alive_event)
+            nursery.start_soon(self._send_keep_alives, keep_alive_event)
             nursery.start_soon(send_notices)
             try:
                 await work()
             except RequestError as error:
                 failure = error
             # A keep-alive event that is being written is never cut off.
-            async with self.turn:
+            async with self.lock:
                 nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
 
-    async def _break_silence(self, keep_alive_event: Callable[[], bytes]) -> None:
+    async def _send_keep_alives(self, keep_alive_event: Callable[[], bytes]) -> None:
         while True:
-            due = self._last + (KEEP_ALIVE_S if self.began or self._notice.text else BEGIN_S)
+            max_silence_s = KEEP_ALIVE_S if self.began or self._notice.text else BEGIN_S
+            due = self._last_event_at + max_silence_s
             if trio.current_time() >= due:
-                self._last = trio.current_time()
+                self._last_event_at = trio.current_time()
                 await self.write(keep_alive_event())
             else:
                 await trio.sleep_until(min(due, trio.current_time() + KEEP_ALIVE_S))

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
-MAX_TOOLS, MAX_TOOL_NAME = 1024, 256
+MAX_TOOLS = 1024
+MAX_TOOL_NAME = 256
 MAX_TOOLS_BYTES = 2 << 20
 
 
@@ -25,17 +26,19 @@ def offered(
     """
     if choice == "none":
         only = ()
-    known: dict[str, Tool] = {}
+    tools_by_name: dict[str, Tool] = {}
     for tool in tools:
-        if known.setdefault(tool.name, tool) != tool:
+        if tools_by_name.setdefault(tool.name, tool) != tool:
             raise InvalidRequest(f"tools: two are named {tool.name[:64]!r}; rename one", "tools")
-    names = dict.fromkeys(known if only is None else only)
-    for name in names:
-        if name not in known:
+    allowed_names = dict.fromkeys(tools_by_name if only is None else only)
+    for name in allowed_names:
+        if name not in tools_by_name:
             raise InvalidRequest(f"tool_choice: no tool is named {name[:256]!r}", "tool_choice")
-    if choice == "required" and not names:
+    if choice == "required" and not allowed_names:
         raise InvalidRequest("tool_choice: there is no tool to call", param="tool_choice")
-    chosen = tuple(replace(tool, is_allowed=name in names) for name, tool in known.items())
+    chosen = tuple(
+        replace(tool, is_allowed=name in allowed_names) for name, tool in tools_by_name.items()
+    )
     if len(msgspec.json.encode(chosen)) > MAX_TOOLS_BYTES:
         raise InvalidRequest(
             f"tools: they take more than {MAX_TOOLS_BYTES >> 20} MiB; offer fewer", param="tools"
@@ -69,6 +72,7 @@ Arguments = str | dict[str, Any] | None
 
 
 def arguments_text(arguments: Arguments) -> str:
-    return (
-        arguments if isinstance(arguments, str) else msgspec.json.encode(arguments or {}).decode()
-    )
+    """Return a tool call's arguments as JSON text."""
+    if isinstance(arguments, str):
+        return arguments
+    return msgspec.json.encode(arguments or {}).decode()

@@ -57,10 +57,11 @@ UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
 
 def refuse_unsupported(fields: Mapping[str, msgspec.Raw], kind: type[Any], within: str) -> None:
     """Raises `InvalidRequest` for a field that would change the output and that `kind` lacks."""
-    for name in fields.keys() & (UNLESS_OFF | UNLESS_DEFAULT.keys()) - set(kind.__struct_fields__):
+    unsupported = (UNLESS_OFF | UNLESS_DEFAULT.keys()) - set(kind.__struct_fields__)
+    for name in fields.keys() & unsupported:
         value = msgspec.json.decode(fields[name])
-        off = not value if name in UNLESS_OFF else value in UNLESS_DEFAULT[name]
-        if value is not None and not off:
+        is_off = not value if name in UNLESS_OFF else value in UNLESS_DEFAULT[name]
+        if value is not None and not is_off:
             raise refused(within + name, "pxd does not support this")
 
 

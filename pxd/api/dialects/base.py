@@ -19,14 +19,14 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.recovery import RequestStream
 
 MAX_CHOICES = 2048
-"""Of one request: prompts times `n`."""
+"""The maximum number of choices in one request: prompts times `n`."""
 
 
 class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A parsed inference request, the same for all dialects."""
 
     model: str | None
-    """None for the one that has been served longest."""
+    """None selects the model that has been served longest."""
     prompts: tuple[Prompt, ...]
     """Each is completed independently. Without any, the model is only loaded or unloaded."""
     generation: Generation
@@ -40,7 +40,7 @@ class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     referenced_bytes: int = 0
     """The size of what the request only refers to, such as a stored response."""
     keep_alive: float | None = None
-    """For how many seconds the model is to stay loaded afterwards; None if it does not say."""
+    """How many seconds the model is to stay loaded afterwards; None for the default."""
 
 
 class Choice:
@@ -48,12 +48,14 @@ class Choice:
 
     def __init__(self, index: int, model: str) -> None:
         self.index = index
-        self.id, self.model = secrets.token_hex(12), model
+        self.id = secrets.token_hex(12)
+        self.model = model
         self.prompt = ""
         """The prompt's text, if the response echoes it."""
         self.prompt_ids: Sequence[int] = ()
+        """The prompt's token ids, if the response returns them."""
         self.token_ids: list[int] = []
-        """Both are empty unless the response returns them."""
+        """The output's token ids, if a non-streaming response returns them."""
         self.prompt_tokens = 0
         self.cached_tokens = 0
         """Prompt tokens that hit the prefix cache."""
@@ -67,76 +69,82 @@ class Choice:
         self.logprobs: list[TokenLogprobs] = []
         self.tokens = self.reasoning_tokens = 0
         self.finish = ""
-        """`stop`, `length` or `tool_calls` once it is complete."""
+        """The finish reason: `stop`, `length` or `tool_calls`. Empty until the output ends."""
         self.stopped_by = ""
-        """The stop string that ended it, if any."""
+        """The stop string that ended the output, if any."""
         self.recovered = False
-        """Whether it has recovered from a failure since the previous delta."""
+        """Whether the request has recovered from a failure since the previous delta."""
         self.load_s = 0.0
-        """How long it has waited for its model to be loaded."""
+        """How long the request waited for its model to be loaded."""
         self.first_ns = 0
-        """When its first delta came, by `time.monotonic_ns`; 0 until then."""
+        """When the first delta came, by `time.monotonic_ns`; 0 until then."""
         self._recoveries = 0
 
     def add(self, delta: Delta, source: RequestStream) -> None:
         """Add the next delta, except its log probabilities, and what `source` knows by now."""
         self.first_ns = self.first_ns or time.monotonic_ns()
-        self.cached_tokens, self.embedding = source.cached_tokens, source.embedding
+        self.cached_tokens = source.cached_tokens
+        self.embedding = source.embedding
         self.prompt_logprobs = source.prompt_logprobs
         self.recovered = source.recoveries > self._recoveries
         self._recoveries = source.recoveries
         self.text += delta.text
         self.reasoning += delta.reasoning
         self.tokens += delta.tokens
-        self.reasoning_tokens += delta.tokens if delta.reasoning else 0
-        for piece in delta.calls:
-            if piece.index == len(self.calls):
-                self.calls.append(ToolCall(piece.id, piece.name, piece.arguments))
+        if delta.reasoning:
+            self.reasoning_tokens += delta.tokens
+        for call in delta.calls:
+            if call.index == len(self.calls):
+                self.calls.append(ToolCall(call.id, call.name, call.arguments))
             else:
-                before = self.calls[piece.index]
-                whole = before.arguments + piece.arguments
-                self.calls[piece.index] = msgspec.structs.replace(before, arguments=whole)
+                so_far = self.calls[call.index]
+                arguments = so_far.arguments + call.arguments
+                self.calls[call.index] = msgspec.structs.replace(so_far, arguments=arguments)
         self.stopped_by = delta.stopped_by
         if delta.finish is not None:
             self.finish = "tool_calls" if self.calls and delta.finish == "stop" else delta.finish
 
 
 class ResponseFormatter(ABC):
-    """Formats the choices of one request as a dialect's response."""
+    """Formats the choices of one request as a dialect's response.
+
+    A non-streaming response calls only `whole`. A stream calls `begin`, then `piece` for each
+    delta, and finally `end` or `failure`.
+    """
 
     media_type = "text/event-stream; charset=utf-8"
     echoes = False
-    """Whether it needs the text of prompts."""
+    """Whether the formatter needs the text of prompts."""
     returns_ids = False
-    """Whether it needs the token ids of prompts and outputs."""
+    """Whether the formatter needs the token ids of prompts and outputs."""
     keeps_logprobs = False
     """Whether a stream keeps log probabilities after it has sent them."""
 
     @abstractmethod
     def whole(self, choices: Sequence[Choice]) -> Any:
-        """The body of a non-streaming response, ready for JSON."""
+        """Return the body of a non-streaming response, ready to be encoded as JSON."""
 
     def begin(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
-        """What comes first in a stream."""
+        """Return the events that open a stream."""
         return b""
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:  # noqa: ARG002
-        """The events for a delta, which has already been added to the choice."""
+        """Return the events for a delta, which has already been added to the choice."""
         return b""
 
     def keep_alive(self, choice: Choice, /) -> bytes:  # noqa: ARG002
-        """An event that adds nothing to an unfinished choice, for a stream that has been silent.
+        """Return an event that adds nothing to an unfinished choice, to break a long silence.
 
         A comment would not do: libraries drop it before their callers' idle timers see it.
         """
         return b""
 
     def end(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
-        """What comes last, when all choices are complete."""
+        """Return the events that close a stream, once all choices are complete."""
         return b""
 
     def failure(self, error: ApiError) -> bytes:
-        """What comes last instead, when something has failed."""
+        """Return the event that closes a stream after an error."""
         return event(error.body())
 
 
@@ -147,19 +155,19 @@ function that formats the count instead of a `ResponseFormatter`."""
 
 
 class ApiDialect(msgspec.Struct, frozen=True):
-    """What each file in `pxd.api.dialects` offers."""
+    """The routes and the error format of one client API."""
 
     routes: dict[str, Read]
-    """By their paths."""
+    """The request parser for each path."""
     begin: str = ""
     """The prefix of the paths whose errors `error_body` formats. Other errors have OpenAI's
     shape."""
     error_body: Callable[[ApiError], Any] = ApiError.body
     private_routes: dict[str, Callable[[bytes, str], Parsed]] = {}
-    """Routes that keep something for each API key. They get its id after the body."""
+    """Parsers that keep state for each API key. Their second argument is the key's id."""
 
 
 def event(content: object, name: str = "") -> bytes:
-    """A server-sent event."""
+    """Encode `content` as the JSON of a server-sent event."""
     head = f"event: {name}\n".encode() if name else b""
     return head + b"data: " + msgspec.json.encode(content) + b"\n\n"

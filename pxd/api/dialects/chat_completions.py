@@ -69,13 +69,13 @@ class ChatCall(msgspec.Struct):
     custom: CustomCall | None = None
     id: str | None = None
 
-    def call(self, number: int, param: str) -> ToolCall:
-        id = self.id or f"call_{number}"
+    def call(self, index: int, param: str) -> ToolCall:
+        call_id = self.id or f"call_{index}"
         if self.custom:
-            return ToolCall(id, self.custom.name, custom_arguments(self.custom.input))
+            return ToolCall(call_id, self.custom.name, custom_arguments(self.custom.input))
         if self.function is None:
-            raise _missing(f"{param}.tool_calls[{number}].function")
-        return ToolCall(id, self.function.name, arguments_text(self.function.arguments))
+            raise _missing(f"{param}.tool_calls[{index}].function")
+        return ToolCall(call_id, self.function.name, arguments_text(self.function.arguments))
 
 
 class CustomTool(msgspec.Struct):
@@ -175,30 +175,28 @@ def dialect() -> ApiDialect:
 
 
 def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
-    """Raises `InvalidRequest`, with `param` naming the field where there is one."""
+    """Parse a chat completion request. Raises `InvalidRequest`."""
     request = decode_body(body, ChatRequest)
-    tools, must_call = _offered(request.tools or (), request.tool_choice)
-    goes_on = request.messages[-1].role == "assistant"
-    if (request.continue_final_message or request.add_generation_prompt is False) and not goes_on:
-        raise refused("continue_final_message", "only an assistant message can be continued")
-    if (request.continue_final_message is False or request.add_generation_prompt) and goes_on:
-        raise refused("continue_final_message", "a final assistant message is always continued")
-    form, options = request.response_format, request.stream_options
+    tools, must_call = _parse_tools(request.tools or (), request.tool_choice)
+    _check_continuation(request)
+    response_format = request.response_format
+    stream_options = request.stream_options
     generation = request.generation(
         max_tokens=request.max_completion_tokens,
-        constraint=form.constraint("response_format") if form else None,
+        constraint=response_format.constraint("response_format") if response_format else None,
         options=thinking_options(_reasoning_effort(request)),
         reasoning_budget=request.reasoning_budget(
             request.reasoning.max_tokens if request.reasoning else None,
             request.thinking.budget_tokens if request.thinking else None,
         ),
-        logprobs=_logprobs_wanted(request),
+        logprobs=_num_top_logprobs(request),
         tools=tools,
         must_call=must_call,
         one_call=request.parallel_tool_calls is False,
     )
     messages = tuple(
-        _message(message, f"messages[{number}]") for number, message in enumerate(request.messages)
+        _parse_message(message, f"messages[{index}]")
+        for index, message in enumerate(request.messages)
     )
     parsed = ApiRequest(
         model=request.model or None,
@@ -210,23 +208,38 @@ def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
         keep_alive=request.keep_alive_s(),
         session=request.session_id or request.prompt_cache_key or "",
     )
-    custom = {tool.custom.name for tool in request.tools or () if tool.custom}
-    return parsed, ChatFormatter(custom, include_usage=bool(options and options.include_usage))
+    custom_tool_names = {tool.custom.name for tool in request.tools or () if tool.custom}
+    return parsed, ChatFormatter(
+        custom_tool_names, include_usage=bool(stream_options and stream_options.include_usage)
+    )
 
 
-def _offered(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
-    known = [tool.tool(f"tools[{number}]") for number, tool in enumerate(tools)]
+def _check_continuation(request: ChatRequest) -> None:
+    """Refuse flags that contradict pxd's rule: a final assistant message is always continued."""
+    ends_with_assistant = request.messages[-1].role == "assistant"
+    asks_to_continue = request.continue_final_message or request.add_generation_prompt is False
+    asks_for_new_turn = request.continue_final_message is False or request.add_generation_prompt
+    if asks_to_continue and not ends_with_assistant:
+        raise refused("continue_final_message", "only an assistant message can be continued")
+    if asks_for_new_turn and ends_with_assistant:
+        raise refused("continue_final_message", "a final assistant message is always continued")
+
+
+def _parse_tools(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
+    """Return the request's tools, and whether the model must call one."""
+    functions = [tool.tool(f"tools[{index}]") for index, tool in enumerate(tools)]
     if not isinstance(choice, ToolChoice):
-        return offered(known, choice)
+        return offered(functions, choice)
     if allowed := choice.allowed_tools:
         return offered(
-            known, allowed.mode, [tool.tool("tool_choice").name for tool in allowed.tools]
+            functions, allowed.mode, [tool.tool("tool_choice").name for tool in allowed.tools]
         )
     chosen = choice.function or choice.custom
-    return offered(known, "required", [chosen.name] if chosen else [])
+    return offered(functions, "required", [chosen.name] if chosen else [])
 
 
 def _reasoning_effort(request: ChatRequest) -> str | bool | None:
+    """Return the first reasoning setting that is present; every provider has its own field."""
     reasoning = request.reasoning or OpenRouterReasoning()
     settings = (
         request.reasoning_effort,
@@ -238,7 +251,8 @@ def _reasoning_effort(request: ChatRequest) -> str | bool | None:
     return next((setting for setting in settings if setting is not None), None)
 
 
-def _logprobs_wanted(request: ChatRequest) -> int | None:
+def _num_top_logprobs(request: ChatRequest) -> int | None:
+    """Return how many alternatives to list for each token, or None for no log probabilities."""
     if request.logprobs:
         return request.top_logprobs or 0
     if request.top_logprobs:
@@ -248,16 +262,16 @@ def _logprobs_wanted(request: ChatRequest) -> int | None:
     return None
 
 
-def _message(message: ChatMessage, param: str) -> Message:
+def _parse_message(message: ChatMessage, param: str) -> Message:
     if message.function_call is not None:
         raise refused(f"{param}.function_call", "it is deprecated; use `tool_calls`")
     pieces = [*content_pieces(message.content, f"{param}.content"), message.refusal or ""]
     if message.audio:
         pieces.append(unsupported_part("audio", f"{param}.audio"))
     if message.images:
-        why = "send images in `content`, as parts of type `image_url`"
-        pieces.append(refused_attachment(why, f"{param}.images"))
-    calls = (call.call(number, param) for number, call in enumerate(message.tool_calls or ()))
+        reason = "send images in `content`, as parts of type `image_url`"
+        pieces.append(refused_attachment(reason, f"{param}.images"))
+    calls = (call.call(index, param) for index, call in enumerate(message.tool_calls or ()))
     return message_of(
         message.role,
         pieces,
@@ -269,13 +283,13 @@ def _message(message: ChatMessage, param: str) -> Message:
 
 
 def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
-    """Count each prompt once, although it has `n` choices."""
-    prompt = sum(choice.prompt_tokens for choice in choices[::n])
-    completion = sum(choice.tokens for choice in choices)
+    """Return OpenAI's `usage` object. Each prompt counts once, although it has `n` choices."""
+    prompt_tokens = sum(choice.prompt_tokens for choice in choices[::n])
+    completion_tokens = sum(choice.tokens for choice in choices)
     return {
-        "prompt_tokens": prompt,
-        "completion_tokens": completion,
-        "total_tokens": prompt + completion,
+        "prompt_tokens": prompt_tokens,
+        "completion_tokens": completion_tokens,
+        "total_tokens": prompt_tokens + completion_tokens,
         "prompt_tokens_details": {
             "cached_tokens": sum(choice.cached_tokens for choice in choices[::n])
         },
@@ -286,14 +300,13 @@ def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
 
 
 class ChatFormatter(ResponseFormatter):
-    def __init__(self, custom: Container[str], *, include_usage: bool) -> None:
-        """`custom` has the names of the tools that take free text."""
-        self._custom = custom
+    def __init__(self, custom_tool_names: Container[str], *, include_usage: bool) -> None:
+        self._custom_tool_names = custom_tool_names
         self._include_usage = include_usage
-        self._began = 0
-        self._head: dict[str, Any] = {}
+        self._num_started_choices = 0
+        self._envelope: dict[str, Any] = {}
 
-    def _head_of(self, choices: Sequence[Choice], kind: str) -> dict[str, Any]:
+    def _build_envelope(self, choices: Sequence[Choice], kind: str) -> dict[str, Any]:
         return {
             "id": f"chatcmpl-{choices[0].id}",
             "object": kind,
@@ -303,25 +316,26 @@ class ChatFormatter(ResponseFormatter):
 
     def whole(self, choices: Sequence[Choice]) -> Any:
         return {
-            **self._head_of(choices, "chat.completion"),
-            "choices": [_choice_json(choice, self._custom) for choice in choices],
+            **self._build_envelope(choices, "chat.completion"),
+            "choices": [_choice_json(choice, self._custom_tool_names) for choice in choices],
             "usage": usage(choices, len(choices)),
         }
 
     def begin(self, choices: Sequence[Choice]) -> bytes:
-        self._head = self._head_of(choices, "chat.completion.chunk")
+        self._envelope = self._build_envelope(choices, "chat.completion.chunk")
         return b""
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:
         # A comment, which clients skip. pxd's own page shows it.
         data = b": recovered\n\n" if choice.recovered else b""
-        data += self._role(choice)
+        data += self._role_chunks(choice)
         piece: dict[str, Any] = {"reasoning_content": delta.reasoning} if delta.reasoning else {}
         if delta.text or (delta.logprobs and not piece):
             piece["content"] = delta.text
         if delta.calls:
             piece["tool_calls"] = [
-                {"index": call.index, **_call(call, self._custom)} for call in delta.calls
+                {"index": call.index, **_call_json(call, self._custom_tool_names)}
+                for call in delta.calls
             ]
         if piece:
             data += self._chunk(choice.index, piece, logprobs=delta.logprobs)
@@ -330,14 +344,18 @@ class ChatFormatter(ResponseFormatter):
         return data
 
     def keep_alive(self, choice: Choice) -> bytes:
-        return self._role(choice) or self._chunk(choice.index, {"content": ""})
+        return self._role_chunks(choice) or self._chunk(choice.index, {"content": ""})
 
-    def _role(self, choice: Choice) -> bytes:
-        """The first chunks of a choice and of all before it, unless they were sent. OpenAI's
-        library fails if choices begin out of order."""
-        new = range(self._began, choice.index + 1)
-        self._began += len(new)
-        return b"".join(self._chunk(index, {"role": "assistant", "content": ""}) for index in new)
+    def _role_chunks(self, choice: Choice) -> bytes:
+        """Return the opening chunk of this choice and of all earlier ones, unless already sent.
+
+        OpenAI's library fails if choices begin out of order.
+        """
+        indices = range(self._num_started_choices, choice.index + 1)
+        self._num_started_choices += len(indices)
+        return b"".join(
+            self._chunk(index, {"role": "assistant", "content": ""}) for index in indices
+        )
 
     def _chunk(
         self,
@@ -352,35 +370,37 @@ class ChatFormatter(ResponseFormatter):
             "logprobs": logprobs_object(logprobs) if logprobs else None,
             "finish_reason": finish,
         }
-        chunk = {**self._head, "choices": [choice]}
-        return event(chunk | {"usage": None} if self._include_usage else chunk)
+        chunk = {**self._envelope, "choices": [choice]}
+        if self._include_usage:
+            chunk["usage"] = None
+        return event(chunk)
 
     def end(self, choices: Sequence[Choice]) -> bytes:
-        data = b"data: [DONE]\n\n"
+        data = b""
         if self._include_usage:
-            data = (
-                event({**self._head, "choices": [], "usage": usage(choices, len(choices))}) + data
-            )
-        return data
+            data = event({**self._envelope, "choices": [], "usage": usage(choices, len(choices))})
+        return data + b"data: [DONE]\n\n"
 
 
-def _call(call: ToolCall | CallDelta, custom: Container[str]) -> dict[str, Any]:
-    if call.name in custom:
+def _call_json(call: ToolCall | CallDelta, custom_tool_names: Container[str]) -> dict[str, Any]:
+    if call.name in custom_tool_names:
         called = {"name": call.name, "input": custom_input(call.arguments)}
         return {"id": call.id, "type": "custom", "custom": called}
-    return {
-        **({"id": call.id, "type": "function"} if call.id else {}),
-        "function": {**({"name": call.name} if call.name else {}), "arguments": call.arguments},
-    }
+    # In a stream, only a call's first delta has its id and name.
+    function = {"name": call.name} if call.name else {}
+    function["arguments"] = call.arguments
+    if not call.id:
+        return {"function": function}
+    return {"id": call.id, "type": "function", "function": function}
 
 
-def _choice_json(choice: Choice, custom: Container[str]) -> dict[str, Any]:
+def _choice_json(choice: Choice, custom_tool_names: Container[str]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": choice.text, "refusal": None}
     if choice.reasoning:
         message["reasoning_content"] = choice.reasoning
     if choice.calls:
         message["content"] = choice.text or None
-        message["tool_calls"] = [_call(call, custom) for call in choice.calls]
+        message["tool_calls"] = [_call_json(call, custom_tool_names) for call in choice.calls]
     return {
         "index": choice.index,
         "message": message,
@@ -390,15 +410,18 @@ def _choice_json(choice: Choice, custom: Container[str]) -> dict[str, Any]:
 
 
 def logprobs_object(tokens: Sequence[TokenLogprobs]) -> dict[str, Any]:
-    """The `logprobs` of a choice. `bytes` identifies tokens that are part of a character."""
+    """Return a choice's `logprobs`. Its `bytes` identify tokens that are part of a character."""
     content = [
-        {**_scored(token.token), "top_logprobs": [_scored(other) for other in token.top]}
+        {
+            **_logprob_json(token.token),
+            "top_logprobs": [_logprob_json(other) for other in token.top],
+        }
         for token in tokens
     ]
     return {"content": content, "refusal": None}
 
 
-def _scored(scored: ScoredPiece) -> dict[str, Any]:
+def _logprob_json(scored: ScoredPiece) -> dict[str, Any]:
     return {
         "token": scored.piece.decode("utf-8", "replace"),
         "logprob": scored.logprob,

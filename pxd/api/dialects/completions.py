@@ -46,9 +46,10 @@ def dialect() -> ApiDialect:
 
 
 def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
-    """Raises `InvalidRequest`."""
+    """Parse a text completion request. Raises `InvalidRequest`."""
     request = decode_body(body, CompletionRequest)
-    echo, prompts = bool(request.echo), prompts_of(request.prompt, "prompt")
+    echo = bool(request.echo)
+    prompts = prompts_of(request.prompt, "prompt")
     if request.suffix and (echo or not all(isinstance(prompt, str) for prompt in prompts)):
         raise refused("suffix", "it cannot be combined with `echo` or a prompt of token ids")
     # OpenAI's default of 16 would truncate outputs. With an echo nothing need be generated at all.
@@ -78,7 +79,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 
 
 def prompts_of(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
-    """Raises `InvalidRequest`."""
+    """Split a field into its prompts, each a text or token ids. Raises `InvalidRequest`."""
     if isinstance(texts, str):
         return (texts,)
     tokens = tuple(part for part in texts if isinstance(part, int))
@@ -92,12 +93,14 @@ def prompts_of(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
 class CompletionFormatter(ResponseFormatter):
     def __init__(self, *, n: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
         self._n = n
-        self.echoes, self._only_echo, self._include_usage = echo, only_echo, include_usage
-        # How long the text of each choice is so far.
-        self._written: dict[int, int] = {}
-        self._head: dict[str, Any] = {}
+        self.echoes = echo
+        self._only_echo = only_echo
+        self._include_usage = include_usage
+        self._text_offsets: dict[int, int] = {}
+        """How many characters were sent so far, by choice index."""
+        self._envelope: dict[str, Any] = {}
 
-    def _head_of(self, choices: Sequence[Choice]) -> dict[str, Any]:
+    def _build_envelope(self, choices: Sequence[Choice]) -> dict[str, Any]:
         return {
             "id": f"cmpl-{choices[0].id}",
             "object": "text_completion",
@@ -108,26 +111,30 @@ class CompletionFormatter(ResponseFormatter):
     def whole(self, choices: Sequence[Choice]) -> Any:
         entries = []
         for index, choice in enumerate(choices):
-            text, logprobs = self._shown(choice, choice.text, choice.logprobs, first=True)
-            ids = self._ids(choice, choice.token_ids, first=True)
+            text, logprobs = self._apply_echo(choice, choice.text, choice.logprobs, first=True)
+            ids = self._token_id_fields(choice, choice.token_ids, first=True)
             entries.append(_choice_json(index, text, logprobs, choice.finish) | ids)
         return {
-            **self._head_of(choices),
+            **self._build_envelope(choices),
             "choices": entries,
             "usage": self._usage(choices),
         }
 
-    def _shown(
+    def _apply_echo(
         self, choice: Choice, text: str, logprobs: Sequence[TokenLogprobs], *, first: bool
     ) -> tuple[str, Sequence[TokenLogprobs]]:
-        """A piece of the output with its prompt, as far as the client wants to see them."""
+        """Prepend the prompt to the `first` piece, and drop the output for a pure echo."""
         if self._only_echo:
-            text, logprobs = "", ()
+            text = ""
+            logprobs = ()
         if self.echoes and first:
-            text, logprobs = choice.prompt + text, [*choice.prompt_logprobs, *logprobs]
+            text = choice.prompt + text
+            logprobs = [*choice.prompt_logprobs, *logprobs]
         return text, logprobs
 
-    def _ids(self, choice: Choice, tokens: Sequence[int], *, first: bool) -> dict[str, Any]:
+    def _token_id_fields(
+        self, choice: Choice, tokens: Sequence[int], *, first: bool
+    ) -> dict[str, Any]:
         if not self.returns_ids:
             return {}
         prompt = choice.prompt_ids if first else None
@@ -140,57 +147,61 @@ class CompletionFormatter(ResponseFormatter):
         return counts
 
     def begin(self, choices: Sequence[Choice]) -> bytes:
-        self._head = self._head_of(choices)
+        self._envelope = self._build_envelope(choices)
         return b""
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:
-        first = choice.index not in self._written
-        text, logprobs = self._shown(choice, delta.text, delta.logprobs, first=first)
-        begin = self._written.get(choice.index, 0)
-        self._written[choice.index] = begin + len(text)
-        ids = self._ids(choice, delta.token_ids, first=first)
+        first = choice.index not in self._text_offsets
+        text, logprobs = self._apply_echo(choice, delta.text, delta.logprobs, first=first)
+        text_offset = self._text_offsets.get(choice.index, 0)
+        self._text_offsets[choice.index] = text_offset + len(text)
+        ids = self._token_id_fields(choice, delta.token_ids, first=first)
         if not (text or logprobs or ids or choice.finish):
             return b""
-        entry = _choice_json(choice.index, text, logprobs, choice.finish or None, begin) | ids
-        return event({**self._head, "choices": [entry]})
+        entry = _choice_json(choice.index, text, logprobs, choice.finish or None, text_offset) | ids
+        return event({**self._envelope, "choices": [entry]})
 
     def keep_alive(self, choice: Choice) -> bytes:
-        return event({**self._head, "choices": [_choice_json(choice.index, "", (), None)]})
+        return event({**self._envelope, "choices": [_choice_json(choice.index, "", (), None)]})
 
     def end(self, choices: Sequence[Choice]) -> bytes:
-        data = b"data: [DONE]\n\n"
+        data = b""
         if self._include_usage:
-            data = event({**self._head, "choices": [], "usage": self._usage(choices)}) + data
-        return data
+            data = event({**self._envelope, "choices": [], "usage": self._usage(choices)})
+        return data + b"data: [DONE]\n\n"
 
 
 def _choice_json(
-    index: int, text: str, logprobs: Sequence[TokenLogprobs], finish: str | None, begin: int = 0
+    index: int,
+    text: str,
+    logprobs: Sequence[TokenLogprobs],
+    finish: str | None,
+    text_offset: int = 0,
 ) -> dict[str, Any]:
-    """`text` is the part of the output from the character `begin` on."""
+    """Format one choice, or the part of it that starts at character `text_offset`."""
     return {
         "index": index,
         "text": text,
-        "logprobs": _logprobs(logprobs, begin) if logprobs else None,
+        "logprobs": _logprobs_json(logprobs, text_offset) if logprobs else None,
         "finish_reason": finish,
     }
 
 
-def _logprobs(logprobs: Sequence[TokenLogprobs], begin: int) -> dict[str, Any]:
-    """OpenAI's older shape. The first token of a prompt follows nothing, and has no probability."""
+def _logprobs_json(logprobs: Sequence[TokenLogprobs], text_offset: int) -> dict[str, Any]:
+    """Format log probabilities in OpenAI's legacy shape. A prompt's first token has none."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    lengths = [begin, *(len(decoder.decode(each.token.piece)) for each in logprobs)]
+    lengths = [text_offset, *(len(decoder.decode(position.token.piece)) for position in logprobs)]
     return {
-        "tokens": [_name(each.token) for each in logprobs],
-        "token_logprobs": [each.token.logprob for each in logprobs],
+        "tokens": [_token_text(position.token) for position in logprobs],
+        "token_logprobs": [position.token.logprob for position in logprobs],
         "top_logprobs": [
-            # The likeliest comes last, because parts of characters may share a name.
-            {_name(other): other.logprob for other in reversed(each.top)} or None
-            for each in logprobs
+            # Partial characters may have the same text. The likeliest comes last, and so wins.
+            {_token_text(other): other.logprob for other in reversed(position.top)} or None
+            for position in logprobs
         ],
         "text_offset": list(accumulate(lengths))[:-1],
     }
 
 
-def _name(token: ScoredPiece) -> str:
+def _token_text(token: ScoredPiece) -> str:
     return token.piece.decode("utf-8", "replace")

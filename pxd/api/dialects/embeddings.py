@@ -26,12 +26,12 @@ class TruncationFields(KeepAliveFields, kw_only=True):
     truncate: bool | Literal["END", "NONE"] | None = None
     truncation: bool | None = None
     truncate_prompt_tokens: Annotated[int, Meta(ge=-1, le=MAX_CONTEXT)] | None = None
-    """vLLM's; -1 means the model's limit."""
+    """vLLM's field; -1 means the model's limit."""
     truncation_direction: Literal["Right", "right"] | None = None
     truncation_side: Literal["right"] | None = None
 
     def truncated_to(self, *, default: bool) -> int | None:
-        """See `Generation.truncate`."""
+        """Return the value for `Generation.truncate`. `default` applies if no field is set."""
         if tokens := self.truncate_prompt_tokens:
             return tokens if tokens > 0 else MAX_CONTEXT
         asked = self.truncation if self.truncate is None else self.truncate
@@ -50,7 +50,7 @@ class EmbeddingRequest(TruncationFields, kw_only=True):
 
 
 class EmbedRequest(TruncationFields, kw_only=True):
-    """Ollama's, which truncates unless it is told not to. Without input it loads or unloads."""
+    """Ollama's request, which truncates by default. Without input, it loads or unloads a model."""
 
     input: str | TextList | None = None
     model: Name
@@ -71,7 +71,7 @@ def dialect() -> ApiDialect:
 
 
 def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
-    """Raises `InvalidRequest`."""
+    """Parse OpenAI's embedding request. Raises `InvalidRequest`."""
     request = decode_body(body, EmbeddingRequest)
     parsed = _embedding_request(
         request,
@@ -81,11 +81,11 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         truncate=request.truncated_to(default=False),
         prompt_name=request.prompt_name or "",
     )
-    return parsed, EmbeddingFormatter(packed=request.encoding_format == "base64")
+    return parsed, EmbeddingFormatter(as_base64=request.encoding_format == "base64")
 
 
 def read_embed(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
-    """Raises `InvalidRequest`."""
+    """Parse a request to Ollama's /api/embed. Raises `InvalidRequest`."""
     request = decode_body(body, EmbedRequest)
     truncate = request.truncated_to(default=True)
     parsed = _embedding_request(
@@ -95,7 +95,7 @@ def read_embed(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 
 
 def read_old_embeddings(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
-    """Raises `InvalidRequest`."""
+    """Parse a request to Ollama's older /api/embeddings. Raises `InvalidRequest`."""
     request = decode_body(body, OldEmbeddingsRequest)
     return _embedding_request(request, request.prompt), OldEmbeddingsFormatter()
 
@@ -104,13 +104,12 @@ def _embedding_request(
     request: EmbeddingRequest | EmbedRequest | OldEmbeddingsRequest,
     texts: Texts,
     user: str = "",
-    **options: Any,
+    **generation_fields: Any,
 ) -> ApiRequest:
-    """`options` are fields of `Generation`."""
     return ApiRequest(
         model=request.model or None,
         prompts=prompts_of(texts, "input"),
-        generation=Generation(embeds=True, max_tokens=1, **options),
+        generation=Generation(embeds=True, max_tokens=1, **generation_fields),
         user=user,
         keep_alive=request.keep_alive_s(),
     )
@@ -122,32 +121,33 @@ def _as_json(embedding: Sequence[float]) -> msgspec.Raw:
 
 
 class EmbeddingFormatter(ResponseFormatter):
-    def __init__(self, *, packed: bool) -> None:
-        self._packed = packed
+    def __init__(self, *, as_base64: bool) -> None:
+        self._as_base64 = as_base64
 
     def whole(self, choices: Sequence[Choice]) -> Any:
         tokens = sum(choice.prompt_tokens for choice in choices)
         return {
             "object": "list",
             "data": [
-                {"object": "embedding", "index": index, "embedding": self._shown(choice.embedding)}
+                {"object": "embedding", "index": index, "embedding": self._encode(choice.embedding)}
                 for index, choice in enumerate(choices)
             ],
             "model": choices[0].model,
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
         }
 
-    def _shown(self, embedding: Sequence[float]) -> str | msgspec.Raw:
-        if not self._packed:
+    def _encode(self, embedding: Sequence[float]) -> str | msgspec.Raw:
+        if not self._as_base64:
             return _as_json(embedding)
         return base64.b64encode(array("f", embedding).tobytes()).decode()
 
 
 class EmbedFormatter(ResponseFormatter):
-    """Ollama's clients count on vectors of length 1, whatever the model's files say."""
+    """Formats /api/embed. Ollama's clients expect unit vectors, whatever the model's files say."""
 
     def __init__(self, model: str) -> None:
-        self._model, self._began = model, time.monotonic_ns()
+        self._model = model
+        self._started_ns = time.monotonic_ns()
 
     def whole(self, choices: Sequence[Choice]) -> Any:
         if not choices:
@@ -155,7 +155,7 @@ class EmbedFormatter(ResponseFormatter):
         return {
             "model": choices[0].model,
             "embeddings": [_as_json(normalized(choice.embedding)) for choice in choices],
-            "total_duration": time.monotonic_ns() - self._began,
+            "total_duration": time.monotonic_ns() - self._started_ns,
             "load_duration": int(choices[0].load_s * 1e9),
             "prompt_eval_count": sum(choice.prompt_tokens for choice in choices),
         }

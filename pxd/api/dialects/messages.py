@@ -32,11 +32,12 @@ from pxd.serving.requests.reasoning_effort import thinking_options
 from pxd.wire import Name
 
 CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
-"""Begins the system prompt of Claude Code, and changes each time. Left in, it would defeat prefix
-caching, and each turn would prefill the whole conversation."""
+"""The first line of Claude Code's system prompt, which changes with each request. Left in, it would
+defeat prefix caching, and each turn would prefill the whole conversation.
+"""
 
 _MAX_BARE_PINGS = 24
-"""That is four minutes. Clients give up after five or ten."""
+"""Pings before a content block must open: four minutes. Clients give up after five or ten."""
 _MAX_NESTING = 8
 _NO_THINKING = ("disabled", "between_tools")
 
@@ -81,7 +82,7 @@ Blocks = str | Annotated[list[ContentBlock], Meta(max_length=MAX_MESSAGES)]
 
 class Turn(msgspec.Struct):
     role: Literal["user", "assistant", "system", "ctx", "msg"]
-    """The last two are Claude Code's own names for what is said beside the user."""
+    """`ctx` and `msg` are Claude Code's own roles. They are treated as `user`."""
     content: Blocks
 
 
@@ -94,18 +95,20 @@ class AnthropicTool(msgspec.Struct):
     strict: bool | None = None
 
     def tool(self) -> Tool | None:
-        """None for a tool that does not run at the client. Raises `InvalidRequest`."""
+        """Convert this tool; None if it does not run at the client. Raises `InvalidRequest`."""
         kind = self.type or "custom"
-        known = [each for begin, each in ANTHROPIC_TOOLS.items() if kind.startswith(begin)]
+        predefined = [
+            struct for prefix, struct in ANTHROPIC_TOOLS.items() if kind.startswith(prefix)
+        ]
         if kind == "custom" or self.input_schema is not None:
             tool = Tool(self.name, self.description or "", self.input_schema or {})
-        elif known:
-            tool = predefined_tool(self.name, known[0])
+        elif predefined:
+            tool = predefined_tool(self.name, predefined[0])
         else:
             return None
         if not self.name:
             raise InvalidRequest(f"tools: one of type {kind[:64]!r} has no `name`", param="tools")
-        examples = (f"Example: {arguments_text(each)}" for each in self.input_examples or ())
+        examples = (f"Example: {arguments_text(example)}" for example in self.input_examples or ())
         description = joined((tool.description, *examples))
         return Tool(tool.name, description, tool.parameters, bool(self.strict))
 
@@ -157,11 +160,12 @@ def dialect() -> ApiDialect:
 
 
 def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
-    """Raises `InvalidRequest`."""
+    """Parse a Messages request. Raises `InvalidRequest`."""
     request = decode_body(body, MessagesRequest)
-    choice, config = request.tool_choice, request.output_config or OutputConfig()
-    form = config.format or request.output_format
-    tools, must_call = _tools(request)
+    tool_choice = request.tool_choice
+    config = request.output_config or OutputConfig()
+    output_format = config.format or request.output_format
+    tools, must_call = _parse_tools(request)
     generation = Generation(
         max_tokens=request.max_tokens,
         sampling=Sampling(
@@ -170,14 +174,14 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         stop=stop_strings(request.stop_sequences),
         tools=tools,
         must_call=must_call,
-        one_call=bool(choice and choice.disable_parallel_tool_use),
-        constraint=json_schema(form.schema) if form else None,
-        template_options=_options(request),
+        one_call=bool(tool_choice and tool_choice.disable_parallel_tool_use),
+        constraint=json_schema(output_format.schema) if output_format else None,
+        template_options=_template_options(request),
         reasoning_budget=request.thinking.budget_tokens if request.thinking else None,
     )
     parsed = ApiRequest(
         model=request.model or None,
-        prompts=(_chat(request),),
+        prompts=(_parse_chat(request),),
         generation=generation,
         stream=bool(request.stream),
         keep_alive=request.keep_alive_s(),
@@ -186,22 +190,26 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 
 
 def read_count(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
-    """Raises `InvalidRequest`."""
+    """Parse a request to count a prompt's tokens. Raises `InvalidRequest`."""
     request = decode_body(body, CountRequest)
-    generation = Generation(tools=_tools(request)[0], template_options=_options(request))
+    tools, _ = _parse_tools(request)
+    generation = Generation(tools=tools, template_options=_template_options(request))
     parsed = ApiRequest(
-        model=request.model or None, prompts=(_chat(request),), generation=generation
+        model=request.model or None, prompts=(_parse_chat(request),), generation=generation
     )
     return parsed, lambda tokens: {"input_tokens": tokens}
 
 
-def _options(request: CountRequest) -> dict[str, Any]:
+def _template_options(request: CountRequest) -> dict[str, Any]:
     thinks = None if request.thinking is None else request.thinking.type not in _NO_THINKING
     effort = request.output_config.effort if request.output_config else None
-    return thinking_options(thinks if thinks is False or effort is None else effort)
+    if thinks is False or effort is None:
+        return thinking_options(thinks)
+    return thinking_options(effort)
 
 
-def _tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
+def _parse_tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
+    """Return the request's tools, and whether the model must call one."""
     offers = [(offer.type or "", offer.tool()) for offer in request.tools or ()]
     tools = [tool for _, tool in offers if tool]
     skip_server_tools([kind for kind, tool in offers if not tool], alone=not tools)
@@ -216,29 +224,31 @@ def _tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
             return offered(tools, choice)  # type: ignore[arg-type]
 
 
-def _chat(request: CountRequest) -> tuple[Message, ...]:
-    blocks = (
-        [ContentBlock("text", request.system)]
-        if isinstance(request.system, str)
-        else request.system
-    )
-    pieces = _pieces(blocks, "system")
-    system = message_of(
-        "system",
-        (CHANGING_LINE.sub("", each) if isinstance(each, str) else each for each in pieces),
-    )
+def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
+    blocks = request.system
+    if isinstance(blocks, str):
+        blocks = [ContentBlock(type="text", text=blocks)]
+    pieces = [
+        CHANGING_LINE.sub("", piece) if isinstance(piece, str) else piece
+        for piece in _parse_blocks(blocks, "system")
+    ]
+    system = message_of("system", pieces)
     chat = [system] if system.content or system.images else []
-    for number, turn in enumerate(request.messages):
-        chat += _turn(turn, f"messages[{number}].content")
+    for index, turn in enumerate(request.messages):
+        chat += _parse_turn(turn, f"messages[{index}].content")
     return tuple(chat)
 
 
-def _turn(turn: Turn, param: str) -> list[Message]:
-    role: Any = {"ctx": "user", "msg": "user"}.get(turn.role, turn.role)
+def _parse_turn(turn: Turn, param: str) -> list[Message]:
+    """Convert a turn to one message for each tool result, followed by one for all the rest."""
+    role: Any = "user" if turn.role in ("ctx", "msg") else turn.role
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
-    pieces, reasonings, calls, results = list[Piece](), [], [], []
-    for number, block in enumerate(turn.content):
+    pieces: list[Piece] = []
+    reasonings = []
+    calls = []
+    results = []
+    for index, block in enumerate(turn.content):
         match block.type:
             case "thinking":
                 reasonings.append(block.thinking)
@@ -248,17 +258,19 @@ def _turn(turn: Turn, param: str) -> list[Message]:
             case "tool_use":
                 calls.append(ToolCall(block.id, block.name, arguments_text(block.input)))
             case "tool_result":
-                result = _pieces(block.content, f"{param}[{number}].content")
+                result = _parse_blocks(block.content, f"{param}[{index}].content")
                 message = message_of("tool", result, tool_call_id=block.tool_use_id)
                 results.append(_as_error(message) if block.is_error else message)
             case "text" if results and _is_reminder(block.text):
                 # As a user's turn, it would make templates drop the reasoning of the whole task.
                 results[-1] = replace(results[-1], content=f"{results[-1].content}\n\n{block.text}")
             case _:
-                pieces += _pieces([block], param, number)
-    own = message_of(role, pieces, reasoning=joined(reasonings), calls=tuple(calls))
-    said = own.content or own.images or own.reasoning or calls or not results
-    return [*results, own] if said else results
+                pieces += _parse_blocks([block], param, index)
+    rest = message_of(role, pieces, reasoning=joined(reasonings), calls=tuple(calls))
+    is_empty = not (rest.content or rest.images or rest.reasoning or calls)
+    if results and is_empty:
+        return results
+    return [*results, rest]
 
 
 def _is_reminder(text: str) -> bool:
@@ -273,16 +285,20 @@ def _as_error(result: Message) -> Message:
     return replace(result, content=label + result.content, images=images)
 
 
-def _pieces(content: str | list[ContentBlock] | None, param: str, first: int = 0) -> list[Piece]:
+def _parse_blocks(
+    content: str | list[ContentBlock] | None, param: str, first_index: int = 0
+) -> list[Piece]:
+    """Flatten blocks into texts and attachments. Errors number the blocks from `first_index`."""
     if content is None or isinstance(content, str):
         return [content or ""]
     if param.count(".content") > _MAX_NESTING:
         # Each level would copy all pieces below it.
         raise InvalidRequest(f"{param}: these blocks are nested too deeply", param=param)
     pieces: list[Piece] = []
-    for number, block in enumerate(content, first):
-        where, source = f"{param}[{number}]", block.source
-        # Of documents and search results.
+    for index, block in enumerate(content, first_index):
+        path = f"{param}[{index}]"
+        source = block.source
+        # Only documents and search results have these fields.
         pieces += [
             block.title or "",
             source if isinstance(source, str) else "",
@@ -295,32 +311,39 @@ def _pieces(content: str | list[ContentBlock] | None, param: str, first: int = 0
             case "text":
                 pieces.append(block.text)
             case "image":
-                pieces.append(_image(source, block.transformations, f"{where}.image"))
+                pieces.append(_parse_image(source, block.transformations, f"{path}.image"))
             case "tool_reference":
                 pieces.append(block.tool_name)
             case "search_result":
-                pieces += _pieces(block.content, f"{where}.content")
+                pieces += _parse_blocks(block.content, f"{path}.content")
             case "document" if source.type in ("text", "content"):
-                pieces += _pieces(source.content, f"{where}.source.content")
+                pieces += _parse_blocks(source.content, f"{path}.source.content")
             case "document":
-                pieces.append(file_attachment(None, f"{where}.document"))
+                pieces.append(file_attachment(None, f"{path}.document"))
             case other:
-                pieces.append(unsupported_part(other, where))
+                pieces.append(unsupported_part(other, path))
     return pieces
 
 
-def _image(source: BlockSource, asked: ImageTransformations | None, param: str) -> Attachment:
-    if asked and asked.oversized_image not in (None, "downsize"):
-        why = "`oversized_image` can only be `downsize`: the model's processor resizes images"
-        return refused_attachment(why, param)
+def _parse_image(
+    source: BlockSource, transformations: ImageTransformations | None, param: str
+) -> Attachment:
+    if transformations and transformations.oversized_image not in (None, "downsize"):
+        reason = "`oversized_image` can only be `downsize`: the model's processor resizes images"
+        return refused_attachment(reason, param)
     return image_attachment(source.data or source.url, param, source.file_id)
 
 
 class MessagesFormatter(ResponseFormatter):
+    """Formats a message. A stream is a series of content blocks, of which one is open at a time."""
+
     def __init__(self, stops: Sequence[str], max_tokens: int) -> None:
-        self._stops, self._max_tokens = stops, max_tokens
-        self._blocks = self._pings = 0
-        self._open = ""
+        self._stops = stops
+        self._max_tokens = max_tokens
+        self._block_index = 0
+        self._num_pings = 0
+        self._open_block = ""
+        """`text`, `thinking`, the id of a tool call, or empty if no block is open."""
 
     def whole(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
@@ -339,16 +362,16 @@ class MessagesFormatter(ResponseFormatter):
             "role": "assistant",
             "model": choice.model,
             "content": [],
-            **self._end(choice),
+            **self._stop_fields(choice),
             "usage": _usage(choice),
         }
 
-    def _end(self, choice: Choice) -> dict[str, str | None]:
+    def _stop_fields(self, choice: Choice) -> dict[str, str | None]:
         if choice.stopped_by in self._stops:
             return {"stop_reason": "stop_sequence", "stop_sequence": choice.stopped_by}
         if choice.finish == "length" and choice.tokens < self._max_tokens:
             return {"stop_reason": "model_context_window_exceeded", "stop_sequence": None}
-        return {"stop_reason": _REASONS.get(choice.finish), "stop_sequence": None}
+        return {"stop_reason": _STOP_REASONS.get(choice.finish), "stop_sequence": None}
 
     def begin(self, choices: Sequence[Choice]) -> bytes:
         return self._event("message_start", message=self._message(choices[0]))
@@ -359,57 +382,67 @@ class MessagesFormatter(ResponseFormatter):
     def piece(self, _: Choice, delta: Delta, /) -> bytes:
         data = b""
         if delta.reasoning:
-            data += self._write("thinking", delta.reasoning)
+            data += self._append_text("thinking", delta.reasoning)
         if delta.text:
-            data += self._write("text", delta.text)
+            data += self._append_text("text", delta.text)
         for call in delta.calls:
             if call.id:
-                data += self._turn_to(call.id, _tool_use(ToolCall(call.id, call.name, "{}")))
+                data += self._switch_block(call.id, _tool_use(ToolCall(call.id, call.name, "{}")))
             if call.arguments:
-                data += self._grow({"type": "input_json_delta", "partial_json": call.arguments})
+                data += self._block_delta(
+                    {"type": "input_json_delta", "partial_json": call.arguments}
+                )
         return data
 
     def keep_alive(self, choice: Choice, /) -> bytes:
         # Anthropic's libraries drop pings, so the timers of programs above them need a delta, and
         # that needs an open block. A block of the wrong type stays empty, so choosing it waits
         # for the model to be loaded, as long as those timers allow.
-        self._pings += 1
+        self._num_pings += 1
         data = self._event("ping")
-        if self._open not in ("", "text", "thinking"):
-            return data + self._grow({"type": "input_json_delta", "partial_json": ""})
-        if self._open or choice.prompt_tokens or self._pings > _MAX_BARE_PINGS:
-            data += self._write(self._open or ("thinking" if choice.may_reason else "text"), "")
+        if self._open_block in ("text", "thinking"):
+            return data + self._append_text(self._open_block, "")
+        if self._open_block:  # A tool call.
+            return data + self._block_delta({"type": "input_json_delta", "partial_json": ""})
+        if choice.prompt_tokens or self._num_pings > _MAX_BARE_PINGS:
+            kind = "thinking" if choice.may_reason else "text"
+            data += self._append_text(kind, "")
         return data
 
-    def _write(self, kind: str, text: str) -> bytes:
+    def _append_text(self, kind: str, text: str) -> bytes:
         """Add to a block of `text` or `thinking`."""
-        block = {"type": kind, kind: ""} | ({"signature": ""} if kind == "thinking" else {})
-        return self._turn_to(kind, block) + self._grow({"type": f"{kind}_delta", kind: text})
+        block = {"type": kind, kind: ""}
+        if kind == "thinking":
+            block["signature"] = ""
+        data = self._switch_block(kind, block)
+        return data + self._block_delta({"type": f"{kind}_delta", kind: text})
 
-    def _turn_to(self, name: str, block: dict[str, Any]) -> bytes:
-        """Make this the open content block."""
-        if self._open == name:
+    def _switch_block(self, name: str, block: dict[str, Any]) -> bytes:
+        """Close the open content block and start `block`, unless `name` is open already."""
+        if self._open_block == name:
             return b""
-        data = self._close()
-        self._open = name
-        return data + self._event("content_block_start", index=self._blocks, content_block=block)
+        data = self._close_block()
+        self._open_block = name
+        return data + self._event(
+            "content_block_start", index=self._block_index, content_block=block
+        )
 
-    def _grow(self, delta: dict[str, Any]) -> bytes:
-        return self._event("content_block_delta", index=self._blocks, delta=delta)
+    def _block_delta(self, delta: dict[str, Any]) -> bytes:
+        return self._event("content_block_delta", index=self._block_index, delta=delta)
 
-    def _close(self) -> bytes:
-        if not self._open:
+    def _close_block(self) -> bytes:
+        if not self._open_block:
             return b""
-        data = self._event("content_block_stop", index=self._blocks)
-        self._open = ""
-        self._blocks += 1
+        data = self._event("content_block_stop", index=self._block_index)
+        self._open_block = ""
+        self._block_index += 1
         return data
 
     def end(self, choices: Sequence[Choice]) -> bytes:
         [choice] = choices
         return (
-            self._close()
-            + self._event("message_delta", delta=self._end(choice), usage=_usage(choice))
+            self._close_block()
+            + self._event("message_delta", delta=self._stop_fields(choice), usage=_usage(choice))
             + self._event("message_stop")
         )
 
@@ -417,7 +450,7 @@ class MessagesFormatter(ResponseFormatter):
         return event(error_body(error), "error")
 
 
-_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
+_STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
 
 
 def _usage(choice: Choice) -> dict[str, int]:
@@ -434,7 +467,7 @@ def _tool_use(call: ToolCall) -> dict[str, Any]:
     return {"type": "tool_use", "id": call.id, "name": call.name, "input": arguments}
 
 
-_KINDS = {
+_ERROR_TYPES = {
     401: "authentication_error",
     403: "permission_error",
     404: "not_found_error",
@@ -445,10 +478,11 @@ _KINDS = {
 
 
 def error_body(error: ApiError) -> dict[str, Any]:
-    kind = _KINDS.get(error.status, "invalid_request_error" if error.status < 500 else "api_error")
+    kind = _ERROR_TYPES.get(
+        error.status, "invalid_request_error" if error.status < 500 else "api_error"
+    )
     message = error.message
-    if over := error.overflow:
-        message = (
-            f"prompt is too long: {over.tokens} tokens > {over.context - 1} maximum.{over.advice}"
-        )
+    if overflow := error.overflow:
+        sizes = f"{overflow.tokens} tokens > {overflow.context - 1} maximum"
+        message = f"prompt is too long: {sizes}.{overflow.advice}"
     return {"type": "error", "error": {"type": kind, "message": message}}

@@ -1,5 +1,4 @@
-"""Lists the models that are loaded or on disk, as OpenAI's, Anthropic's and Ollama's clients expect
-it."""
+"""Lists the loaded and stored models in the formats of OpenAI, Anthropic and Ollama."""
 
 import hashlib
 import time
@@ -29,7 +28,7 @@ FOR_EVER_S = 100 * 365 * 86400
 """Ollama shows a date as "Forever" if it is more than 20 years away."""
 
 
-class _Listed(msgspec.Struct, frozen=True):
+class _ListedModel(msgspec.Struct, frozen=True):
     """A model of the plan or on disk; see `ModelView` for the fields."""
 
     name: str
@@ -55,7 +54,7 @@ class ShowRequest(msgspec.Struct):
 
 
 class ModelRoutes:
-    """A model of which no node has files yet is as old as this daemon's API."""
+    """The routes that list and describe models."""
 
     def __init__(self, daemon: Daemon) -> None:
         self._daemon = daemon
@@ -73,65 +72,73 @@ class ModelRoutes:
             RuledRoute("/api/create", self.copy, READ, "POST"),
         ]
 
-    def _models(self, request: Request) -> list[_Listed]:
-        """Those that the caller may use. Clients take the first, so that is the default model."""
+    def _models(self, request: Request) -> list[_ListedModel]:
+        """Return the caller's usable models. The default comes first, as clients pick that one."""
         status = self._daemon.status()
         planned = [model for model in status.models if model.state != "stopping"]
-        found = {
-            model.name: _of_plan(model, status.nodes)
+        by_name = {
+            model.name: _from_plan(model, status.nodes)
             for model in sorted(planned, key=lambda model: model.on_demand)
         }
         for model in status.stored:
-            listed = found.get(model.name) or self._of_disk(model)
-            found[model.name] = msgspec.structs.replace(
+            listed = by_name.get(model.name) or self._from_disk(model)
+            by_name[model.name] = msgspec.structs.replace(
                 listed, files_digest=model.files_digest, details=model.details
             )
         usable = usable_models(request, status)
-        names = sorted(found, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
-        return [found[name] for name in names if name in usable]
+        names = sorted(by_name, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
+        return [by_name[name] for name in names if name in usable]
 
-    def _with_aliases(self, request: Request) -> list[_Listed]:
-        models, aliases = self._models(request), self._daemon.model_settings.aliases()
-        return models + [
-            msgspec.structs.replace(model, name=alias, alias_of=model.name)
-            for model in models
-            for alias, target in aliases.items()
-            if target == model.name
-        ]
+    def _with_aliases(self, request: Request) -> list[_ListedModel]:
+        models = self._models(request)
+        aliases = self._daemon.model_settings.aliases()
+        alias_entries = []
+        for model in models:
+            for alias, target in aliases.items():
+                if target == model.name:
+                    entry = msgspec.structs.replace(model, name=alias, alias_of=model.name)
+                    alias_entries.append(entry)
+        return models + alias_entries
 
-    def _of_disk(self, model: StoredModel) -> _Listed:
-        """Its context is the one that it gets if memory allows."""
+    def _from_disk(self, model: StoredModel) -> _ListedModel:
+        """List a model that is not loaded, with the context that it would get if memory allows."""
         context = self._daemon.model_settings.table.of(model.name).options.context
         context = context or model.max_context
-        return _Listed(model.name, model.source, model.size, model.capabilities, context, "on_disk")
+        return _ListedModel(
+            model.name, model.source, model.size, model.capabilities, context, "on_disk"
+        )
 
-    def _find(self, request: Request, name: str) -> _Listed:
+    def _find(self, request: Request, name: str) -> _ListedModel:
         models = {model.name: model for model in self._models(request)}
         sources = {model.name: model.source for model in models.values()}
-        found = asked_for(self._daemon.model_settings.resolve(name), sources)
-        if found is None:
+        match = asked_for(self._daemon.model_settings.resolve(name), sources)
+        if match is None:
             raise not_served(name, models)
-        return models[found]
+        return models[match]
 
     async def list(self, request: Request) -> Response:
-        models = [self._entry(request, model) for model in self._with_aliases(request)]
+        models = [self._openai_entry(request, model) for model in self._with_aliases(request)]
         ends = {"first_id": models[0]["id"], "last_id": models[-1]["id"]} if models else {}
         return json_response({"object": "list", "data": models, "has_more": False, **ends})
 
     async def get(self, request: Request) -> Response:
-        return json_response(self._entry(request, self._find(request, request.path_params["id"])))
+        return json_response(
+            self._openai_entry(request, self._find(request, request.path_params["id"]))
+        )
 
-    def _entry(self, request: Request, model: _Listed) -> dict[str, Any]:
-        """OpenAI's and Anthropic's fields, vLLM's `parent` of a model with an adapter, and the
-        other names under which clients expect the context length. That is null while a model in
-        the plan has no pipeline."""
-        context = ("context_length", "context_window", "max_model_len", "max_input_tokens")
+    def _openai_entry(self, request: Request, model: _ListedModel) -> dict[str, Any]:
+        """Describe a model with OpenAI's and Anthropic's fields.
+
+        `parent` is vLLM's field for an adapter's base model. The context length appears under every
+        name that clients look for. It is null while a planned model has no pipeline.
+        """
+        context_fields = ("context_length", "context_window", "max_model_len", "max_input_tokens")
         entry = {
             "id": model.name,
             "object": "model",
             "type": "model",
-            "created": self._modified(model),
-            "created_at": _date(self._modified(model)),
+            "created": self._modified_at(model),
+            "created_at": _format_date(self._modified_at(model)),
             "display_name": model.name,
             "owned_by": "pxd",
             "parent": split_adapter(model.source)[0] or None,
@@ -139,7 +146,7 @@ class ModelRoutes:
             "state": model.state,
             "pinned": model.pinned,
             "alias_of": model.alias_of,
-            **dict.fromkeys(("max_tokens", *context), model.context or None),
+            **dict.fromkeys(("max_tokens", *context_fields), model.context or None),
         }
         if "anthropic-version" in request.headers:
             return entry | {"capabilities": _anthropic_capabilities(model.capabilities)}
@@ -155,36 +162,35 @@ class ModelRoutes:
 
     async def tags(self, request: Request) -> Response:
         models = self._with_aliases(request)
-        return json_response({"models": [self._tag(model) for model in models]})
+        return json_response({"models": [self._ollama_entry(model) for model in models]})
 
     async def ps(self, request: Request) -> Response:
         now = time.time()
-        loaded = [
-            self._tag(model)
-            | {
-                "expires_at": _date(
-                    now + (FOR_EVER_S if model.expires_in is None else model.expires_in)
-                ),
-                "size_vram": model.size_vram,
-            }
-            for model in self._models(request)
-            if model.state == "loaded"
-        ]
+        loaded = []
+        for model in self._models(request):
+            if model.state != "loaded":
+                continue
+            expires_in = FOR_EVER_S if model.expires_in is None else model.expires_in
+            entry = self._ollama_entry(model)
+            entry["expires_at"] = _format_date(now + expires_in)
+            entry["size_vram"] = model.size_vram
+            loaded.append(entry)
         return json_response({"models": loaded})
 
-    def _modified(self, model: _Listed) -> int:
+    def _modified_at(self, model: _ListedModel) -> int:
+        """Return the Unix time of the model's files, or of the API's start if no node has any."""
         return model.details.modified or self._created
 
-    def _tag(self, model: _Listed) -> dict[str, Any]:
+    def _ollama_entry(self, model: _ListedModel) -> dict[str, Any]:
         identity = model.files_digest or model.alias_of or model.name
         return {
             "name": model.name,
             "model": model.name,
-            "modified_at": _date(self._modified(model)),
+            "modified_at": _format_date(self._modified_at(model)),
             "size": model.size,
-            # Ollama's command crashes unless it has 12 characters.
+            # Ollama's CLI crashes if the digest is shorter than 12 characters.
             "digest": hashlib.sha256(identity.encode()).hexdigest(),
-            "details": _details(model.details),
+            "details": _details_json(model.details),
             "context_length": model.context or None,
             "capabilities": model.capabilities,
             "state": model.state,
@@ -193,17 +199,17 @@ class ModelRoutes:
         }
 
     async def show(self, request: Request) -> Response:
-        asked = decode_body(await read_json_body(request), ShowRequest)
-        model = self._find(request, asked.model or asked.name)
+        body = decode_body(await read_json_body(request), ShowRequest)
+        model = self._find(request, body.model or body.name)
         view = await self._daemon.model_settings.show(model.name)
-        # Clients take `num_ctx` for the context that they get.
         values = view.files | msgspec.to_builtins(view.settings)
-        values["context"] = view.settings.context and model.context
+        # Clients take `num_ctx` for the context that they get, which may be less than the setting.
+        values["context"] = model.context if view.settings.context else None
         content = {
             "system": values.pop("system", ""),
-            "parameters": _parameters(values),
-            "modified_at": _date(self._modified(model)),
-            "details": _details(model.details),
+            "parameters": _format_parameters(values),
+            "modified_at": _format_date(self._modified_at(model)),
+            "details": _details_json(model.details),
             "model_info": _model_info(model),
             "capabilities": model.capabilities,
             "state": model.state,
@@ -214,7 +220,7 @@ class ModelRoutes:
         return json_response(content)
 
     async def copy(self, request: Request) -> Response:
-        """An alias is no copy: a client that renames by copy and delete would lose the model."""
+        """Refuse to copy. With an alias, renaming by copy and delete would lose the model."""
         await read_json_body(request)
         raise ApiError(
             400,
@@ -224,7 +230,7 @@ class ModelRoutes:
 
 
 def _anthropic_capabilities(capabilities: list[str]) -> dict[str, Any]:
-    """Anthropic's libraries expect every one of these keys."""
+    """Return Anthropic's `capabilities` object. Its libraries expect every one of these keys."""
 
     def support(supported: bool, *kinds: str) -> dict[str, Any]:
         return {"supported": supported, **{kind: support(supported) for kind in kinds}}
@@ -247,29 +253,42 @@ def _anthropic_capabilities(capabilities: list[str]) -> dict[str, Any]:
     }
 
 
-def _parameters(values: dict[str, Any]) -> str:
-    """Settings as the lines of a Modelfile's parameters."""
-    names = {"context": "num_ctx", "max_tokens": "num_predict"}
-    names["repetition_penalty"] = "repeat_penalty"
-    return "\n".join(
-        f"{names.get(field, field):30} {msgspec.json.encode(each).decode()}"
-        for field, value in values.items()
-        if field not in ("reasoning", "truncate", "kv_bits", "vision")
-        and (field != "context" or value)
-        for each in (value if field == "stop" else (value,))
-    )
-
-
-def _of_plan(model: ModelView, nodes: list[NodeView]) -> _Listed:
-    cpus = {
-        (node.id, index)
-        for node in nodes
-        for index, device in enumerate(node.devices)
-        if device.label.startswith("cpu")
+def _format_parameters(values: dict[str, Any]) -> str:
+    """Format settings as the parameter lines of a Modelfile."""
+    ollama_names = {
+        "context": "num_ctx",
+        "max_tokens": "num_predict",
+        "repetition_penalty": "repeat_penalty",
     }
-    stages = [stage for line in (model.pipelines or model.retiring)[:1] for stage in line]
-    on_gpus = sum(each.end - each.start for each in stages if (each.node, each.device) not in cpus)
-    return _Listed(
+    lines = []
+    for field, value in values.items():
+        if field in ("reasoning", "truncate", "kv_bits", "vision"):
+            continue
+        if field == "context" and not value:
+            continue
+        name = ollama_names.get(field, field)
+        items = value if field == "stop" else [value]
+        lines += [f"{name:30} {msgspec.json.encode(item).decode()}" for item in items]
+    return "\n".join(lines)
+
+
+def _count_gpu_layers(model: ModelView, nodes: list[NodeView]) -> int:
+    """Count the layers that the model's first pipeline has on GPUs."""
+    pipelines = model.pipelines or model.retiring
+    if not pipelines:
+        return 0
+    cpus = set()
+    for node in nodes:
+        for index, device in enumerate(node.devices):
+            if device.label.startswith("cpu"):
+                cpus.add((node.id, index))
+    gpu_stages = [stage for stage in pipelines[0] if (stage.node, stage.device) not in cpus]
+    return sum(stage.end - stage.start for stage in gpu_stages)
+
+
+def _from_plan(model: ModelView, nodes: list[NodeView]) -> _ListedModel:
+    num_gpu_layers = _count_gpu_layers(model, nodes)
+    return _ListedModel(
         model.name,
         model.source,
         model.size,
@@ -278,15 +297,15 @@ def _of_plan(model: ModelView, nodes: list[NodeView]) -> _Listed:
         "loaded" if model.state == "serving" else model.state,
         pinned=not model.on_demand,
         expires_in=model.expires_in,
-        size_vram=min(model.size, model.size * on_gpus // max(1, model.layers)),
+        size_vram=min(model.size, model.size * num_gpu_layers // max(1, model.layers)),
     )
 
 
-def _date(seconds: float) -> str:
+def _format_date(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat().replace("+00:00", "Z")
 
 
-def _details(details: ModelDetails) -> dict[str, Any]:
+def _details_json(details: ModelDetails) -> dict[str, Any]:
     count = details.parameters
     size = f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.3g}M"
     return {
@@ -298,13 +317,13 @@ def _details(details: ModelDetails) -> dict[str, Any]:
     }
 
 
-def _model_info(model: _Listed) -> dict[str, Any]:
-    """Under the keys of GGUF."""
+def _model_info(model: _ListedModel) -> dict[str, Any]:
+    """Return what is known about a model, under the metadata keys of GGUF."""
     family = model.details.family or "pxd"
-    known = {
+    metadata = {
         "general.architecture": family,
         "general.parameter_count": model.details.parameters,
         f"{family}.context_length": model.context,
         f"{family}.embedding_length": model.details.hidden_size,
     }
-    return {key: value for key, value in known.items() if value}
+    return {key: value for key, value in metadata.items() if value}

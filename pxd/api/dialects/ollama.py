@@ -84,14 +84,20 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
 
-    def parsed(self, prompt: Any, **more: Any) -> ApiRequest:
+    def parsed(self, prompt: Any, **generation_fields: Any) -> ApiRequest:
+        """Convert the fields that chat and generate share. Raises `InvalidRequest`."""
         options = decode_body(msgspec.json.encode(self.options or {}), OllamaOptions, "options.")
-        form = self.format
-        limit = options.num_predict
-        penalises = options.repeat_penalty or options.presence_penalty or options.frequency_penalty
+        max_tokens = options.num_predict or None
+        if max_tokens is not None and max_tokens < 0:
+            max_tokens = MAX_CONTEXT  # -1 means no limit, and -2 until the context is full.
+        constraint = None
+        if self.format:
+            constraint = ANY_OBJECT if self.format == "json" else json_schema(self.format)
+        has_penalty = (
+            options.repeat_penalty or options.presence_penalty or options.frequency_penalty
+        )
         generation = Generation(
-            # -1 means no limit, and -2 until the context is full.
-            max_tokens=MAX_CONTEXT if limit is not None and limit < 0 else limit or None,
+            max_tokens=max_tokens,
             sampling=Sampling(
                 temperature=options.temperature,
                 top_p=options.top_p,
@@ -99,16 +105,16 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
                 min_p=options.min_p,
                 repetition_penalty=options.repeat_penalty,
                 repeat_last_n=options.repeat_last_n,
-                default_repeat_last_n=REPEAT_LAST_N if penalises else None,
+                default_repeat_last_n=REPEAT_LAST_N if has_penalty else None,
                 presence_penalty=options.presence_penalty,
                 frequency_penalty=options.frequency_penalty,
             ),
             seed=None if options.seed is None or options.seed < 0 else options.seed % (1 << 63),
             stop=stop_strings(options.stop),
-            logprobs=self.top_logprobs or 0 if self.logprobs else None,
-            constraint=(ANY_OBJECT if form == "json" else json_schema(form)) if form else None,
+            logprobs=(self.top_logprobs or 0) if self.logprobs else None,
+            constraint=constraint,
             template_options=thinking_options(self.think),
-            **more,
+            **generation_fields,
         )
         return ApiRequest(
             model=self.model,
@@ -141,86 +147,111 @@ def dialect() -> ApiDialect:
 
 
 def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
-    """Raises `InvalidRequest`."""
+    """Parse a request to /api/chat. Raises `InvalidRequest`."""
     request = decode_body(body, OllamaChatRequest)
-    chat, images = [], 0
-    for number, message in enumerate(request.messages or ()):
-        calls = tuple(
-            ToolCall(
-                call.id or f"call_{number}_{at}",
-                call.function.name,
-                arguments_text(call.function.arguments),
-            )
-            for at, call in enumerate(message.tool_calls or ())
-        )
-        text, reasoning = message.content or "", message.thinking or ""
-        tool_call_id, name = message.tool_call_id or "", message.tool_name or message.name or ""
-        said = Message(message.role, text, reasoning, calls, tool_call_id, name)
-        chat.append(_with_images(said, message.images, f"messages[{number}].images", images))
-        images += len(message.images or ())
+    chat = []
+    num_images = 0
+    for index, message in enumerate(request.messages or ()):
+        text_only = _parse_message(message, index)
+        param = f"messages[{index}].images"
+        chat.append(_with_images(text_only, message.images, param, num_images))
+        num_images += len(message.images or ())
     if not chat:
-        return _load(request, _chat_part)
+        return _load_request(request, _chat_fields)
     tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
     parsed = request.parsed(tuple(chat), tools=tools, drops_oldest=bool(request.truncate))
-    return parsed, OllamaFormatter(_chat_part)
+    return parsed, OllamaFormatter(_chat_fields)
+
+
+def _parse_message(message: OllamaMessage, index: int) -> Message:
+    """Convert the message at `index` of a chat, without its images."""
+    calls = []
+    for call_index, call in enumerate(message.tool_calls or ()):
+        call_id = call.id or f"call_{index}_{call_index}"
+        calls.append(ToolCall(call_id, call.function.name, arguments_text(call.function.arguments)))
+    return Message(
+        message.role,
+        message.content or "",
+        reasoning=message.thinking or "",
+        calls=tuple(calls),
+        tool_call_id=message.tool_call_id or "",
+        name=message.tool_name or message.name or "",
+    )
 
 
 def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
-    """Raises `InvalidRequest`."""
+    """Parse a request to /api/generate. Raises `InvalidRequest`."""
     request = decode_body(body, OllamaGenerateRequest)
     if request.template and not _BARE_TEMPLATE.fullmatch(request.template):
-        why = "pxd supports only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
-        raise refused("template", why)
+        reason = "pxd supports only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
+        raise refused("template", reason)
     raw = request.raw or request.template
     if request.images and (raw or request.suffix):
-        why = "they need the chat template, which `raw`, `template` and `suffix` leave out"
-        raise refused("images", why)
+        reason = "they need the chat template, which `raw`, `template` and `suffix` leave out"
+        raise refused("images", reason)
     if request.suffix:
         if raw or request.system:
             raise refused("suffix", "it cannot be combined with `raw`, `template` or `system`")
         parsed = request.parsed(request.prompt or "", suffix=request.suffix)
-        return parsed, OllamaFormatter(_text_part)
+        return parsed, OllamaFormatter(_generate_fields)
     if not request.prompt and not request.images:
-        return _load(request, _text_part)
+        return _load_request(request, _generate_fields)
     if raw and request.system:
         raise refused("system", "a raw prompt has no template to put it into; write it there")
     system = (Message("system", request.system),) if request.system else ()
     chat = (*system, _with_images(Message("user", request.prompt or ""), request.images, "images"))
     is_text = not request.system and not request.images
     parsed = request.parsed(request.prompt if raw else chat, raw_for_base_model=is_text)
-    return parsed, OllamaFormatter(_text_part)
+    return parsed, OllamaFormatter(_generate_fields)
 
 
-def _with_images(message: Message, files: Images, param: str, first: int = 0) -> Message:
-    """As in Ollama, `[img]` stands for the next image, and `[img-N]` for image N of the whole chat,
-    where this message's have numbers from `first`. Those without a tag come before the text."""
+def _with_images(message: Message, files: Images, param: str, first_number: int = 0) -> Message:
+    """Attach images to a message where its tags say, and remove those tags from the text.
+
+    As in Ollama, `[img]` stands for the next image, and `[img-N]` for image N of the whole chat.
+    This message's images are numbered from `first_number`. Those without a tag precede the text.
+    """
     if not files:
         return message
-    left = {first + at: image_attachment(file, f"{param}[{at}]") for at, file in enumerate(files)}
-    text, pieces, placed = message.content, [], []
-    begin = removed = 0
+    unplaced = {
+        first_number + index: image_attachment(file, f"{param}[{index}]")
+        for index, file in enumerate(files)
+    }
+    text = message.content
+    pieces = []
+    placed = []
+    begin = 0
+    num_removed_chars = 0
     for tag in islice(_IMAGE_TAG.finditer(text), MAX_MESSAGES):
-        if image := left.pop(int(tag[1]) if tag[1] else next(iter(left), -1), None):
+        number = int(tag[1]) if tag[1] else next(iter(unplaced), -1)
+        if image := unplaced.pop(number, None):
             pieces.append(text[begin : tag.start()])
-            placed.append(msgspec.structs.replace(image, at=tag.start() - removed))
-            begin, removed = tag.end(), removed + len(tag[0])
-    content, images = "".join((*pieces, text[begin:])), (*left.values(), *placed)
+            placed.append(msgspec.structs.replace(image, at=tag.start() - num_removed_chars))
+            begin = tag.end()
+            num_removed_chars += len(tag[0])
+    content = "".join((*pieces, text[begin:]))
+    images = (*unplaced.values(), *placed)
     return msgspec.structs.replace(message, content=content, images=images)
 
 
-def _load(request: OllamaRequest, part: Any) -> tuple[ApiRequest, ResponseFormatter]:
-    """Without a prompt, clients want the model to be loaded, or to be unloaded."""
+def _load_request(
+    request: OllamaRequest, format_output: Any
+) -> tuple[ApiRequest, ResponseFormatter]:
+    """Build the request for an empty prompt, which only loads or unloads the model."""
     seconds = request.keep_alive_s()
     parsed = ApiRequest(
         model=request.model, prompts=(), generation=Generation(), keep_alive=seconds
     )
     reason = "unload" if seconds == 0 else "load"
-    return parsed, OllamaLoadFormatter({"model": request.model, **part("", "", ())}, reason)
+    return parsed, OllamaLoadFormatter(
+        {"model": request.model, **format_output("", "", ())}, reason
+    )
 
 
 class OllamaLoadFormatter(ResponseFormatter):
     def __init__(self, fields: dict[str, Any], reason: str) -> None:
-        self._fields, self._reason = fields, reason
+        self._fields = fields
+        self._reason = reason
 
     def whole(self, _: Sequence[Choice]) -> Any:
         return self._fields | {"created_at": _now(), "done": True, "done_reason": self._reason}
@@ -230,7 +261,7 @@ def _now() -> str:
     return datetime.now(UTC).isoformat().replace("+00:00", "Z")
 
 
-def _chat_part(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
+def _chat_fields(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": text}
     if reasoning:
         message["thinking"] = reasoning
@@ -245,36 +276,42 @@ def _chat_part(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str
     return {"message": message}
 
 
-def _text_part(text: str, reasoning: str, _: Sequence[ToolCall]) -> dict[str, Any]:
-    return {"response": text} | ({"thinking": reasoning} if reasoning else {})
+def _generate_fields(text: str, reasoning: str, _: Sequence[ToolCall]) -> dict[str, Any]:
+    fields = {"response": text}
+    if reasoning:
+        fields["thinking"] = reasoning
+    return fields
 
 
 class OllamaFormatter(ResponseFormatter):
+    """Formats lines of JSON. `format_output` gives the fields in which chat and generate differ."""
+
     media_type = "application/x-ndjson"
 
-    def __init__(self, part: Any) -> None:
-        self._part = part
-        self._began = time.monotonic_ns()
-        self._last = Delta("", 0)
+    def __init__(self, format_output: Any) -> None:
+        self._format_output = format_output
+        self._started_ns = time.monotonic_ns()
+        self._last_delta = Delta("", 0)
 
-    def _line(self, choice: Choice, new: Delta | Choice, *calls: ToolCall) -> dict[str, Any]:
+    def _line(self, choice: Choice, output: Delta | Choice, *calls: ToolCall) -> dict[str, Any]:
         line = {"model": choice.model, "created_at": _now(), "done": bool(choice.finish)}
-        if new.logprobs:
-            line["logprobs"] = logprobs_object(new.logprobs)["content"]
-        return {**line, **self._part(new.text, new.reasoning, calls)}
+        if output.logprobs:
+            line["logprobs"] = logprobs_object(output.logprobs)["content"]
+        return {**line, **self._format_output(output.text, output.reasoning, calls)}
 
     def _statistics(self, choice: Choice) -> dict[str, Any]:
-        """Durations in nanoseconds."""
+        """Return the token counts and durations of the last line. Durations are in nanoseconds."""
         now = time.monotonic_ns()
-        first, load = choice.first_ns or now, int(choice.load_s * 1e9)
+        first_token_ns = choice.first_ns or now
+        load_ns = int(choice.load_s * 1e9)
         return {
             "done_reason": "length" if choice.finish == "length" else "stop",
-            "total_duration": now - self._began,
-            "load_duration": load,
+            "total_duration": now - self._started_ns,
+            "load_duration": load_ns,
             "prompt_eval_count": choice.prompt_tokens,
-            "prompt_eval_duration": max(0, first - self._began - load),
+            "prompt_eval_duration": max(0, first_token_ns - self._started_ns - load_ns),
             "eval_count": choice.tokens,
-            "eval_duration": now - first,
+            "eval_duration": now - first_token_ns,
         }
 
     def whole(self, choices: Sequence[Choice]) -> Any:
@@ -283,7 +320,7 @@ class OllamaFormatter(ResponseFormatter):
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:
         if choice.finish:
-            self._last = delta
+            self._last_delta = delta
         if choice.finish or not (delta.text or delta.reasoning):
             return b""
         return msgspec.json.encode(self._line(choice, delta)) + b"\n"
@@ -294,7 +331,7 @@ class OllamaFormatter(ResponseFormatter):
     def end(self, choices: Sequence[Choice]) -> bytes:
         [choice] = choices
         # Arguments come whole in this dialect, so calls are in the last line.
-        line = self._line(choice, self._last, *choice.calls) | self._statistics(choice)
+        line = self._line(choice, self._last_delta, *choice.calls) | self._statistics(choice)
         return msgspec.json.encode(line) + b"\n"
 
     def failure(self, error: ApiError) -> bytes:
@@ -302,7 +339,7 @@ class OllamaFormatter(ResponseFormatter):
 
 
 def error_body(error: ApiError) -> dict[str, Any]:
-    if over := error.overflow:
-        text = f"exceeded max context length by {over.tokens - over.context + 1} tokens"
-        return {"error": f"prompt too long; {text}.{over.advice}"}
+    if overflow := error.overflow:
+        text = f"exceeded max context length by {overflow.tokens - overflow.context + 1} tokens"
+        return {"error": f"prompt too long; {text}.{overflow.advice}"}
     return {"error": error.message}

@@ -39,32 +39,33 @@ class RerankRequest(TruncationFields, kw_only=True):
     texts: Documents | None = None
     return_text: bool | None = None
     top_k: Annotated[int, Meta(ge=0)] | None = None
-    # Cohere's, of which only the defaults are possible.
+    # Cohere's fields. Only their defaults are supported.
     rank_fields: list[str] | None = None
     max_chunks_per_doc: int | None = None
 
 
 def dialect() -> ApiDialect:
-    """/rerank and /reranking are found as all routes are without /v1."""
+    """Return the routes. Like all others below /v1, they also work without that prefix."""
     return ApiDialect(
         {"/v1/rerank": read, "/v1/reranking": read, "/v2/rerank": partial(read, cohere=True)}
     )
 
 
 def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseFormatter]:
-    """Cohere's second version truncates unasked. Raises `InvalidRequest`."""
+    """Parse a rerank request. Cohere's v2 truncates by default. Raises `InvalidRequest`."""
     request = decode_body(body, RerankRequest)
-    documents = [_text(each) for each in request.documents or request.texts or ()]
+    documents = [_text(document) for document in request.documents or request.texts or ()]
     if request.documents is None and request.texts is None:
         raise InvalidRequest("documents: send a list of texts", param="documents")
     if request.rank_fields not in (None, [], ["text"]):
         raise refused("rank_fields", "pxd ranks documents only by their `text`")
     if request.max_chunks_per_doc not in (None, 1):
         raise refused("max_chunks_per_doc", "pxd does not split documents; send their parts")
-    query, limit = _text(request.query), request.max_tokens_per_doc or 0
+    query = _text(request.query)
+    max_document_tokens = request.max_tokens_per_doc or 0
     parsed = ApiRequest(
         model=request.model or None,
-        prompts=tuple(TextPair(query, document, limit) for document in documents),
+        prompts=tuple(TextPair(query, document, max_document_tokens) for document in documents),
         generation=Generation(
             embeds=True,
             max_tokens=1,
@@ -73,7 +74,7 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
         ),
         user=request.user or "",
         keep_alive=request.keep_alive_s(),
-        # The query is tokenised again with each document.
+        # The query is tokenized again with each document.
         referenced_bytes=len(query) * len(documents[1:]),
     )
     echoed = documents if request.return_documents or request.return_text else None
@@ -82,18 +83,27 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
     return parsed, RerankFormatter(request.model or "", top_n, echoed, as_list=as_list)
 
 
-def _text(given: str | RerankText) -> str:
-    return given if isinstance(given, str) else given.text
+def _text(value: str | RerankText) -> str:
+    return value if isinstance(value, str) else value.text
 
 
 class RerankFormatter(ResponseFormatter):
     def __init__(
         self, model: str, top_n: int | None, documents: list[str] | None, *, as_list: bool
     ) -> None:
-        """`documents` are repeated in the results. `as_list` is Text Embeddings Inference's."""
-        self._model, self._top_n, self._documents, self._as_list = model, top_n, documents, as_list
+        """Set up the response.
+
+        Args:
+            documents: The texts to repeat in the results, or None to leave them out.
+            as_list: Respond with a bare list, as Text Embeddings Inference does.
+        """
+        self._model = model
+        self._top_n = top_n
+        self._documents = documents
+        self._as_list = as_list
 
     def whole(self, choices: Sequence[Choice]) -> Any:
+        # A score travels as an embedding with one element.
         best = sorted(choices, key=lambda choice: -choice.embedding[0])[: self._top_n]
         results = [self._result(choice.index, choice.embedding[0]) for choice in best]
         if self._as_list:
@@ -113,4 +123,7 @@ class RerankFormatter(ResponseFormatter):
         text = {"text": self._documents[index]} if self._documents else {}
         if self._as_list:
             return {"index": index, "score": score, **text}
-        return {"index": index, "relevance_score": score, **({"document": text} if text else {})}
+        result: dict[str, Any] = {"index": index, "relevance_score": score}
+        if text:
+            result["document"] = text
+        return result

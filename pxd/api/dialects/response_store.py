@@ -5,13 +5,13 @@ from collections import Counter, OrderedDict, defaultdict
 import msgspec
 
 MAX_STORED_BYTES = 40 << 20
-"""Of all keys together. The key that stores most loses its oldest response first."""
+"""The limit for all keys together. The key that stores most loses its oldest response first."""
 ITEM_BYTES = 160
-"""What an item takes beside its JSON."""
+"""The memory that an item takes in addition to its JSON."""
 
 
 class StoredResponse(msgspec.Struct, frozen=True):
-    """A conversation as the JSON of its items. `named` are those that have an id."""
+    """A conversation as the JSON of its items. `named` maps ids to the items that have one."""
 
     items: list[bytes]
     named: dict[str, bytes]
@@ -26,29 +26,32 @@ class StoredResponse(msgspec.Struct, frozen=True):
 
 
 class _Responses:
-    """Those of one key, the least recently used first. They share equal items: each response of a
-    conversation has all its earlier images."""
+    """The responses of one key, the least recently used first.
+
+    Equal items are stored once, because each response of a conversation has all its earlier images.
+    """
 
     def __init__(self) -> None:
         self.by_id: OrderedDict[str, StoredResponse] = OrderedDict()
         self.size = 0
         self._items: dict[bytes, bytes] = {}
-        self._uses: Counter[bytes] = Counter()
+        self._ref_counts: Counter[bytes] = Counter()
 
-    def add(self, response: str, stored: StoredResponse) -> None:
-        self.size += stored.overhead + sum(map(len, {*stored.items}.difference(self._items)))
+    def add(self, response_id: str, stored: StoredResponse) -> None:
+        new_items = set(stored.items).difference(self._items)
+        self.size += stored.overhead + sum(map(len, new_items))
         items = [self._items.setdefault(item, item) for item in stored.items]
-        self._uses.update(items)
+        self._ref_counts.update(items)
         named = {name: self._items[item] for name, item in stored.named.items()}
-        self.by_id[response] = StoredResponse(items, named)
+        self.by_id[response_id] = StoredResponse(items, named)
 
     def drop_oldest(self) -> None:
         _, stored = self.by_id.popitem(last=False)
         self.size -= stored.overhead
         for item in stored.items:
-            self._uses[item] -= 1
-            if not self._uses[item]:
-                del self._uses[item], self._items[item]
+            self._ref_counts[item] -= 1
+            if not self._ref_counts[item]:
+                del self._ref_counts[item], self._items[item]
                 self.size -= len(item)
 
 
@@ -56,18 +59,18 @@ class ResponseStore:
     def __init__(self) -> None:
         self._owners: defaultdict[str, _Responses] = defaultdict(_Responses)
 
-    def get(self, owner: str, response: str) -> StoredResponse | None:
-        """None if it is forgotten, or belongs to somebody else."""
-        own = self._owners.get(owner)
-        if own is None or response not in own.by_id:
+    def get(self, owner: str, response_id: str) -> StoredResponse | None:
+        """Return a stored response, or None if it was evicted or belongs to another key."""
+        responses = self._owners.get(owner)
+        if responses is None or response_id not in responses.by_id:
             return None
-        own.by_id.move_to_end(response)
-        return own.by_id[response]
+        responses.by_id.move_to_end(response_id)
+        return responses.by_id[response_id]
 
-    def add(self, owner: str, response: str, stored: StoredResponse) -> None:
+    def add(self, owner: str, response_id: str, stored: StoredResponse) -> None:
         owners = self._owners
-        owners[owner].add(response, stored)
-        while sum(each.size for each in owners.values()) > MAX_STORED_BYTES:
+        owners[owner].add(response_id, stored)
+        while sum(responses.size for responses in owners.values()) > MAX_STORED_BYTES:
             largest = max(owners, key=lambda name: owners[name].size)
             owners[largest].drop_oldest()
             if not owners[largest].by_id:

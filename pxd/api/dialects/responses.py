@@ -47,12 +47,14 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.reasoning_effort import thinking_options
 from pxd.wire import MAX_LOGPROBS, Name
 
+# Values of a request's `include` field.
 LOGPROBS = "message.output_text.logprobs"
 SEALED = "reasoning.encrypted_content"
-"""What clients ask to be included in a response."""
+
 SEAL = "pxd:"
-"""The prefix of reasoning that clients send back unread, so that the next turn hits the prefix
-cache."""
+"""Marks pxd's own `encrypted_content`, which is the reasoning in plain text. Clients send it back
+unread, so that the next turn hits the prefix cache.
+"""
 
 
 class ItemPart(ContentPart, omit_defaults=True):
@@ -87,11 +89,11 @@ class Item(msgspec.Struct, omit_defaults=True):
     status: str | None = None
     execution: str | None = None
     tools: Annotated[list[FlatTool], Meta(max_length=MAX_TOOLS)] | None = None
-    """Those that a tool search has found, or that are added here."""
+    """The tools that a tool search has found, or that this item adds."""
 
     @property
     def is_reference(self) -> bool:
-        """References need no type."""
+        """Whether the item refers to a stored one. Clients may send just an id, without a type."""
         bare = self.type == "message" and self.id and not self.role and self.content is None
         return self.type == "item_reference" or bool(bare)
 
@@ -103,7 +105,7 @@ class TextOptions(msgspec.Struct):
 class ReasoningOptions(msgspec.Struct):
     effort: str | None = None
     max_tokens: TokenCount | None = None
-    """OpenRouter's."""
+    """OpenRouter's field for the reasoning budget."""
 
 
 class ResponsesRequest(ReasoningFields, kw_only=True):
@@ -147,37 +149,46 @@ def dialect() -> ApiDialect:
 
 
 class ResponsesParser:
-    """Reads requests; one for each node, as it stores responses."""
+    """Parses requests, and owns the node's store of earlier responses."""
 
     def __init__(self) -> None:
         self._store = ResponseStore()
 
     def read(self, body: bytes, owner: str = "") -> tuple[ApiRequest, ResponseFormatter]:
-        """Only requests of the same `owner` find a stored response. Raises `InvalidRequest`."""
+        """Parse a request, which may refer to `owner`'s responses. Raises `InvalidRequest`."""
         request = decode_body(body, ResponsesRequest)
-        given = request.input
-        new = [Item(role="user", content=given)] if isinstance(given, str) else given or []
-        chat, texts, referenced = self._expand(owner, request.previous_response_id, new)
+        if isinstance(request.input, str):
+            new_items = [Item(role="user", content=request.input)]
+        else:
+            new_items = request.input or []
+        chat, history_json, referenced_bytes = self._resolve_references(
+            owner, request.previous_response_id, new_items
+        )
         store = None
-        if request.store is not False and (stored := _stored(chat, texts)).fits:
-            store = partial(self._keep, owner, stored)
-            # A second copy; of the first, a quarter is freed when its base64 is decoded.
-            referenced += sum(map(len, stored.items[len(texts) :])) * 3 // 4
-        messages = _messages(chat, len(chat) - len(new))
+        if request.store is not False:
+            stored = _to_stored(chat, history_json)
+            if stored.fits:
+                store = partial(self._store_response, owner, stored)
+                # This is a second copy of the new items. A quarter of the first copy is freed
+                # when its base64 is decoded.
+                new_bytes = sum(map(len, stored.items[len(history_json) :]))
+                referenced_bytes += new_bytes * 3 // 4
+        messages = _to_messages(chat, len(chat) - len(new_items))
         if not messages:
             raise InvalidRequest("input: there is nothing to answer", param="input")
         system = (Message("system", request.instructions),) if request.instructions else ()
-        form = request.text.format if request.text else None
-        added = (tool for item in chat for tool in item.tools or ())
-        client_tools = ClientTools([*(request.tools or ()), *added])
+        response_format = request.text.format if request.text else None
+        added_tools = (tool for item in chat for tool in item.tools or ())
+        client_tools = ClientTools([*(request.tools or ()), *added_tools])
         tools, must_call = client_tools.offered(request.tool_choice)
         reasoning = request.reasoning or ReasoningOptions()
+        wants_logprobs = LOGPROBS in (request.include or ())
         generation = request.generation(
             max_tokens=request.max_output_tokens,
-            constraint=form.constraint("text.format") if form else None,
+            constraint=response_format.constraint("text.format") if response_format else None,
             options=thinking_options(reasoning.effort),
             reasoning_budget=request.reasoning_budget(reasoning.max_tokens),
-            logprobs=request.top_logprobs or 0 if LOGPROBS in (request.include or ()) else None,
+            logprobs=(request.top_logprobs or 0) if wants_logprobs else None,
             tools=tools,
             must_call=must_call,
             one_call=request.parallel_tool_calls is False,
@@ -189,93 +200,113 @@ class ResponsesParser:
             stream=bool(request.stream),
             user=request.user or "",
             session=request.prompt_cache_key or "",
-            referenced_bytes=referenced,
+            referenced_bytes=referenced_bytes,
             keep_alive=request.keep_alive_s(),
         )
         return parsed, ResponsesFormatter(request, store, client_tools)
 
-    def _expand(
-        self, owner: str, before: str | None, new: list[Item]
+    def _resolve_references(
+        self, owner: str, previous_id: str | None, new_items: list[Item]
     ) -> tuple[list[Item], list[bytes], int]:
-        """The whole conversation, the JSON of the items before the `new` ones, and the bytes that
-        its references add. They are measured before they are decoded, since a short request can
-        name one long item many times."""
-        stored = self._store.get(owner, before) if before else StoredResponse([], {})
+        """Prepend the previous response's items, and replace references by the stored items.
+
+        Stored items are measured before they are decoded, since a short request can name one long
+        item many times.
+
+        Returns:
+            The whole conversation, the JSON of each item before `new_items`, and the decoded size
+            in bytes of all that came from the store.
+        """
+        stored = self._store.get(owner, previous_id) if previous_id else StoredResponse([], {})
         if stored is None:
-            raise _forgotten("previous_response_id", before or "")
-        texts, parts = stored.items, list(stored.items)
-        for number, item in enumerate(new):
+            raise _forgotten("previous_response_id", previous_id or "")
+        history_json = stored.items
+        stored_json = list(stored.items)
+        for index, item in enumerate(new_items):
             if item.is_reference:
-                name = item.id or ""
-                stored = self._store.get(owner, f"resp_{name.partition('_')[2].partition('_')[0]}")
-                if stored is None or name not in stored.named:
-                    raise _forgotten(f"input[{number}]", name)
-                parts.append(stored.named[name])
-        if sum(map(len, parts)) > MAX_STORED_BYTES or len(parts) > MAX_MESSAGES:
+                item_id = item.id or ""
+                # The id of an output item is PREFIX_CHOICE_INDEX; see `_open_item`.
+                choice_id = item_id.partition("_")[2].partition("_")[0]
+                stored = self._store.get(owner, f"resp_{choice_id}")
+                if stored is None or item_id not in stored.named:
+                    raise _forgotten(f"input[{index}]", item_id)
+                stored_json.append(stored.named[item_id])
+        if sum(map(len, stored_json)) > MAX_STORED_BYTES or len(stored_json) > MAX_MESSAGES:
             raise _too_long()
-        text = b"[%b]" % b",".join(parts)
+        text = b"[%b]" % b",".join(stored_json)
         try:
-            size, old = decoded_size(text), iter(decode_json(text, list[Item]))
+            size = decoded_size(text)
+            stored_items = iter(decode_json(text, list[Item]))
         except ApiError as error:
             raise _too_long() from error
-        chat = [next(old) for _ in texts]
-        chat += [next(old) if item.is_reference else item for item in new]
-        return chat, texts, size
+        chat = [next(stored_items) for _ in history_json]
+        chat += [next(stored_items) if item.is_reference else item for item in new_items]
+        return chat, history_json, size
 
-    def _keep(self, owner: str, chat: StoredResponse, response: str, output: list[Item]) -> None:
-        added = _stored(output, [])
+    def _store_response(
+        self, owner: str, chat: StoredResponse, response_id: str, output: list[Item]
+    ) -> None:
+        added = _to_stored(output, [])
         whole = StoredResponse(chat.items + added.items, chat.named | added.named)
-        self._store.add(owner, response, whole)
+        self._store.add(owner, response_id, whole)
 
 
-def _stored(chat: list[Item], first: list[bytes]) -> StoredResponse:
-    """`first` is the JSON of the first items, which the store has already."""
+def _to_stored(chat: list[Item], history_json: list[bytes]) -> StoredResponse:
+    """Encode a conversation for the store. `history_json` has its first items, already encoded."""
     encode = msgspec.json.Encoder(enc_hook=lambda file: file.text).encode
-    items = [*first, *map(encode, chat[len(first) :])]
+    items = [*history_json, *map(encode, chat[len(history_json) :])]
     named = {item.id: text for item, text in zip(chat, items, strict=True) if item.id}
     return StoredResponse(items, named)
 
 
-def _messages(chat: Sequence[Item], before: int) -> list[Message]:
-    """The first `before` items were not in this request."""
+def _to_messages(chat: Sequence[Item], num_history_items: int) -> list[Message]:
+    """Convert items to messages, and merge the items that form one turn of the assistant.
+
+    The first `num_history_items` were not in this request, and get negative indices in errors.
+    """
     turns: list[list[Message]] = []
-    said = False
-    for number, item in enumerate(chat, -before):
-        message = _message(item, f"input[{number}]")
+    turn_has_output = False
+    for index, item in enumerate(chat, -num_history_items):
+        message = _parse_item(item, f"input[{index}]")
         if message is None:
             continue
         # A turn of the assistant is reasoning, then one text, then calls.
-        goes_on = bool(turns) and turns[-1][0].role == message.role == "assistant"
-        goes_on = goes_on and not (message.images or turns[-1][0].images)
-        if goes_on and not (said and (message.content or message.reasoning)):
+        starts_over = turn_has_output and (message.content or message.reasoning)
+        if turns and _can_merge(turns[-1][0], message) and not starts_over:
             turns[-1].append(message)
         else:
             turns.append([message])
-            said = False
-        said = said or bool(message.content or message.calls)
-    return [_joined(turn) for turn in turns]
+            turn_has_output = False
+        if message.content or message.calls:
+            turn_has_output = True
+    return [_merge_turn(turn) for turn in turns]
 
 
-def _message(item: Item, param: str) -> Message | None:
-    """None for an item that has nothing for the model to read. Raises `InvalidRequest`."""
+def _can_merge(first: Message, second: Message) -> bool:
+    return first.role == second.role == "assistant" and not first.images and not second.images
+
+
+def _parse_item(item: Item, param: str) -> Message | None:
+    """Convert an item; None if it has nothing for the model to read. Raises `InvalidRequest`."""
     match item.type:
         case "message":
             return message_of(item.role or "user", content_pieces(item.content, f"{param}.content"))
         case "agent_message":
-            # Between Codex's agents. It takes a call's argument for encrypted, but pxd's are not.
+            # Sent between Codex's agents. Codex labels the text as encrypted, but pxd's is plain.
             parts = item.content if isinstance(item.content, list) else []
             texts = [
-                ItemPart(text=p.encrypted_content) if p.encrypted_content else p for p in parts
+                ItemPart(text=part.encrypted_content) if part.encrypted_content else part
+                for part in parts
             ]
             return message_of("user", content_pieces(texts or item.content, f"{param}.content"))
         case "reasoning":
             sealed = item.encrypted_content or ""
             pieces = content_pieces(item.content or item.summary, f"{param}.content")
-            said = message_of("assistant", pieces)
-            if said.images:
+            plain = message_of("assistant", pieces)
+            if plain.images:
                 raise refused(f"{param}.content", "reasoning can only be text")
-            own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else said.content
-            return Message("assistant", "", own)
+            reasoning = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else plain.content
+            return Message("assistant", "", reasoning=reasoning)
         case "additional_tools" | "web_search_call":
             # Another provider's search comes without its results; the message after it has them.
             return None
@@ -284,53 +315,61 @@ def _message(item: Item, param: str) -> Message | None:
             return None
         case kind if kind in _CALLS:
             name = function_name(item.namespace, item.name or kind.removesuffix("_call"))
-            call = ToolCall(item.call_id or item.id or "", name, _arguments(item))
+            call = ToolCall(item.call_id or item.id or "", name, _call_arguments(item))
             return Message("assistant", "", calls=(call,))
         case kind if kind == "tool_search_output" or kind.removesuffix("_output") in _CALLS:
             name = function_name(item.namespace, item.name) if item.name else ""
             call_id = item.call_id or item.id or ""
-            return message_of("tool", _output(item, param), tool_call_id=call_id, name=name)
+            return message_of("tool", _tool_output(item, param), tool_call_id=call_id, name=name)
     raise refused(f"{param}.type", f"pxd cannot read items of type {item.type[:64]!r}")
 
 
-def _arguments(call: Item) -> str:
+def _call_arguments(call: Item) -> str:
     if call.type == "custom_tool_call":
         return custom_arguments(call.input or "")
     if isinstance(call.action, dict):
-        # Without what pxd or the client has added to the model's call.
-        given = call.action.items()
-        return arguments_text({k: v for k, v in given if k != "type" and v not in (None, {})})
+        # Leave out what pxd or the client has added to the model's call.
+        arguments = {
+            key: value
+            for key, value in call.action.items()
+            if key != "type" and value not in (None, {})
+        }
+        return arguments_text(arguments)
     return arguments_text(call.arguments or call.operation)
 
 
-def _output(item: Item, param: str) -> list[Piece]:
+def _tool_output(item: Item, param: str) -> list[Piece]:
     if item.type == "tool_search_output":
         return [f"Tools found: {', '.join(names_of(item.tools or ())) or 'none'}"]
     if item.type == "shell_call_output" and isinstance(item.output, list):
-        return [msgspec.json.encode(item.output, enc_hook=_no_file).decode()]
+        return [msgspec.json.encode(item.output, enc_hook=_refuse_file).decode()]
     pieces = content_pieces(item.output, f"{param}.output")
     # A patch may have nothing but its status.
     return [item.status or "", *pieces] if item.type == "apply_patch_call_output" else pieces
 
 
-def _no_file(_: object) -> None:
+def _refuse_file(_: object) -> None:
     raise refused("input", "the output of a shell can only be text")
 
 
-def _joined(turn: list[Message]) -> Message:
-    """Reasoning, text and calls of one turn come as items of their own."""
+def _merge_turn(turn: list[Message]) -> Message:
+    """Merge the reasoning, text and calls of a turn, which come as separate items."""
     if len(turn) == 1:
         return turn[0]
     return Message(
         "assistant",
-        joined(each.content for each in turn),
-        joined(each.reasoning for each in turn),
-        tuple(call for each in turn for call in each.calls),
+        joined(message.content for message in turn),
+        reasoning=joined(message.reasoning for message in turn),
+        calls=tuple(call for message in turn for call in message.calls),
     )
 
 
 class ResponsesFormatter(ResponseFormatter):
-    """Builds the items of a response as they grow. The last one is open while it may."""
+    """Builds the output items of a response from its deltas.
+
+    Only the last item is open and can grow. Each method that changes an item returns the events
+    that describe the change.
+    """
 
     keeps_logprobs = True
 
@@ -341,9 +380,10 @@ class ResponsesFormatter(ResponseFormatter):
         tools: ClientTools,
     ) -> None:
         self._tools = tools
-        self._request, self._store = request, store
+        self._request = request
+        self._store = store
         self._created = int(time.time())
-        self._number = 0
+        self._sequence_number = 0
         self._items: list[dict[str, Any]] = []
 
     def whole(self, choices: Sequence[Choice]) -> Any:
@@ -352,9 +392,16 @@ class ResponsesFormatter(ResponseFormatter):
             CallDelta(index, call.arguments, call.id, call.name)
             for index, call in enumerate(choice.calls)
         )
-        self.piece(
-            choice, Delta(choice.text, 0, None, tuple(choice.logprobs), choice.reasoning, calls)
+        # Build the items as a stream of one delta would, and discard the events.
+        delta = Delta(
+            choice.text,
+            tokens=0,
+            finish=None,
+            logprobs=tuple(choice.logprobs),
+            reasoning=choice.reasoning,
+            calls=calls,
         )
+        self.piece(choice, delta)
         self.end(choices)
         return self._response(choice)
 
@@ -389,7 +436,7 @@ class ResponsesFormatter(ResponseFormatter):
             "reasoning": {"effort": None, "summary": None},
             "store": self._store is not None,
             "temperature": request.temperature,
-            "text": {"format": _shown(request.text.format if request.text else None)},
+            "text": {"format": _format_json(request.text.format if request.text else None)},
             "tool_choice": request.tool_choice or "auto",
             "tools": [tool for tool in request.tools or () if tool.type == "function"],
             "top_p": request.top_p,
@@ -399,76 +446,84 @@ class ResponsesFormatter(ResponseFormatter):
         }
 
     def _event(self, kind: str, **fields: Any) -> bytes:
-        number, self._number = self._number, self._number + 1
+        number = self._sequence_number
+        self._sequence_number += 1
         return event({"type": kind, "sequence_number": number, **fields}, kind)
 
-    def _of_item(self, kind: str, **fields: Any) -> bytes:
-        """An event on the last item."""
+    def _item_event(self, kind: str, **fields: Any) -> bytes:
+        """Return an event about the open item."""
         ids = {"item_id": self._items[-1]["id"], "output_index": len(self._items) - 1}
         return self._event(f"response.{kind}", **ids, **fields)
 
     def begin(self, choices: Sequence[Choice]) -> bytes:
         response = self._response(choices[0])
-        return self._event("response.created", response=response) + self._event(
-            "response.in_progress", response=response
-        )
+        data = self._event("response.created", response=response)
+        return data + self._event("response.in_progress", response=response)
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:
         data = b""
         if delta.reasoning:
-            data += self._turn_to("reasoning", choice)
+            data += self._switch_item("reasoning", choice)
             self._items[-1]["content"][0]["text"] += delta.reasoning
-            data += self._of_item("reasoning_text.delta", content_index=0, delta=delta.reasoning)
+            data += self._item_event("reasoning_text.delta", content_index=0, delta=delta.reasoning)
         if delta.text:
-            data += self._turn_to("message", choice)
-            scored = logprobs_object(delta.logprobs)["content"]
+            data += self._switch_item("message", choice)
+            logprobs = logprobs_object(delta.logprobs)["content"]
             part = self._items[-1]["content"][0]
             part["text"] += delta.text
-            part["logprobs"] += scored
-            more = {"delta": delta.text, "logprobs": scored}
-            data += self._of_item("output_text.delta", content_index=0, **more)
+            part["logprobs"] += logprobs
+            data += self._item_event(
+                "output_text.delta", content_index=0, delta=delta.text, logprobs=logprobs
+            )
         for call in delta.calls:
-            grown = call.arguments
-            if call.id:
-                item = self._tools.item(call.name, call.arguments)
-                field, _ = _STREAMED.get(item["type"], ("", ""))
-                if field:
-                    grown, item[field] = item[field], ""
-                data += self._close() + self._open(
-                    item["type"], choice, item | {"call_id": call.id}
-                )
-            if grown and self._items[-1]["type"] in _STREAMED:
-                field, events = _STREAMED[self._items[-1]["type"]]
-                self._items[-1][field] += grown
-                data += self._of_item(f"{events}.delta", delta=grown)
+            data += self._add_call_delta(choice, call)
+        return data
+
+    def _add_call_delta(self, choice: Choice, call: CallDelta) -> bytes:
+        """Open an item if the delta begins a tool call, and append its arguments."""
+        data = b""
+        new_text = call.arguments
+        if call.id:
+            item = self._tools.item(call.name, call.arguments)
+            if item["type"] in _STREAMED:
+                # The item opens with this field empty, and the text follows as a delta.
+                field, _ = _STREAMED[item["type"]]
+                new_text = item[field]
+                item[field] = ""
+            data += self._close_item()
+            data += self._open_item(item["type"], choice, item | {"call_id": call.id})
+        if new_text and self._items[-1]["type"] in _STREAMED:
+            field, event_name = _STREAMED[self._items[-1]["type"]]
+            self._items[-1][field] += new_text
+            data += self._item_event(f"{event_name}.delta", delta=new_text)
         return data
 
     def keep_alive(self, choice: Choice) -> bytes:
         return self._event("response.in_progress", response=self._response(choice))
 
-    def _turn_to(self, kind: str, choice: Choice) -> bytes:
+    def _switch_item(self, kind: str, choice: Choice) -> bytes:
         """Make an item of this kind the open one."""
         if self._items and self._items[-1]["type"] == kind:
             return b""
-        data = self._close()
+        data = self._close_item()
         if kind == "message":
             part = {"type": "output_text", "text": "", "annotations": [], "logprobs": []}
-            data += self._open(kind, choice, {"role": "assistant", "content": []})
+            data += self._open_item(kind, choice, {"role": "assistant", "content": []})
         else:
             part = {"type": "reasoning_text", "text": ""}
-            data += self._open(kind, choice, {"summary": [], "content": []})
+            data += self._open_item(kind, choice, {"summary": [], "content": []})
         self._items[-1]["content"] = [part]
-        return data + self._of_item("content_part.added", content_index=0, part=part)
+        return data + self._item_event("content_part.added", content_index=0, part=part)
 
-    def _open(self, kind: str, choice: Choice, content: dict[str, Any]) -> bytes:
-        name = f"{_PREFIXES[kind]}_{choice.id}_{len(self._items)}"
-        item = {"id": name, "type": kind, "status": "in_progress", **content}
+    def _open_item(self, kind: str, choice: Choice, content: dict[str, Any]) -> bytes:
+        item_id = f"{_PREFIXES[kind]}_{choice.id}_{len(self._items)}"
+        item = {"id": item_id, "type": kind, "status": "in_progress", **content}
         self._items.append(item)
         return self._event(
             "response.output_item.added", output_index=len(self._items) - 1, item=item
         )
 
-    def _close(self, status: str = "completed") -> bytes:
+    def _close_item(self, status: str = "completed") -> bytes:
         """Close the open item, if any."""
         if not self._items:
             return b""
@@ -477,25 +532,25 @@ class ResponsesFormatter(ResponseFormatter):
         item["status"] = "completed" if item["type"] in _CALLS else status
         data = b""
         if item["type"] in _STREAMED:
-            field, events = _STREAMED[item["type"]]
-            data = self._of_item(f"{events}.done", name=item["name"], **{field: item[field]})
+            field, event_name = _STREAMED[item["type"]]
+            data = self._item_event(f"{event_name}.done", name=item["name"], **{field: item[field]})
         elif "content" in item:
             [part] = item["content"]
             kind = part["type"]
             if kind == "reasoning_text" and SEALED in (self._request.include or ()):
                 item["encrypted_content"] = SEAL + part["text"]
-            scored = {"logprobs": part["logprobs"]} if kind == "output_text" else {}
-            data = self._of_item(f"{kind}.done", content_index=0, text=part["text"], **scored)
-            data += self._of_item("content_part.done", content_index=0, part=part)
+            extra = {"logprobs": part["logprobs"]} if kind == "output_text" else {}
+            data = self._item_event(f"{kind}.done", content_index=0, text=part["text"], **extra)
+            data += self._item_event("content_part.done", content_index=0, part=part)
         return data + self._event(
             "response.output_item.done", output_index=len(self._items) - 1, item=item
         )
 
     def end(self, choices: Sequence[Choice]) -> bytes:
         [choice] = choices
-        data = b"" if self._items else self._turn_to("message", choice)
+        data = b"" if self._items else self._switch_item("message", choice)
         status = "incomplete" if choice.finish == "length" else "completed"
-        data += self._close(status)
+        data += self._close_item(status)
         if self._store is not None:
             self._store(f"resp_{choice.id}", msgspec.convert(self._items, list[Item]))
         return data + self._event(f"response.{status}", response=self._response(choice))
@@ -513,6 +568,7 @@ _CALLS = {
     "apply_patch_call": "apc",
     "tool_search_call": "tsc",
 }
+"""The item types that are tool calls, with the prefixes of their ids."""
 _PREFIXES = {"message": "msg", "reasoning": "rs", **_CALLS}
 """The prefixes of item ids."""
 _STREAMED = {
@@ -522,14 +578,18 @@ _STREAMED = {
 """The field of a call that comes in deltas, and the name of their events."""
 
 
-def _shown(form: ResponseFormat | None) -> dict[str, Any]:
-    if form is not None and form.type == "json_schema":
-        return {"type": form.type, "name": form.name, "schema": form.schema or {}}
-    return {"type": form.type if form else "text"}
+def _format_json(text_format: ResponseFormat | None) -> dict[str, Any]:
+    if text_format is not None and text_format.type == "json_schema":
+        return {
+            "type": text_format.type,
+            "name": text_format.name,
+            "schema": text_format.schema or {},
+        }
+    return {"type": text_format.type if text_format else "text"}
 
 
 def error_body(error: ApiError) -> dict[str, Any]:
-    """The services call `messages` what is `input` here."""
+    """Format an error. The field that `pxd.serving` calls `messages` is `input` in this API."""
     if error.param == "messages":
         error.param = "input"
     return error.body()

@@ -44,7 +44,7 @@ class FlatTool(msgspec.Struct, omit_defaults=True):
     execution: str | None = None
     environment: Environment | None = None
     tools: "list[FlatTool] | None" = None
-    """Those of a namespace."""
+    """The members, if this is a namespace."""
 
 
 class FlatChoice(msgspec.Struct, omit_defaults=True):
@@ -56,7 +56,7 @@ class FlatChoice(msgspec.Struct, omit_defaults=True):
 
 
 def function_name(namespace: str | None, name: str) -> str:
-    """The name by which the model knows a tool. `functions` is the default namespace."""
+    """Return the name by which the model knows a tool. `functions` is the default namespace."""
     if not namespace or namespace == "functions":
         return name
     return f"{namespace.removesuffix('__')}__{name}"
@@ -74,67 +74,68 @@ class ClientTools:
     """The tools of one request."""
 
     def __init__(self, tools: Iterable[FlatTool]) -> None:
-        """Raises `InvalidRequest`."""
+        """Translate the tools to functions. Raises `InvalidRequest`, e.g. if two names collide."""
         self._functions: dict[str, Tool] = {}
         self._origins: dict[str, ToolOrigin] = {}
-        others = []
-        for namespace, tool in _flattened(tools):
+        server_tool_types = []
+        for namespace, tool in _flatten(tools):
             origin = ToolOrigin(tool.type, tool.name or tool.type, namespace)
             name = function_name(namespace, origin.name)
-            function = _function(name, tool)
+            function = _to_function(name, tool)
             if function is None:
-                others.append(tool.type)
+                server_tool_types.append(tool.type)
             elif self._origins.setdefault(name, origin) == origin:
                 self._functions[name] = function
             else:
                 raise refused("tools", f"two of them would both be named {name!r}; rename one")
             if len(self._functions) > MAX_TOOLS:
                 raise InvalidRequest(f"tools: send {MAX_TOOLS} at most, in all namespaces", "tools")
-        skip_server_tools(others, alone=not self._functions)
-        self._by_name, self._by_namespace = defaultdict(list), defaultdict(list)
+        skip_server_tools(server_tool_types, alone=not self._functions)
+        self._by_name = defaultdict(list)
+        self._by_namespace = defaultdict(list)
         for name, origin in self._origins.items():
             self._by_name[origin.name].append(name)
             self._by_namespace[origin.namespace].append(name)
 
     def offered(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
-        """See `pxd.api.tool_choice.offered`."""
+        """Apply `tool_choice`. Return all functions, and whether the model must call one."""
         if not isinstance(choice, FlatChoice):
             return offered(self._functions.values(), choice)
         listed = [choice] if choice.tools is None else choice.tools
-        chosen = {(each.type, each.namespace, each.name): each for each in listed}
-        names = (name for each in chosen.values() for name in self._names(each))
+        distinct = {(entry.type, entry.namespace, entry.name): entry for entry in listed}
+        names = (name for entry in distinct.values() for name in self._resolve_names(entry))
         return offered(self._functions.values(), choice.mode or "required", names)
 
-    def _names(self, choice: FlatChoice) -> list[str]:
-        """The functions that a choice means. Models and clients may leave out the namespace."""
+    def _resolve_names(self, choice: FlatChoice) -> list[str]:
+        """Return the functions that a choice means. Models and clients may omit the namespace."""
         name = function_name(choice.namespace, choice.name or choice.type)
         if name in self._origins and choice.type != "namespace":
             return [name]
-        found = self._by_namespace if choice.type == "namespace" else self._by_name
-        return found.get(name, [name])
+        index = self._by_namespace if choice.type == "namespace" else self._by_name
+        return index.get(name, [name])
 
     def item(self, function: str, arguments: str) -> dict[str, Any]:
-        """The output item for a call, without ids and status."""
-        name, *ambiguous = self._names(FlatChoice("function", function))
+        """Return the output item for a call, without ids and status."""
+        name, *ambiguous = self._resolve_names(FlatChoice("function", function))
         unknown = ToolOrigin("function", function)
         origin = unknown if ambiguous else self._origins.get(name, unknown)
-        named = {"name": origin.name} | (
-            {"namespace": origin.namespace} if origin.namespace else {}
-        )
+        name_fields = {"name": origin.name}
+        if origin.namespace:
+            name_fields["namespace"] = origin.namespace
         if origin.type == "custom":
-            return {"type": "custom_tool_call", **named, "input": custom_input(arguments)}
+            return {"type": "custom_tool_call", **name_fields, "input": custom_input(arguments)}
         if origin.type == "tool_search":
-            searched = msgspec.json.decode(arguments)
-            return {"type": "tool_search_call", "execution": "client", "arguments": searched}
+            query = msgspec.json.decode(arguments)
+            return {"type": "tool_search_call", "execution": "client", "arguments": query}
         if origin.type in _PREDEFINED:
             # Wrong arguments make a function call, which agents report to the model as an error.
             with suppress(msgspec.ValidationError):
                 action = msgspec.json.decode(arguments, type=_PREDEFINED[origin.type])
-                return {"type": f"{origin.type}_call", **_fields(action)}
-        return {"type": "function_call", **named, "arguments": arguments}
+                return {"type": f"{origin.type}_call", **_action_fields(action)}
+        return {"type": "function_call", **name_fields, "arguments": arguments}
 
 
-def _fields(action: msgspec.Struct) -> dict[str, Any]:
+def _action_fields(action: msgspec.Struct) -> dict[str, Any]:
     fields = msgspec.to_builtins(action)
     if isinstance(action, LocalShell):
         return {"action": {"type": "exec", "env": {}, **fields}}
@@ -145,39 +146,41 @@ def _fields(action: msgspec.Struct) -> dict[str, Any]:
     return {"operation": fields}
 
 
-def _flattened(tools: Iterable[FlatTool]) -> Iterator[tuple[str | None, FlatTool]]:
-    """Each tool with its namespace. The first tool of a namespace has that one's description."""
+def _flatten(tools: Iterable[FlatTool]) -> Iterator[tuple[str | None, FlatTool]]:
+    """Yield each tool with its namespace, whose description is added to its first tool's."""
     for tool in tools:
         if tool.type in ("function", "custom", "namespace") and not tool.name:
             raise InvalidRequest(f"tools: one of type {tool.type!r} has no `name`", param="tools")
         if tool.type != "namespace":
             yield None, tool
             continue
-        about = tool.description and f"All {function_name(tool.name, '*')}: {tool.description}"
-        for inner in tool.tools or ():
-            description = "\n\n".join(filter(None, (inner.description, about)))
-            yield tool.name, msgspec.structs.replace(inner, description=description)
-            about = None
+        namespace_note = None
+        if tool.description:
+            namespace_note = f"All {function_name(tool.name, '*')}: {tool.description}"
+        for member in tool.tools or ():
+            description = "\n\n".join(filter(None, (member.description, namespace_note)))
+            yield tool.name, msgspec.structs.replace(member, description=description)
+            namespace_note = None
 
 
-def _function(name: str, tool: FlatTool) -> Tool | None:
-    """None for a tool that does not run at the client."""
-    description, environment = tool.description or "", tool.environment or Environment("local")
+def _to_function(name: str, tool: FlatTool) -> Tool | None:
+    """Describe a tool as a function, or return None if it does not run at the client."""
+    description = tool.description or ""
+    environment = tool.environment or Environment("local")
     if tool.type == "custom":
         return custom_tool(name, description, tool.format)
     if tool.type in _PREDEFINED and environment.type == "local":
         function = predefined_tool(name, _PREDEFINED[tool.type])
-        skills = (
-            f" Skills: {msgspec.json.encode(environment.skills).decode()}"
-            if environment.skills
-            else ""
-        )
+        skills = ""
+        if environment.skills:
+            skills = f" Skills: {msgspec.json.encode(environment.skills).decode()}"
         return msgspec.structs.replace(function, description=function.description + skills)
-    if tool.type == "function" or (tool.type, tool.execution) == ("tool_search", "client"):
+    is_client_search = tool.type == "tool_search" and tool.execution == "client"
+    if tool.type == "function" or is_client_search:
         return Tool(name, description, tool.parameters or {}, bool(tool.strict))
     return None
 
 
 def names_of(tools: Iterable[FlatTool]) -> list[str]:
-    """The names by which the model knows these tools."""
-    return [function_name(space, tool.name or tool.type) for space, tool in _flattened(tools)]
+    """Return the names by which the model knows these tools."""
+    return [function_name(namespace, tool.name or tool.type) for namespace, tool in _flatten(tools)]
