@@ -11,37 +11,40 @@ from pxd.p2p.address.multiaddrs import Address
 from pxd.views.formats import listed
 
 
-def announced(facts: Facts, asked: Sequence[DialBackReport] | None) -> list[Finding]:
-    addresses = parse_announced(facts.settings.announce)
-    return [
-        _finding(facts, each._replace(port=each.port or facts.ports[0]), asked or ())
-        for each in addresses
-    ]
+def announced(facts: Facts, reports: Sequence[DialBackReport] | None) -> list[Finding]:
+    """Report for each announced address whether peers could connect to it."""
+    listen_port, _ = facts.ports
+    results = []
+    for address in parse_announced(facts.settings.announce):
+        with_port = address._replace(port=address.port or listen_port)
+        results.append(_check_address(facts, with_port, reports or ()))
+    return results
 
 
-def _finding(facts: Facts, address: AnnouncedAddress, asked: Sequence[DialBackReport]) -> Finding:
-    multiaddr = str(Address(*address, facts.own.id))
-    results = {
-        each.peer.name: result
-        for each in asked
-        for result in each.results
-        if result.address == multiaddr
-    }
+def _check_address(
+    facts: Facts, address: AnnouncedAddress, reports: Sequence[DialBackReport]
+) -> Finding:
+    multiaddr = str(Address(address.host, address.port, facts.own_record.id))
+    results = {}
+    for report in reports:
+        for result in report.results:
+            if result.address == multiaddr:
+                results[report.peer.name] = result
     if not results:
         return findings.note("announce", f"it announces {address}; no other node has tested it")
-    listen, data = facts.ports
-    outer_data = data_port_at(address.port, listen, data)
-    forward = f"forward TCP {outer_data} of {address.host} to port {data} here"
-    able = [name for name, result in results.items() if result.listen == "ok"]
-    if not able:
-        why = listed(dict.fromkeys(OUTCOME_WORDS[result.listen] for result in results.values()))
+    listen_port, data_port = facts.ports
+    public_data_port = data_port_at(address.port, listen_port, data_port)
+    forward = f"forward TCP {public_data_port} of {address.host} to port {data_port} here"
+    connected_names = [name for name, result in results.items() if result.listen == "ok"]
+    if not connected_names:
+        reason = listed(dict.fromkeys(OUTCOME_WORDS[result.listen] for result in results.values()))
         remedy = (
-            f"{forward}, and {address.port} to {listen}, or correct `--announce`. Many routers "
-            "do not let machines behind them use their public address"
+            f"{forward}, and {address.port} to {listen_port}, or correct `--announce`. Many "
+            "routers do not let machines behind them use their public address"
         )
-        text = f"{listed(results)} cannot connect to {address}: {why}"
+        text = f"{listed(results)} cannot connect to {address}: {reason}"
         return findings.warning("announce", text, remedy)
-    text = f"{listed(able)} can connect to {address}"
-    if all(results[name].data != "ok" for name in able):
+    text = f"{listed(connected_names)} can connect to {address}"
+    if all(results[name].data != "ok" for name in connected_names):
         return findings.warning("announce", f"{text}, but not to its data port", forward)
     return findings.ok("announce", text)

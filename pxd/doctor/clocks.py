@@ -23,21 +23,21 @@ async def compare(
     clock: ClockProber, network: Network, peers: Sequence[Peer]
 ) -> dict[str, ClockOffset]:
     """Compare the clocks of up to `MAX_ASKED` peers with this one's. Returns offsets by name."""
-    found: dict[str, ClockOffset] = {}
+    offsets: dict[str, ClockOffset] = {}
 
-    async def one(peer: Peer) -> None:
+    async def compare_with(peer: Peer) -> None:
         # Other findings report a peer that does not answer.
         with suppress(NetworkError):
-            found[peer.name] = await clock.compare(network, peer.id, timeout=CALL_TIMEOUT_S)
+            offsets[peer.name] = await clock.compare(network, peer.id, timeout=CALL_TIMEOUT_S)
 
     async with trio.open_nursery() as nursery:
         for peer in peers[:MAX_ASKED]:
-            nursery.start_soon(one, peer)
-    return dict(sorted(found.items()))
+            nursery.start_soon(compare_with, peer)
+    return dict(sorted(offsets.items()))
 
 
 def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
-    """`offsets` is the result of `compare`."""
+    """Warn if the `offsets` from `compare` show clocks more than `TOLERATED_S` apart."""
     if not offsets:
         return [findings.note("clock", "no other node reported its time")]
     wrong = {
@@ -52,17 +52,17 @@ def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
         )
         return [findings.ok("clock", text)]
     # This node's own clock also gets a vote.
-    middle = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
-    if len(offsets) > 1 and abs(middle) > TOLERATED_S:
-        text = f"this machine's clock is {_signed(-middle)} most others"
+    median_offset = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
+    if len(offsets) > 1 and abs(median_offset) > TOLERATED_S:
+        text = f"this machine's clock is {_format_offset(-median_offset)} most others"
     else:
-        differ = (f"{name} is {_signed(offset)}" for name, offset in wrong.items())
-        text = f"clocks differ: {formats.listed(differ)} this machine"
-    macos = sys.platform == "darwin"
-    command = "sudo sntp -sS time.apple.com" if macos else "sudo timedatectl set-ntp true"
+        differences = (f"{name} is {_format_offset(offset)}" for name, offset in wrong.items())
+        text = f"clocks differ: {formats.listed(differences)} this machine"
+    on_mac = sys.platform == "darwin"
+    command = "sudo sntp -sS time.apple.com" if on_mac else "sudo timedatectl set-ntp true"
     remedy = f"fix the wrong clock; on this machine:\n{command}"
     return [findings.warning("clock", text, remedy)]
 
 
-def _signed(offset: float) -> str:
+def _format_offset(offset: float) -> str:
     return f"{formats.seconds(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"

@@ -12,19 +12,20 @@ SETTLING_S = 30.0
 
 
 def daemon(facts: Facts) -> list[Finding]:
+    """Check this node, the faults that nodes have reported, the leader and the members."""
     status = facts.status
     text = f"the node has been up for {formats.seconds(status.uptime)} at {status.http}"
-    found = [findings.ok("node", f"{text}, pxd {status.version}")]
-    if facts.own.problem:
+    results = [findings.ok("node", f"{text}, pxd {status.version}")]
+    if facts.own_record.problem:
         remedy = "`pxd logs` has details; `pxd status` shows the plan"
-        found.append(findings.warning("node", facts.own.problem, remedy))
+        results.append(findings.warning("node", facts.own_record.problem, remedy))
     remedy = "if it happens again, test the memory and the disk of that machine"
-    faults = (f"{node.name}: {each}" for node in status.nodes for each in node.faults)
-    found += [findings.warning("faults", text, remedy) for text in faults]
-    return [*found, _leader(facts), *_nodes(facts)]
+    faults = (f"{node.name}: {fault}" for node in status.nodes for fault in node.faults)
+    results += [findings.warning("faults", text, remedy) for text in faults]
+    return [*results, _check_leader(facts), *_check_nodes(facts)]
 
 
-def _leader(facts: Facts) -> Finding:
+def _check_leader(facts: Facts) -> Finding:
     leader = facts.status.leader
     if leader is not None:
         return findings.ok("leader", f"{facts.name(leader)} leads the cluster")
@@ -34,25 +35,26 @@ def _leader(facts: Facts) -> Finding:
     return findings.problem("leader", "there is no leader, so no plan can be made", remedy)
 
 
-def _nodes(facts: Facts) -> list[Finding]:
-    found = []
+def _check_nodes(facts: Facts) -> list[Finding]:
+    results = []
     if suspect := [peer for peer in facts.peers if peer.state == "suspect"]:
-        text = f"no response from {_since(suspect)}"
+        text = f"no response from {_format_silences(suspect)}"
         remedy = "is that machine overloaded, asleep, or off the network? run `pxd doctor` there"
-        found.append(findings.warning("nodes", text, remedy))
-    if apart := [peer.name for peer in facts.peers if peer.state == "alive" and peer.host is None]:
-        text = f"no connection with {formats.listed(apart)}, although online"
+        results.append(findings.warning("nodes", text, remedy))
+    alive = [peer for peer in facts.peers if peer.state == "alive"]
+    if disconnected := [peer.name for peer in alive if peer.host is None]:
+        text = f"no connection with {formats.listed(disconnected)}, although online"
         remedy = "run `pxd doctor` there, too: at least one must be able to connect to the other"
-        found.append(findings.warning("nodes", text, remedy))
-    # The status has them for longer than the table of members does.
+        results.append(findings.warning("nodes", text, remedy))
+    # The status remembers dead nodes for longer than the member list does.
     if dead := [node for node in facts.status.nodes if node.state == "dead"]:
         text = formats.listed(f"{node.name} has been {node_state(node)}" for node in dead)
-        found.append(findings.warning("nodes", text, "check that machine, or `pxd forget NAME`"))
-    alive = sum(peer.state == "alive" for peer in facts.peers) + 1
-    return found or [findings.ok("nodes", f"{formats.plural(alive, 'node')} in the cluster")]
+        results.append(findings.warning("nodes", text, "check that machine, or `pxd forget NAME`"))
+    num_alive = len(alive) + 1  # Including this node.
+    return results or [findings.ok("nodes", f"{formats.plural(num_alive, 'node')} in the cluster")]
 
 
-def _since(peers: list[Peer]) -> str:
+def _format_silences(peers: list[Peer]) -> str:
     return formats.listed(f"{peer.name} for {formats.seconds(peer.since)}" for peer in peers)
 
 
@@ -60,19 +62,20 @@ def models(facts: Facts) -> list[Finding]:
     """Check the served models and this node's own stages."""
     if not facts.status.models:
         return [findings.note("model", "no model is loaded")]
-    found = [_model(view) for view in facts.status.models]
-    for stage in facts.own.stages:
+    results = [_check_model(view) for view in facts.status.models]
+    for stage in facts.own_record.stages:
         if stage.state in ("failed", "relinking", "restarting"):
             layers = layer_range(stage.start, stage.end)
             text = f"layers {layers} of {stage.model} here: {stage.state}"
-            text += f" ({stage.reason})" if stage.reason else ""
+            if stage.reason:
+                text += f" ({stage.reason})"
             remedy = "the node's log on this machine has the engine's last output"
-            make = findings.problem if stage.state == "failed" else findings.warning
-            found.append(make("model", text, remedy))
-    return found
+            make_finding = findings.problem if stage.state == "failed" else findings.warning
+            results.append(make_finding("model", text, remedy))
+    return results
 
 
-def _model(view: ModelView) -> Finding:
+def _check_model(view: ModelView) -> Finding:
     text = model_sentence_with_reason(view)
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     match view.state:

@@ -14,7 +14,7 @@ from pxd.views import formats
 DATA_NEEDED = 64 << 20
 CACHE_WANTED = 10 * formats.GIB
 SWAP_NOTED = 0.05
-"""The share of the machine's memory."""
+"""Swap use is reported above this fraction of the machine's memory."""
 
 
 class DiskAndMemory(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,29 +28,29 @@ class DiskAndMemory(msgspec.Struct, frozen=True, kw_only=True):
     available: int
     """Memory that programs could get now."""
     swapped: int
-    own: int
+    pxd_resident: int
     """Memory that this process and its executors hold."""
 
 
 def measure(data_dir: Path) -> DiskAndMemory:
-    """Blocks for some milliseconds; run it in a worker thread."""
+    """Measure free disk space and memory. This blocks briefly, so run it in a worker thread."""
     from huggingface_hub import constants
 
     cache = Path(constants.HF_HUB_CACHE)
     return DiskAndMemory(
         data_dir=data_dir,
-        data_free=_free(data_dir),
+        data_free=_free_bytes(data_dir),
         cache_dir=cache,
-        cache_free=_free(cache),
+        cache_free=_free_bytes(cache),
         total=hardware.memory_total(),
         available=hardware.memory_available(),
         swapped=psutil.swap_memory().used,
-        own=_own_memory(),
+        pxd_resident=_own_memory(),
     )
 
 
-def _free(path: Path) -> int:
-    """The bytes that can be written at `path`, or at its nearest existing parent."""
+def _free_bytes(path: Path) -> int:
+    """Return the free disk space at `path`, or at its nearest existing parent."""
     for parent in (path, *path.parents):
         with suppress(OSError):
             return int(psutil.disk_usage(str(parent)).free)
@@ -58,12 +58,16 @@ def _free(path: Path) -> int:
 
 
 def _own_memory() -> int:
+    """Return the resident bytes of this process and its descendants."""
     total = 0
-    own = psutil.Process()
-    for process in (own, *own.children(recursive=True)):
+    this_process = psutil.Process()
+    for process in (this_process, *this_process.children(recursive=True)):
         with suppress(psutil.Error):  # It may have just ended.
             # A forked worker shares the memory of its parent.
-            if process == own or process.cmdline() != psutil.Process(process.ppid()).cmdline():
+            if (
+                process == this_process
+                or process.cmdline() != psutil.Process(process.ppid()).cmdline()
+            ):
                 total += process.memory_info().rss
     return total
 
@@ -85,27 +89,32 @@ def disk(machine: DiskAndMemory | None) -> list[Finding]:
 
 
 def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
-    """`offered` is how many bytes a daemon here offers to models; None without a daemon."""
+    """Check that the bytes `offered` to models are free, and that little is swapped out.
+
+    `offered` is None if there is no daemon, or if its models are not in system memory.
+    """
     if machine is None:
         return []
-    usable = machine.available + machine.own
+    usable = machine.available + machine.pxd_resident
     total = formats.gib(machine.total)
     if offered is None:
         text = f"{formats.gib(machine.available)} of {total} memory available"
-        found = [findings.ok("memory", text)]
+        results = [findings.ok("memory", text)]
     elif offered > usable:
         text = f"this node offers {formats.gib(offered)} to models, but other programs leave only "
-        offer = max(0.5, int(usable / formats.GIB * 2) / 2)
-        remedy = f"close some of them, or run `pxd config memory {offer:g}` and `pxd restart`"
-        found = [findings.warning("memory", f"{text}{formats.gib(usable)} of {total}", remedy)]
+        suggested_gib = max(0.5, int(usable / formats.GIB * 2) / 2)
+        remedy = (
+            f"close some of them, or run `pxd config memory {suggested_gib:g}` and `pxd restart`"
+        )
+        results = [findings.warning("memory", f"{text}{formats.gib(usable)} of {total}", remedy)]
     else:
         text = (
             f"offers {formats.gib(offered)} to models; {formats.gib(usable)} of {total} are "
             "available"
         )
-        found = [findings.ok("memory", f"{text} for it")]
+        results = [findings.ok("memory", f"{text} for it")]
     if machine.swapped > SWAP_NOTED * machine.total:
         text = f"{formats.gib(machine.swapped)} are swapped out, which makes everything slow"
         remedy = "close programs that use a lot of memory, or offer less with --memory"
-        found.append(findings.note("memory", text, remedy))
-    return found
+        results.append(findings.note("memory", text, remedy))
+    return results

@@ -36,7 +36,7 @@ from pxd.doctor.executor_check import (
     llama_cpp,
     several_devices,
 )
-from pxd.doctor.facts import gather, interfaces
+from pxd.doctor.facts import Facts, gather, interfaces
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
@@ -62,24 +62,24 @@ DEADLINE_S = 9.0
 """Time limit for all checks that wait for something, so that the report comes within 10 s."""
 
 ALONE_DEADLINE_S = 30.0
-"""The same without a daemon, when starting an executor takes most of the time."""
+"""Time limit without a daemon, where starting an executor takes most of the time."""
 
 
 async def all_within(seconds: float, *calls: Callable[[], Awaitable[Any]]) -> list[Any]:
     """Run `calls` concurrently. Returns their results, with None for failed or slow ones."""
     results = [None] * len(calls)
 
-    async def run(number: int) -> None:
+    async def run(index: int) -> None:
         try:
-            results[number] = await calls[number]()
+            results[index] = await calls[index]()
         except Exception:
-            # One failed test must not cost the person all the others.
+            # One failed test must not cost the user all the others.
             log.exception("a diagnostic test failed; this is a bug in pxd")
 
     with trio.move_on_after(seconds):
         async with trio.open_nursery() as nursery:
-            for number in range(len(calls)):
-                nursery.start_soon(run, number)
+            for index in range(len(calls)):
+                nursery.start_soon(run, index)
     return results
 
 
@@ -97,14 +97,16 @@ def _in_thread(call: Callable[..., object], *arguments: object) -> Callable[[], 
     return partial(trio.to_thread.run_sync, call, *arguments, abandon_on_cancel=True)
 
 
-def _report(node: str, began: float, found: Sequence[Finding], *, daemon: bool) -> DoctorReport:
+def _build_report(
+    node: str, began: float, results: Sequence[Finding], *, daemon: bool
+) -> DoctorReport:
     return DoctorReport(
         node=node,
         version=pxd.__version__,
         daemon=daemon,
-        healthy=all(each.level != "problem" for each in found),
+        healthy=all(finding.level != "problem" for finding in results),
         seconds=round(time.monotonic() - began, 2),
-        findings=tuple(found),
+        findings=tuple(results),
     )
 
 
@@ -125,8 +127,8 @@ class Doctor:
         self._settings = settings
         self._clock = ClockProber()
         self._lock = trio.Lock()
-        dialling = DialBackService(network.identity, self._addresses_of, network.host_of)
-        network.serve(DIAL, dialling.serve)
+        dial_back = DialBackService(network.identity, self._addresses_of, network.host_of)
+        network.serve(DIAL, dial_back.serve)
         network.serve(CLOCK, self._clock.serve)
 
     def _addresses_of(self, peer: str) -> tuple[str, ...]:
@@ -134,13 +136,23 @@ class Doctor:
         return member.record.addresses if member and member.live else ()
 
     async def examine(self) -> DoctorReport:
-        """Takes little more than `DEADLINE_S`; runs one diagnosis at a time."""
+        """Run all checks, one diagnosis at a time. Takes little more than `DEADLINE_S`."""
         async with self._lock:
             began = time.monotonic()
             cluster = self._cluster
             facts = gather(self._network, cluster.members, self._status(), self._settings)
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
-            firewalls, asked, loops, offsets, machine, files, gpu, mac, mode = await all_within(
+            (
+                firewalls,
+                dial_reports,
+                probes,
+                offsets,
+                machine,
+                files,
+                gpu_maker,
+                rdma_facts,
+                wsl_mode,
+            ) = await all_within(
                 DEADLINE_S,
                 partial(firewall.detect, _ports(*facts.ports)),
                 partial(reachability.ask, self._network, facts),
@@ -152,22 +164,20 @@ class Doctor:
                 rdma.detect,
                 wsl.networking_mode,
             )
-        device = next(iter(facts.own.devices), None)
+        device = next(iter(facts.own_record.devices), None)
         # Other programs do not fill a graphics card's own memory.
         is_in_ram = device is not None and not (device.has_own_memory or device.carve_out)
-        offered = facts.own.memory if is_in_ram else None
-        on_gpu = device is not None and device.kind != "cpu"
-        no_gpu = self._cluster.problem_of(f"{LOST_GPU} 0" if on_gpu else UNUSED_GPU)
-        wants_gpu = device is not None and self._settings.devices == "auto"
-        maker = gpu if gpu and wants_gpu else ""
-        found = [
+        offered = facts.own_record.memory if is_in_ram else None
+        results = [
             *run_check(cluster_health.daemon, facts),
             *run_check(cluster_health.models, facts),
-            *run_check(reachability.reach, facts, asked, firewalls),
-            *run_check(announced, facts, asked),
-            *run_check(wsl.nat, mode, facts.ports),
-            *run_check(firewall.firewall, firewalls, reachability.reached(asked), facts.ports[0]),
-            *(_denial() or run_check(multicast.multicast, facts, loops, firewalls)),
+            *run_check(reachability.reach, facts, dial_reports, firewalls),
+            *run_check(announced, facts, dial_reports),
+            *run_check(wsl.nat, wsl_mode, facts.ports),
+            *run_check(
+                firewall.firewall, firewalls, reachability.reached(dial_reports), facts.ports[0]
+            ),
+            *(_check_local_network() or run_check(multicast.multicast, facts, probes, firewalls)),
             *run_check(refused_peers.refusals, facts),
             *run_check(versions_and_files.versions, facts),
             *run_check(versions_and_files.models, facts),
@@ -175,79 +185,110 @@ class Doctor:
             *(run_check(clocks.clocks, offsets) if facts.connected else ()),
             *run_check(slow_links.links, facts),
             *run_check(trusted_links, self._settings.trusted_link, local_addresses()),
-            *run_check(rdma.rdma, mac, self._settings.trusted_link, local_addresses()),
+            *run_check(rdma.rdma, rdma_facts, self._settings.trusted_link, local_addresses()),
             *run_check(disk_and_memory.disk, machine),
             *run_check(disk_and_memory.memory, machine, offered),
-            *([ENDPOINT] if device is None else run_check(executors, device, no_gpu, maker)),
-            *(run_check(llama_cpp, facts.own.devices, maker) if device else ()),
-            *(run_check(vulkan, facts.own.devices) if wants_gpu else ()),
-            *run_check(images, device),
-            *run_check(downgrades, facts.own),
-            *run_check(several_devices, facts.own),
+            *self._check_engines(facts, gpu_maker or ""),
             *run_check(sandbox, self._settings.data_dir),
         ]
-        return _report(self._settings.name, began, found, daemon=True)
+        return _build_report(self._settings.name, began, results, daemon=True)
+
+    def _check_engines(self, facts: Facts, gpu_maker: str) -> list[Finding]:
+        """Check this node's executors and devices. `gpu_maker` is empty if there is no GPU."""
+        devices = facts.own_record.devices
+        device = devices[0] if devices else None
+        if device is None:
+            results = [ENDPOINT]
+        else:
+            problem_key = UNUSED_GPU if device.kind == "cpu" else f"{LOST_GPU} 0"
+            gpu_problem = self._cluster.problem_of(problem_key)
+            # An unused GPU is worth a warning only if the user has not chosen the devices.
+            wants_gpu = self._settings.devices == "auto"
+            expected_gpu = gpu_maker if wants_gpu else ""
+            results = run_check(executors, device, gpu_problem, expected_gpu)
+            results += run_check(llama_cpp, devices, expected_gpu)
+            if wants_gpu:
+                results += run_check(vulkan, devices)
+        results += run_check(images, device)
+        results += run_check(downgrades, facts.own_record)
+        results += run_check(several_devices, facts.own_record)
+        return results
 
 
-def _denial() -> list[Finding]:
-    """Multicast fails then, and no router or firewall is to blame."""
+def _check_local_network() -> list[Finding]:
+    """Report if macOS denies local network access, which explains any failure of multicast."""
     return local_network.denied(interfaces()) if is_denied() else []
 
 
 def _ports(listen: int, data: int) -> list[Port]:
-    """The ports that a firewall must let through."""
+    """Return the ports that a firewall must let through."""
     return [("tcp", listen), ("tcp", data), firewall.MDNS]
 
 
 async def examine_alone(
     settings: Settings, first: Finding, *, silent: bool = False
 ) -> DoctorReport:
-    """Examine this machine without a daemon. `first` says why there is no daemon to ask. `silent`
-    means that one runs and holds its ports."""
+    """Examine this machine without a daemon.
+
+    Args:
+        first: The report's first finding, which says why there is no daemon to ask.
+        silent: A daemon runs but does not respond, so its ports are expected to be taken.
+    """
     began = time.monotonic()
-    port = parse_endpoint(DEFAULT_LISTEN)[1]
-    firewalls, loops, device, gguf, machine, taken, gpu, mac, mode = await all_within(
+    _, port = parse_endpoint(DEFAULT_LISTEN)
+    (
+        firewalls,
+        probes,
+        measurement,
+        gguf,
+        machine,
+        taken,
+        gpu_maker,
+        rdma_facts,
+        wsl_mode,
+    ) = await all_within(
         ALONE_DEADLINE_S,
         partial(firewall.detect, _ports(port, port + 1)),
         partial(multicast_probe.test_all, interfaces()),
-        _measured,
+        _measure_device,
         measure_for_gguf,
         _in_thread(disk_and_memory.measure, settings.data_dir),
-        partial(_taken, [port, port + 1]),
+        partial(_find_taken_ports, [port, port + 1]),
         _in_thread(hardware.gpu_maker),
         rdma.detect,
         wsl.networking_mode,
     )
-    found = [
+    device, failure = measurement or (None, "it took too long")
+    results = [
         first,
-        *([] if silent else _free_ports(port, taken)),
-        *run_check(wsl.nat, mode, (port, port + 1)),
+        *([] if silent else _check_ports(port, taken)),
+        *run_check(wsl.nat, wsl_mode, (port, port + 1)),
         *run_check(firewall.firewall, firewalls, None, port),
-        *(_denial() or run_check(multicast.loopback, loops, firewalls)),
-        *_neighbours(loops or ()),
-        *run_check(rdma.rdma, mac, None, local_addresses()),
+        *(_check_local_network() or run_check(multicast.loopback, probes, firewalls)),
+        *_check_neighbors(probes or ()),
+        *run_check(rdma.rdma, rdma_facts, None, local_addresses()),
         *run_check(disk_and_memory.disk, machine),
         *run_check(disk_and_memory.memory, machine, None),
-        *run_check(executors, *(device or (None, "it took too long")), gpu or ""),
-        *(run_check(llama_cpp, gguf[0], gpu or "") if gguf else ()),
+        *run_check(executors, device, failure, gpu_maker or ""),
+        *(run_check(llama_cpp, gguf[0], gpu_maker or "") if gguf else ()),
         *(run_check(vulkan, gguf[0]) if gguf else ()),
-        *run_check(images, device and device[0]),
+        *run_check(images, device),
         *run_check(sandbox, settings.data_dir),
     ]
-    return _report(settings.name, began, found, daemon=False)
+    return _build_report(settings.name, began, results, daemon=False)
 
 
-async def _measured() -> tuple[Device | None, str]:
-    """Measure the device as a daemon would; else return why that failed."""
+async def _measure_device() -> tuple[Device | None, str]:
+    """Measure the device as a daemon would. Also return why there is none, or why no GPU."""
     try:
-        device, unused = await measure_first("auto", ALONE_DEADLINE_S - 2)
+        device, unused_gpu_reason = await measure_first("auto", ALONE_DEADLINE_S - 2)
     except (ExecutorError, ExecutorDied) as error:
         return None, str(error)
-    return with_preferred("auto", device), unused
+    return with_preferred("auto", device), unused_gpu_reason
 
 
-async def _taken(ports: Sequence[int]) -> list[int]:
-    """Those of `ports` that other programs use."""
+async def _find_taken_ports(ports: Sequence[int]) -> list[int]:
+    """Return the `ports` that other programs use."""
     taken = []
     for port in ports:
         try:
@@ -258,8 +299,8 @@ async def _taken(ports: Sequence[int]) -> list[int]:
     return taken
 
 
-def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
-    """Whether a daemon could get its default ports."""
+def _check_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
+    """Report whether a daemon could get its default ports."""
     if taken is None:
         return []
     if not taken:
@@ -270,7 +311,7 @@ def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
     return [findings.note("ports", text, remedy)]
 
 
-def _neighbours(loops: Sequence[multicast_probe.MulticastResult]) -> list[Finding]:
-    hosts = sorted({host for each in loops for host in each.responders})
+def _check_neighbors(probes: Sequence[multicast_probe.MulticastResult]) -> list[Finding]:
+    hosts = sorted({host for probe in probes for host in probe.responders})
     text = f"pxd runs on this network at {formats.listed(hosts)}"
     return [findings.ok("neighbours", text)] if hosts else []

@@ -18,21 +18,26 @@ from pxd.views.speeds import device_speed
 ENDPOINT = findings.ok("engine", "none is needed: with `--memory 0` this node runs no models")
 
 
-def _why_not(kind: str) -> str:
+def _explain_not_chosen(kind: str) -> str:
     if not is_installed(kind):
         return "not installed"
     return f"installed, but not chosen; `pxd start --executor {kind}` uses it, or says what fails"
 
 
 def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[Finding]:
-    """`device` is the result of the daemon's measurement. `failure` says why there is none, why it
-    is no GPU, or why that GPU no longer works. `gpu` is the maker of this machine's GPU."""
+    """Report which executor works on this machine, and whether it uses the GPU.
+
+    Args:
+        device: The measured device, if there is one.
+        failure: Why there is no device, why it is not a GPU, or why that GPU no longer works.
+        gpu: The maker of this machine's GPU; empty if no GPU is expected.
+    """
     if device is None or not device.executors:
         text = f"no engine works on this machine: {failure or 'it has not been measured'}"
         remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` shows more"
         return [findings.problem("engine", text, remedy)]
     others = (kind for kind in KINDS if kind not in (*device.executors, LLAMA_CPP))
-    details = tuple(f"{kind}: {_why_not(kind)}" for kind in others)
+    details = tuple(f"{kind}: {_explain_not_chosen(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
     speed = device_speed(device.tflops, device.bandwidth)
     if device.kind == "cpu" and device.executors == (LLAMA_CPP, "mlx"):
@@ -44,14 +49,14 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
     if failure:
         return [findings.warning("engine", f"{text}, not on a GPU", failure, details)]
     if device.kind == "cpu" and gpu:
-        why, remedy = explain_unused(gpu)
-        text += f", not on the {gpu} GPU: {why}"
+        reason, remedy = explain_unused(gpu)
+        text += f", not on the {gpu} GPU: {reason}"
         return [findings.warning("engine", text, remedy, details)]
-    preferred = [_preferred(kind) for kind in device.executors_of(gguf=False)[:-1]]
+    preferred = [_check_preferred(kind) for kind in device.executors_of(gguf=False)[:-1]]
     return [findings.ok("engine", text, "", details), *preferred]
 
 
-def _preferred(kind: str) -> Finding:
+def _check_preferred(kind: str) -> Finding:
     try:
         python_for(kind)
     except ExecutorError as error:
@@ -67,8 +72,12 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
     }
     seen = [name for name, device in names.items() if device.runs(gguf=True)]
     if not seen:
-        why = "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
-        return [findings.warning("engine", f"llama.cpp {why}, so GGUF cannot run", ADD_LLAMA_CPP)]
+        reason = (
+            "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
+        )
+        return [
+            findings.warning("engine", f"llama.cpp {reason}, so GGUF cannot run", ADD_LLAMA_CPP)
+        ]
     text = f"llama.cpp runs GGUF models on {', '.join(seen)}"
     unseen = [name for name in names if name not in seen]
     if gpu and all(device.kind == "cpu" for device in devices):
@@ -81,21 +90,22 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
 def images(device: Device | None) -> list[Finding]:
     """Say what to install if this node's executor takes no images."""
     remedy = f"{how_to_add('vlm')}, then run `pxd restart`"
-    return [
-        findings.warning(
-            "engine", f"{kind} lacks {missing}, so models here cannot see images", remedy
-        )
-        for kind in (device.executors if device else ())
-        if (missing := missing_for_images(kind))
-    ]
+    if device is None:
+        return []
+    results = []
+    for kind in device.executors:
+        if missing := missing_for_images(kind):
+            text = f"{kind} lacks {missing}, so models here cannot see images"
+            results.append(findings.warning("engine", text, remedy))
+    return results
 
 
 def downgrades(record: NodeRecord) -> list[Finding]:
     """Name the models that this node's preferred executor should run, but does not."""
     remedy = "`pxd logs` has details; `pxd restart` tries again"
     return [
-        findings.warning("engine", f"{each.model} avoids {each.reason}", remedy)
-        for each in record.downgrades
+        findings.warning("engine", f"{downgrade.model} avoids {downgrade.reason}", remedy)
+        for downgrade in record.downgrades
     ]
 
 
@@ -103,18 +113,19 @@ def several_devices(record: NodeRecord) -> list[Finding]:
     """Name the devices of a node that has several, and the layers of each."""
     if len(record.devices) < 2:
         return []
-    labels, texts = device_labels(record.devices), []
+    labels = device_labels(record.devices)
+    texts = []
     lost = []
     for index, (label, device) in enumerate(zip(labels, record.devices, strict=True)):
         stages = (stage for stage in record.stages if stage.device == index)
-        held = ", ".join(f"{each.model} {layer_range(each.start, each.end)}" for each in stages)
+        held = ", ".join(f"{stage.model} {layer_range(stage.start, stage.end)}" for stage in stages)
         is_spare = all(
             record.is_fallback(index, gguf) for gguf in (False, True) if device.runs(gguf)
         )
-        idle = "only for models that do not fit otherwise" if is_spare else ""
+        idle = "only for models that do not fit otherwise" if is_spare else "holds no layers"
         name = f"{label} {device.name}".strip()
         if device.lost:
             lost.append(findings.warning("device", f"{name}: is gone", "check its driver"))
             continue
-        texts.append(f"{name}: offers {gib(device.offer)}; {held or idle or 'holds no layers'}")
+        texts.append(f"{name}: offers {gib(device.offer)}; {held or idle}")
     return lost + [findings.ok("device", text) for text in texts]

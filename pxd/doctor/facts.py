@@ -23,25 +23,26 @@ from pxd.views.status_types import ClusterStatus
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """Another member."""
+    """Another member of the cluster, as this node sees it."""
 
     id: str
     name: str
-    """Unique."""
+    """The node's name, made unique within the cluster."""
     record: NodeRecord
     state: MemberState
     since: float
-    """How many seconds it has been in this state."""
+    """How many seconds the peer has been in this state."""
     host: str | None = None
-    """The other end of the connection with it; None if there is none."""
+    """The remote address of the connection to the peer; None if there is no connection."""
     rtt: float | None = None
     """In seconds; None if not measured."""
     bandwidth: float | None = None
     """In GB/s; None if not measured."""
     relayed: bool = False
     here: bool = False
-    """Whether it runs on this machine."""
+    """Whether the peer runs on this machine."""
     group: GroupPath = GroupPath()
+    """The all-reduce path to the peer: the worse of what the two ends report."""
 
     @property
     def live(self) -> bool:
@@ -53,13 +54,15 @@ class Peer(msgspec.Struct, frozen=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    own: NodeRecord
+    """A snapshot of what this node knows about itself and its cluster."""
+
+    own_record: NodeRecord
     settings: Settings
     status: ClusterStatus
     peers: tuple[Peer, ...]
     """All other members."""
     interfaces: tuple[LocalAddress, ...]
-    """The result of `interfaces`."""
+    """This machine's IPv4 addresses, without loopback."""
     ports: tuple[int, int]
     """The listen port and the data port."""
     refusals: tuple[Refusal, ...]
@@ -74,32 +77,33 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         return [peer for peer in self.live if peer.host is not None]
 
     def name(self, peer: str) -> str:
-        """A member's name, or the end of a stranger's peer id."""
-        if peer == self.own.id:
+        """Return a member's name, or the end of a stranger's peer id."""
+        if peer == self.own_record.id:
             return "this node"
-        return next((each.name for each in self.peers if each.id == peer), f"~{peer[-5:]}")
+        return next((member.name for member in self.peers if member.id == peer), f"~{peer[-5:]}")
 
 
 def hosts_of(record: NodeRecord) -> set[str]:
-    """The IP addresses at which a node itself can be reached, not those of its relays."""
-    return {each.host for each in parse_peer_addresses(record.id, direct(record.addresses))}
+    """Return the IP addresses of a node itself, without those of its relays."""
+    return {address.host for address in parse_peer_addresses(record.id, direct(record.addresses))}
 
 
 def interfaces() -> tuple[LocalAddress, ...]:
-    """This machine's IPv4 addresses, without loopback."""
-    return tuple(
-        local
-        for local in local_addresses()
-        if (ip := ip_address(local.host)).version == 4 and not ip.is_loopback
-    )
+    """Return this machine's IPv4 addresses, without loopback."""
+    addresses = []
+    for local in local_addresses():
+        ip = ip_address(local.host)
+        if ip.version == 4 and not ip.is_loopback:
+            addresses.append(local)
+    return tuple(addresses)
 
 
 def is_inner(interface: LocalAddress) -> bool:
-    """Whether it is a tunnel, or a network inside this machine."""
+    """Whether an interface is a tunnel, or on a network inside this machine."""
     return interface.inside or interface.medium is Medium.TUNNEL
 
 
-def _path(record: NodeRecord, peer: str) -> GroupPath:
+def _group_path(record: NodeRecord, peer: str) -> GroupPath:
     return next((link.group for link in record.links if link.peer == peer), GroupPath())
 
 
@@ -109,12 +113,14 @@ def gather(
     status: ClusterStatus,
     settings: Settings,
 ) -> Facts:
-    own = members[network.peer_id].record
+    own_record = members[network.peer_id].record
     # All machines behind one router have its outer address.
-    own_hosts = hosts_of(own) - {each.host for each in parse_announced(settings.announce)}
+    own_hosts = hosts_of(own_record) - {
+        address.host for address in parse_announced(settings.announce)
+    }
     names = unique_names({peer: member.record.name for peer, member in members.items()})
     relayed = network.relayed()
-    bandwidths = {link.peer: link.bandwidth for link in own.links if link.bandwidth > 0}
+    bandwidths = {link.peer: link.bandwidth for link in own_record.links if link.bandwidth > 0}
     peers = []
     for peer, member in members.items():
         if peer == network.peer_id:
@@ -132,11 +138,13 @@ def gather(
                 bandwidth=bandwidths.get(peer),
                 relayed=peer in relayed,
                 here=host is not None and (host in own_hosts or host.startswith("127.")),
-                group=_path(own, peer).worst(_path(member.record, own.id)),
+                group=_group_path(own_record, peer).worst(
+                    _group_path(member.record, own_record.id)
+                ),
             )
         )
     return Facts(
-        own=own,
+        own_record=own_record,
         settings=settings,
         status=status,
         peers=tuple(sorted(peers, key=lambda peer: (peer.name, peer.id))),

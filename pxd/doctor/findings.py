@@ -33,8 +33,8 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
 
 ok = partial(Finding, "ok")
 note = partial(Finding, "note")
-"""It is worth knowing, but nothing to worry about."""
+"""Worth knowing, but nothing to worry about."""
 warning = partial(Finding, "warning")
-"""It works, but not as well as it could."""
+"""Something works, but not as well as it could."""
 problem = partial(Finding, "problem")
 """Part of the node's job does not work."""

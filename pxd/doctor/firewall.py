@@ -43,6 +43,7 @@ class Firewall(msgspec.Struct, frozen=True):
     """The command with which root can see its rules, if they are hidden from this process."""
 
     def ports(self, *, sure: bool) -> list[Port]:
+        """Return the ports that are certainly blocked, or else those that only may be."""
         return [port for port, obstacle in self.blocked.items() if obstacle.sure is sure]
 
 
@@ -56,52 +57,63 @@ async def run(*command: str) -> tuple[int, str] | None:
     if program is None:
         return None
     with trio.move_on_after(TIMEOUT_S):
-        done = await trio.run_process(
+        process = await trio.run_process(
             [program, *command[1:]],
             capture_stdout=True,
             stderr=subprocess.DEVNULL,
             check=False,
             env={**os.environ, "LC_ALL": "C"},
         )
-        return done.returncode, done.stdout.decode(errors="replace")
+        return process.returncode, process.stdout.decode(errors="replace")
     return None
 
 
 async def detect(ports: Sequence[Port]) -> list[Firewall]:
     """Find the firewalls that are active, or may be, and what they do with `ports`."""
-    return await (_macos if sys.platform == "darwin" else _linux)(ports)
+    on_mac = sys.platform == "darwin"
+    if on_mac:
+        return await _detect_macos(ports)
+    return await _detect_linux(ports)
 
 
-async def _linux(ports: Sequence[Port]) -> list[Firewall]:
-    if front := await _ufw(ports) or await _firewalld(ports):
+async def _detect_linux(ports: Sequence[Port]) -> list[Firewall]:
+    frontend = await _detect_ufw(ports) or await _detect_firewalld(ports)
+    if frontend:
         # ufw and firewalld manage the rules of the tools below themselves.
-        return [front]
-    found = []
-    for name, list_command, read in (
+        return [frontend]
+    firewalls = []
+    for name, list_command, parse_chains in (
         ("nftables", "nft list ruleset", nft_chains),
         ("iptables", "iptables -S INPUT", iptables_chains),
     ):
-        if result := await run(*list_command.split()):
-            code, text = result
-            if code:
-                found.append(Firewall(name, list_command=f"sudo {list_command}"))
-            elif chains := [chain for chain in read(text) if chain.rules or chain.drops]:
-                return [*found, _filter(name, chains, ports)]
-    return found
+        result = await run(*list_command.split())
+        if result is None:
+            continue
+        code, text = result
+        if code != 0:
+            firewalls.append(Firewall(name, list_command=f"sudo {list_command}"))
+            continue
+        chains = [chain for chain in parse_chains(text) if chain.rules or chain.drops]
+        if chains:
+            return [*firewalls, _evaluate_chains(name, chains, ports)]
+    return firewalls
 
 
-def _filter(name: str, chains: Sequence[Chain], ports: Sequence[Port]) -> Firewall:
-    found = {port: find_obstacle(chains, port) for port in ports}
-    return Firewall(name, {port: obstacle for port, obstacle in found.items() if obstacle})
+def _evaluate_chains(name: str, chains: Sequence[Chain], ports: Sequence[Port]) -> Firewall:
+    obstacles = {port: find_obstacle(chains, port) for port in ports}
+    return Firewall(name, {port: obstacle for port, obstacle in obstacles.items() if obstacle})
 
 
-async def _ufw(ports: Sequence[Port]) -> Firewall | None:
+async def _detect_ufw(ports: Sequence[Port]) -> Firewall | None:
     list_command = "ufw status verbose"
-    if (result := await run(*list_command.split())) is None:
+    result = await run(*list_command.split())
+    if result is None:
         return None
     code, text = result
     if code == 0:
-        return _filter("ufw", ufw_chains(text), ports) if "Status: active" in text else None
+        if "Status: active" not in text:
+            return None
+        return _evaluate_chains("ufw", ufw_chains(text), ports)
     try:
         enabled = "ENABLED=yes" in UFW_CONF.read_text()
     except OSError:
@@ -109,8 +121,9 @@ async def _ufw(ports: Sequence[Port]) -> Firewall | None:
     return Firewall("ufw", list_command=f"sudo {list_command}") if enabled else None
 
 
-async def _firewalld(ports: Sequence[Port]) -> Firewall | None:
-    if (await run("firewall-cmd", "--state") or (1, ""))[0]:
+async def _detect_firewalld(ports: Sequence[Port]) -> Firewall | None:
+    code, _ = await run("firewall-cmd", "--state") or (1, "")
+    if code:
         return None
     code, zone = await run("firewall-cmd", "--list-all") or (1, "")
     if code:
@@ -126,27 +139,33 @@ async def _firewalld(ports: Sequence[Port]) -> Firewall | None:
 
 def _is_in(port: Port, specs: str) -> bool:
     """Whether `port` is in a list such as "8471-8472/tcp 5353/udp"."""
-    spans = re.findall(rf"(\d+)(?:-(\d+))?/{port[0]}", specs)
-    return any(int(low) <= port[1] <= int(high or low) for low, high in spans)
+    protocol, number = port
+    spans = re.findall(rf"(\d+)(?:-(\d+))?/{protocol}", specs)
+    return any(int(low) <= number <= int(high or low) for low, high in spans)
 
 
-async def _macos(ports: Sequence[Port]) -> list[Firewall]:
-    found = []
+async def _detect_macos(ports: Sequence[Port]) -> list[Firewall]:
+    firewalls = []
     _, result = await run(MAC_FILTER, "--getglobalstate") or (0, "")
     if state := re.search("State = ([12])", result):
         all_blocked = state[1] == "2"
         rule = "it blocks all incoming connections" if all_blocked else "it asks for each program"
         obstacle = Obstacle(rule, "", sure=all_blocked)
-        found.append(Firewall("the macOS firewall", dict.fromkeys(ports, obstacle)))
-    if "Status: Enabled" in (await run("pfctl", "-s", "info") or (0, ""))[1]:
-        found.append(Firewall("pf", list_command="sudo pfctl -s rules"))
-    return found
+        firewalls.append(Firewall("the macOS firewall", dict.fromkeys(ports, obstacle)))
+    _, pf_info = await run("pfctl", "-s", "info") or (0, "")
+    if "Status: Enabled" in pf_info:
+        firewalls.append(Firewall("pf", list_command="sudo pfctl -s rules"))
+    return firewalls
 
 
 def listed(ports: Sequence[Port]) -> str:
     """List ports: "TCP 8471 and 8472, UDP 5353"."""
-    by_kind = {kind: [str(number) for each, number in ports if each == kind] for kind, _ in ports}
-    return ", ".join(f"{kind.upper()} {formats.listed(by_kind[kind])}" for kind in by_kind)
+    by_protocol: dict[str, list[str]] = {}
+    for protocol, number in ports:
+        by_protocol.setdefault(protocol, []).append(str(number))
+    return ", ".join(
+        f"{protocol.upper()} {formats.listed(numbers)}" for protocol, numbers in by_protocol.items()
+    )
 
 
 _COMMANDS = {
@@ -162,72 +181,78 @@ _COMMANDS = {
 
 
 def _remedy(firewall: Firewall, ports: Sequence[Port]) -> str:
-    """The remedy, and the commands that let `ports` through."""
+    """Return a remedy with the commands that let `ports` through."""
     lines = [f"open {listed(ports)}:"]
     for port in ports:
         chain = firewall.blocked[port].chain
-        commands = _COMMANDS[firewall.name].format(protocol=port[0], port=port[1], chain=chain)
+        protocol, number = port
+        commands = _COMMANDS[firewall.name].format(protocol=protocol, port=number, chain=chain)
         lines += commands.splitlines()
     return "\n".join(dict.fromkeys(lines))
 
 
 def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
-    """How to let others reach `ports`, given the firewalls that were found."""
-    which = listed(ports)
+    """Say how to let others reach `ports`, given the firewalls that were found."""
+    port_list = listed(ports)
     if firewalls is None:
-        return f"let {which} through every firewall from there to here"
-    for each in firewalls:
-        if blocked := [port for port in each.ports(sure=True) if port in ports]:
-            return f"open {listed(blocked)} in {each.name} on this machine, see `firewall`"
-    for each in firewalls:
-        if blocked := [port for port in each.ports(sure=False) if port in ports]:
-            return f"{each.name} on this machine may be why; {_remedy(each, blocked)}"
-    if commands := [each.list_command for each in firewalls if each.list_command]:
-        what = f"check whether a firewall on this machine blocks {which}:"
-        return "\n".join([what, *commands])
+        return f"let {port_list} through every firewall from there to here"
+    for detected in firewalls:
+        if blocked := [port for port in detected.ports(sure=True) if port in ports]:
+            return f"open {listed(blocked)} in {detected.name} on this machine, see `firewall`"
+    for detected in firewalls:
+        if blocked := [port for port in detected.ports(sure=False) if port in ports]:
+            return f"{detected.name} on this machine may be why; {_remedy(detected, blocked)}"
+    if commands := [detected.list_command for detected in firewalls if detected.list_command]:
+        heading = f"check whether a firewall on this machine blocks {port_list}:"
+        return "\n".join([heading, *commands])
     return (
         "no firewall on this machine blocks them, so check the network between the machines: "
-        f"routers, switches and cloud rules must let {which} through, and Wi-Fi guest networks "
+        f"routers, switches and cloud rules must let {port_list} through, and Wi-Fi guest networks "
         "isolate machines"
     )
 
 
 def firewall(firewalls: Firewalls, reached: bool | None, listen: int) -> list[Finding]:
-    """`reached` says whether others got through to the port `listen`; None if nobody could try.
+    """Report this machine's firewalls, and which of pxd's ports they block.
 
+    `reached` says whether others got through to the port `listen`; None if nobody could try.
     If a firewall certainly blocks a port, only this finding has the commands that open it.
     """
     if firewalls is None:
         return [findings.note("firewall", "the firewall's rules could not be read in time")]
     if not firewalls:
         return [findings.ok("firewall", "no firewall is active on this machine")]
-    if active := [each for each in firewalls if not each.list_command]:
-        return [_active(each, reached, ("tcp", listen)) for each in active]
-    text = f"only root can see the rules of {formats.listed(each.name for each in firewalls)}"
+    if active := [detected for detected in firewalls if not detected.list_command]:
+        return [_check_active(detected, reached, ("tcp", listen)) for detected in active]
+    text = (
+        f"only root can see the rules of {formats.listed(detected.name for detected in firewalls)}"
+    )
     if reached:
         return [findings.ok("firewall", f"{text}; others can connect")]
-    return [
-        findings.note(
-            "firewall", text, "\n".join(["list them:", *(f.list_command for f in firewalls)])
-        )
-    ]
+    commands = [detected.list_command for detected in firewalls]
+    return [findings.note("firewall", text, "\n".join(["list them:", *commands]))]
 
 
-def _active(each: Firewall, reached: bool | None, listen: Port) -> Finding:
-    if blocked := each.ports(sure=True):
-        found = [each.blocked[port] for port in blocked]
-        why = dict.fromkeys(": ".join(filter(None, (one.chain, one.rule))) for one in found)
-        text = f"{each.name} on this machine blocks {listed(blocked)} ({'; '.join(why)})"
+def _describe_obstacle(obstacle: Obstacle) -> str:
+    return ": ".join(part for part in (obstacle.chain, obstacle.rule) if part)
+
+
+def _check_active(detected: Firewall, reached: bool | None, listen: Port) -> Finding:
+    if blocked := detected.ports(sure=True):
+        rules = dict.fromkeys(_describe_obstacle(detected.blocked[port]) for port in blocked)
+        text = f"{detected.name} on this machine blocks {listed(blocked)} ({'; '.join(rules)})"
         if listen in blocked and reached is False:
-            return findings.problem("firewall", text, _remedy(each, blocked))
+            return findings.problem("firewall", text, _remedy(detected, blocked))
         if listen in blocked and reached:
             text += ", yet others can connect"
-        return findings.warning("firewall", text, _remedy(each, blocked))
-    if each.blocked and not reached:
-        unknown = each.ports(sure=False)
-        text = f"{each.name} is active; whether it lets {listed(unknown)} through depends on more "
-        text += "than can be checked here"
-        return findings.note(
-            "firewall", text, f"if others cannot connect, {_remedy(each, unknown)}"
+        return findings.warning("firewall", text, _remedy(detected, blocked))
+    if detected.blocked and not reached:
+        unknown = detected.ports(sure=False)
+        text = (
+            f"{detected.name} is active; whether it lets {listed(unknown)} through depends on more "
+            "than can be checked here"
         )
-    return findings.ok("firewall", f"{each.name} is active and lets pxd through")
+        return findings.note(
+            "firewall", text, f"if others cannot connect, {_remedy(detected, unknown)}"
+        )
+    return findings.ok("firewall", f"{detected.name} is active and lets pxd through")

@@ -12,10 +12,11 @@ import msgspec
 Port = tuple[Literal["tcp", "udp"], int]
 
 _NEVER = r"(?!)"
+"""A pattern that matches nothing."""
 
 
 class RuleSyntax(msgspec.Struct, frozen=True, kw_only=True):
-    """How a tool writes the parts of a rule. The value is the last group that matches."""
+    """Regular expressions for the parts of a rule. A part's value is its last matching group."""
 
     harmless: str
     """Parts that change neither which packets match nor what happens to them."""
@@ -84,61 +85,71 @@ class Obstacle(msgspec.Struct, frozen=True):
 
 
 def find_obstacle(chains: Sequence[Chain], port: Port) -> Obstacle | None:
-    """Return None if new connections get through to `port`, which every chain must allow."""
-    found = [obstacle for chain in chains if (obstacle := _obstacle(chain, port))]
-    return max(found, key=lambda obstacle: obstacle.sure, default=None)
+    """Return what blocks new connections to `port`, or None if every chain lets them through."""
+    per_chain = (_find_in_chain(chain, port) for chain in chains)
+    obstacles = [obstacle for obstacle in per_chain if obstacle]
+    return max(obstacles, key=lambda obstacle: obstacle.sure, default=None)
 
 
-def _obstacle(chain: Chain, port: Port) -> Obstacle | None:
+def _find_in_chain(chain: Chain, port: Port) -> Obstacle | None:
     """Find the rule that drops connections to `port`; not `sure` if another may accept them."""
-    deciding: dict[str, str] = {}
+    rule_by_outcome: dict[str, str] = {}
     for rule in chain.rules:
-        outcomes = _outcomes(rule, chain.dialect, port)
-        deciding |= dict.fromkeys(outcomes - {_NEXT}, rule)
+        outcomes = _possible_outcomes(rule, chain.dialect, port)
+        rule_by_outcome |= dict.fromkeys(outcomes - {_NEXT}, rule)
         if _NEXT not in outcomes:
             break
     else:
-        deciding["drop" if chain.drops else "accept"] = "its policy is to drop"
-    if "drop" not in deciding:
+        rule_by_outcome["drop" if chain.drops else "accept"] = "its policy is to drop"
+    if "drop" not in rule_by_outcome:
         return None
-    return Obstacle(deciding["drop"], chain.name, sure="accept" not in deciding)
+    return Obstacle(rule_by_outcome["drop"], chain.name, sure="accept" not in rule_by_outcome)
 
 
-def _outcomes(rule: str, dialect: RuleSyntax, port: Port) -> set[str]:
-    """The possible outcomes for a new connection to `port`: accept, drop, or the next rule."""
+def _possible_outcomes(rule: str, dialect: RuleSyntax, port: Port) -> set[str]:
+    """Return what a rule may do with a new connection to `port`: accept, drop or pass it on."""
+    rest = re.sub(dialect.harmless, "", rule)
     # Negated conditions such as "! -s 10.0.0.1" are not evaluated.
-    rest = re.sub(r"! \S+ \S+", "!", re.sub(dialect.harmless, "", rule))
+    rest = re.sub(r"! \S+ \S+", "!", rest)
 
     def take(pattern: str) -> str:
+        """Remove the first match from `rest`, and return its value."""
         nonlocal rest
-        if (found := re.search(pattern, rest)) is None:
+        match = re.search(pattern, rest)
+        if match is None:
             return ""
-        rest = rest[: found.start()] + rest[found.end() :]
-        return found[found.lastindex or 0]
+        rest = rest[: match.start()] + rest[match.end() :]
+        return match[match.lastindex or 0]
 
     verdict = take(dialect.verdict).lower()
-    state, protocols, ports = take(dialect.state), take(dialect.protocol), take(dialect.ports)
+    state = take(dialect.state)
+    protocols = take(dialect.protocol)
+    ports = take(dialect.ports)
     spans = re.findall(r"(\d+)(?:[-:](\d+))?", ports)
-    if (
-        re.search(dialect.elsewhere, rest)
-        or (state and "new" not in state.lower())
-        or (protocols and port[0] not in re.findall(r"[\w-]+", protocols))
-        or (spans and not any(int(low) <= port[1] <= int(high or low) for low, high in spans))
-    ):
+    protocol, number = port
+    is_other_state = state and "new" not in state.lower()
+    is_other_protocol = protocols and protocol not in re.findall(r"[\w-]+", protocols)
+    if re.search(dialect.elsewhere, rest) or is_other_state or is_other_protocol:
+        return {_NEXT}
+    if spans and not any(int(low) <= number <= int(high or low) for low, high in spans):
         return {_NEXT}
     outcomes = {_OUTCOMES[verdict]} if verdict in _OUTCOMES else {"accept", "drop", _NEXT}
-    return outcomes | {_NEXT} if rest.strip() else outcomes
+    if rest.strip():
+        outcomes.add(_NEXT)  # The rule has conditions that are not understood, and may not match.
+    return outcomes
 
 
 def nft_chains(ruleset: str) -> list[Chain]:
     """Extract the chains for incoming packets from `nft list ruleset`."""
-    found = []
+    chains = []
     for table, body in re.findall(r"^table ((?:ip|inet) \S+) \{(.*?)^\}", ruleset, re.S | re.M):
         for name, text in re.findall(r"^\tchain (\S+) \{(.*?)^\t\}", body, re.S | re.M):
-            kind, *rules = [line.strip() for line in text.strip().splitlines()] or [""]
-            if "hook input" in kind:
-                found.append(Chain(NFT, rules, "policy drop" in kind, f"{table} {name}"))
-    return found
+            header, *rules = [line.strip() for line in text.strip().splitlines()] or [""]
+            if "hook input" in header:
+                chains.append(
+                    Chain(NFT, rules, drops="policy drop" in header, name=f"{table} {name}")
+                )
+    return chains
 
 
 def iptables_chains(text: str) -> list[Chain]:

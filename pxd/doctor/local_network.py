@@ -15,12 +15,15 @@ _ALLOW = (
 
 
 def denied(interfaces: Sequence[LocalAddress]) -> list[Finding]:
+    """Report the denial, with the commands that exempt this machine's subnets from it."""
     networks: dict[str, set[str]] = {}
-    for each in interfaces:
-        if not is_inner(each):
-            kind = "WiFi" if each.medium is Medium.WIRELESS else "Ethernet"
-            networks.setdefault(kind, set()).add(each.network)
-    commands = [_ALLOW.format(kind, " ".join(sorted(found))) for kind, found in networks.items()]
+    for interface in interfaces:
+        if not is_inner(interface):
+            kind = "WiFi" if interface.medium is Medium.WIRELESS else "Ethernet"
+            networks.setdefault(kind, set()).add(interface.network)
+    commands = [
+        _ALLOW.format(kind, " ".join(sorted(subnets))) for kind, subnets in networks.items()
+    ]
     remedy = (
         f"{REMEDY}. If that does not help, open your network to all programs (macOS 15.5 or "
         "later), and restart the Mac:"

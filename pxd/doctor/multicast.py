@@ -14,53 +14,55 @@ SETTLED_S = 20.0
 JOIN = "run `pxd invite` on another machine, then `pxd join CODE --at HOST` here"
 
 
-def loopback(loops: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
-    """Report the test of each interface."""
-    if loops is None:
+def loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
+    """Report for each interface whether a multicast packet came back to this machine."""
+    if probes is None:
         return [findings.note("multicast", "the multicast test took too long")]
-    found = [
+    results = [
         findings.problem(
             "multicast",
-            f"multicast is blocked on {loop.interface.interface}: {loop.failure}",
+            f"multicast is blocked on {probe.interface.interface}: {probe.failure}",
             how_to_open(firewalls, [MDNS]),
         )
-        for loop in loops
-        if loop.failure
+        for probe in probes
+        if probe.failure
     ]
-    if good := [loop.interface.interface for loop in loops if not loop.failure]:
-        found.insert(0, findings.ok("multicast", f"multicast works on {formats.listed(good)}"))
+    if working := [probe.interface.interface for probe in probes if not probe.failure]:
+        results.insert(0, findings.ok("multicast", f"multicast works on {formats.listed(working)}"))
     text = (
         "no network interface of this machine can do multicast, so it cannot discover other nodes"
     )
-    return found or [findings.note("multicast", text, f"join by address: {JOIN}")]
+    return results or [findings.note("multicast", text, f"join by address: {JOIN}")]
 
 
 def multicast(
-    facts: Facts, loops: Sequence[MulticastResult] | None, firewalls: Firewalls
+    facts: Facts, probes: Sequence[MulticastResult] | None, firewalls: Firewalls
 ) -> list[Finding]:
     """Check `loopback`, and whether the nodes that should be heard are heard."""
     if not facts.settings.mdns:
         text = "this node does not look for others on the network (--no-mdns)"
         remedy = f"start without --no-mdns, or join by address: {JOIN}"
         return [findings.note("multicast", text, remedy)]
-    found = loopback(loops, firewalls)
+    results = loopback(probes, firewalls)
     if facts.discovered.mdns:
         text = f"mDNS does not run on this node: {facts.discovered.mdns}"
-        return [*found, findings.problem("multicast", text, f"join by address instead: {JOIN}")]
-    if not any(loop.failure for loop in loops or ()):
-        found += _neighbours(facts, loops or (), firewalls)
-    return found + _foreign(facts)
+        return [*results, findings.problem("multicast", text, f"join by address instead: {JOIN}")]
+    if not any(probe.failure for probe in probes or ()):
+        results += _check_neighbors(facts, probes or (), firewalls)
+    return results + _check_other_clusters(facts)
 
 
-def _neighbours(
-    facts: Facts, loops: Sequence[MulticastResult], firewalls: Firewalls
+def _check_neighbors(
+    facts: Facts, probes: Sequence[MulticastResult], firewalls: Firewalls
 ) -> list[Finding]:
-    heard = {each.peer for each in facts.discovered.heard}
-    answered = {host for loop in loops for host in loop.responders}
+    """Check that the peers in this machine's subnets can be found by multicast."""
+    heard = {announcement.peer for announcement in facts.discovered.heard}
+    answered = {host for probe in probes for host in probe.responders}
     near = [peer for peer in facts.live if _is_near(facts, peer)]
     silent = [peer for peer in near if not answered & peer.hosts]
     # A firewall here may block answers to the test's query, but not what mDNS itself hears.
-    if firewalls != []:
+    may_have_firewall = firewalls != []  # None means that this is unknown.
+    if may_have_firewall:
         silent = [peer for peer in silent if peer.id not in heard]
     if silent and facts.status.uptime >= SETTLED_S:
         names = formats.listed(peer.name for peer in silent)
@@ -86,21 +88,19 @@ def _neighbours(
 
 def _is_near(facts: Facts, peer: Peer) -> bool:
     """Whether the peer is on another machine in one of this machine's subnets."""
-    own = {interface.host for interface in facts.interfaces}
-    return not (peer.here or peer.hosts & own) and any(
-        interface.reaches(host)
-        for interface in facts.interfaces
-        if not is_inner(interface)
-        for host in peer.hosts
-    )
+    own_hosts = {interface.host for interface in facts.interfaces}
+    if peer.here or peer.hosts & own_hosts:
+        return False
+    external = [interface for interface in facts.interfaces if not is_inner(interface)]
+    return any(interface.reaches(host) for interface in external for host in peer.hosts)
 
 
-def _foreign(facts: Facts) -> list[Finding]:
+def _check_other_clusters(facts: Facts) -> list[Finding]:
     # A stranger may announce anything, even something that is not an address.
     hosts = {
         parse_address(address).host
-        for each in facts.discovered.foreign
-        for address in each.addresses[:1]
+        for announcement in facts.discovered.foreign
+        for address in announcement.addresses[:1]
     }
     if not hosts:
         return []

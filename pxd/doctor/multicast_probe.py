@@ -12,7 +12,8 @@ import trio
 from pxd.doctor.facts import is_inner
 from pxd.p2p.address.own_addresses import LocalAddress
 
-GROUP, PORT = "224.0.0.251", 5353
+GROUP = "224.0.0.251"
+PORT = 5353
 WAIT_S = 1.0
 TRIES = 2
 
@@ -27,15 +28,19 @@ class MulticastResult(msgspec.Struct, frozen=True):
 
 
 def query() -> bytes:
-    """A query for `_pxd._tcp.local`, with a random id by which to recognise it."""
+    """Build a DNS query for `_pxd._tcp.local`, with a random id by which to recognize it."""
     name = b"".join(bytes([len(part)]) + part for part in (b"_pxd", b"_tcp", b"local")) + b"\0"
+    # No flags, one question, and no records.
     header = secrets.token_bytes(2) + struct.pack(">HHHHH", 0, 1, 0, 0, 0)
-    return header + name + struct.pack(">HH", 12, 1)
+    return header + name + struct.pack(">HH", 12, 1)  # Type PTR, class IN.
 
 
 async def test(interface: LocalAddress) -> MulticastResult:
-    """Takes at most `TRIES` times `WAIT_S`, or `WAIT_S` if the packet comes back."""
-    own = socket.inet_aton(interface.host)
+    """Send a query on one interface, and listen for it and for answers.
+
+    Waits `WAIT_S` for each of up to `TRIES` attempts.
+    """
+    local_ip = socket.inet_aton(interface.host)
     try:
         with (
             trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver,
@@ -43,9 +48,9 @@ async def test(interface: LocalAddress) -> MulticastResult:
         ):
             receiver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             receiver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            member = socket.inet_aton(GROUP) + own
-            receiver.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
-            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, own)
+            membership = socket.inet_aton(GROUP) + local_ip
+            receiver.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, local_ip)
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)
             # On macOS a socket bound to the group does not receive what this machine sends.
             await receiver.bind(("" if sys.platform == "darwin" else GROUP, PORT))
@@ -59,22 +64,22 @@ async def _exchange(
     interface: LocalAddress, receiver: trio.socket.SocketType, sender: trio.socket.SocketType
 ) -> MulticastResult:
     packet = query()
-    heard: set[str] = set()
-    back = trio.Event()
+    responders: set[str] = set()
+    came_back = trio.Event()
     failure = f"a packet sent to {GROUP} port {PORT} did not come back"
 
     async def listen() -> None:
         while True:
             data, _ = await receiver.recvfrom(2048)
             if data == packet:
-                back.set()
+                came_back.set()
 
     async def collect() -> None:
         while True:
             data, source = await sender.recvfrom(4096)
             # Answers to a query from a port other than 5353 repeat its id (RFC 6762, 6.7).
             if data[:2] == packet[:2] and b"_pxd" in data and source[0] != interface.host:
-                heard.add(source[0])
+                responders.add(source[0])
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(listen)
@@ -84,30 +89,32 @@ async def _exchange(
                 await sender.sendto(packet, (GROUP, PORT))
             except OSError as error:
                 # A firewall rule for outgoing packets causes this error.
-                why = error.strerror or error
-                failure = f"a packet to {GROUP} port {PORT} could not be sent ({why})"
+                reason = error.strerror or error
+                failure = f"a packet to {GROUP} port {PORT} could not be sent ({reason})"
                 break
             with trio.move_on_after(WAIT_S):
-                await back.wait()
+                await came_back.wait()
                 # Use the rest of the time for answers from others.
                 await trio.sleep(WAIT_S)
-            if back.is_set():
+            if came_back.is_set():
                 break
         nursery.cancel_scope.cancel()
-    return MulticastResult(interface, "" if back.is_set() else failure, tuple(sorted(heard)))
+    return MulticastResult(
+        interface, "" if came_back.is_set() else failure, tuple(sorted(responders))
+    )
 
 
 async def test_all(interfaces: Sequence[LocalAddress]) -> list[MulticastResult]:
     """Test all interfaces at once. Failures on tunnels and inner networks are normal and left
     out."""
-    loops: list[MulticastResult] = []
+    results: list[MulticastResult] = []
 
-    async def one(interface: LocalAddress) -> None:
-        loop = await test(interface)
-        if not (loop.failure and is_inner(interface)):
-            loops.append(loop)
+    async def test_interface(interface: LocalAddress) -> None:
+        result = await test(interface)
+        if not (result.failure and is_inner(interface)):
+            results.append(result)
 
     async with trio.open_nursery() as nursery:
         for interface in interfaces:
-            nursery.start_soon(one, interface)
-    return sorted(loops, key=lambda loop: loop.interface.interface)
+            nursery.start_soon(test_interface, interface)
+    return sorted(results, key=lambda result: result.interface.interface)

@@ -33,7 +33,7 @@ class RdmaFacts(msgspec.Struct, frozen=True):
 
 
 async def detect() -> RdmaFacts | None:
-    """None on other systems."""
+    """Query this Mac's Thunderbolt ports and RDMA state. Return None on other systems."""
     on_mac = sys.platform == "darwin"
     if not on_mac:
         return None
@@ -43,22 +43,28 @@ async def detect() -> RdmaFacts | None:
 
 
 def rdma(
-    facts: RdmaFacts | None, trusted: str | None, among: Sequence[LocalAddress]
+    facts: RdmaFacts | None, trusted: str | None, addresses: Sequence[LocalAddress]
 ) -> list[Finding]:
-    """`trusted` is the setting, if a daemon runs. `among` are this machine's addresses."""
+    """Report whether RDMA works, or else the next step to make it work.
+
+    Args:
+        trusted: The value of `--trusted-link`; None if no daemon runs.
+        addresses: This machine's addresses.
+    """
     if facts is None:
         return [
             findings.ok("rdma", "not available: pxd uses RDMA only between Macs with Thunderbolt 5")
         ]
     if "enabled" in facts.status.lower():
-        return [_enabled(facts.active, trusted, among)]
+        return [_check_enabled(facts.active, trusted, addresses)]
     # A free port says "Up to 120 Gb/s"; one in use gives the speed of what is plugged in.
     speeds = re.findall(r"(Up to )?(\d+) Gb/s", facts.ports)
     is_fast = any(int(gbits) >= THUNDERBOLT_5_GBITS for _, gbits in speeds)
     if not is_fast and any(is_free for is_free, _ in speeds):
         return [findings.ok("rdma", "RDMA needs Thunderbolt 5, which this Mac does not have")]
     text = "RDMA is off; between Macs it speeds up `--prefer latency`"
-    text += "" if is_fast else ", if they have Thunderbolt 5"
+    if not is_fast:
+        text += ", if they have Thunderbolt 5"
     remedy = "start in macOS Recovery, run `rdma_ctl enable` in Utilities > Terminal, and restart"
     version = tuple(map(int, re.findall(r"\d+", facts.macos)))
     if not facts.status and version < FIRST_MACOS:
@@ -66,21 +72,28 @@ def rdma(
     return [findings.note("rdma", text, remedy)]
 
 
-def _enabled(active: Sequence[str], trusted: str | None, among: Sequence[LocalAddress]) -> Finding:
+def _check_enabled(
+    active: Sequence[str], trusted: str | None, addresses: Sequence[LocalAddress]
+) -> Finding:
     if not active:
         remedy = "connect each pair of Macs with a Thunderbolt 5 cable, and enable RDMA on both"
         return findings.note("rdma", "RDMA is on, but no port is active", remedy)
-    own = [each for each in among if each.interface in active and each.ip.version == 4]
-    if bare := [name for name in active if all(each.interface != name for each in own)]:
-        text = f"RDMA is on, but needs an IPv4 address on {formats.listed(bare)}"
+    rdma_addresses = [
+        address for address in addresses if address.interface in active and address.ip.version == 4
+    ]
+    with_address = {address.interface for address in rdma_addresses}
+    without_address = [name for name in active if name not in with_address]
+    if without_address:
+        text = f"RDMA is on, but needs an IPv4 address on {formats.listed(without_address)}"
         remedy = (
             "in System Settings > Network, make Thunderbolt Bridge inactive, add a service for "
             "the port, and give both ends of each cable a subnet of their own, such as 10.0.0.1 "
             "and 10.0.0.2 with the mask 255.255.255.252"
         )
         return findings.note("rdma", text, remedy)
-    links, names = parse_trusted_links(trusted or ""), formats.listed(active)
-    if trusted is not None and not any(is_declared(links, each) for each in own):
+    links = parse_trusted_links(trusted or "")
+    names = formats.listed(active)
+    if trusted is not None and not any(is_declared(links, address) for address in rdma_addresses):
         remedy = (
             "it is neither encrypted nor authenticated; to use it, run this here, and the "
             "equivalent on the other Macs:\n"

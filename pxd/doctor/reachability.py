@@ -16,6 +16,7 @@ from pxd.p2p.network import Network, NetworkError
 from pxd.views import formats
 
 ASKED = 3
+"""How many peers are asked to dial back."""
 ASK_TIMEOUT_S = 7.0
 
 OUTCOME_WORDS: dict[Outcome, str] = {
@@ -53,98 +54,108 @@ def choose(peers: Sequence[Peer]) -> list[Peer]:
 
 
 async def ask(network: Network, facts: Facts) -> list[DialBackReport]:
-    found: list[DialBackReport] = []
+    """Ask a few peers to dial this node, and return their reports in the order of their names."""
+    reports: list[DialBackReport] = []
 
-    async def one(peer: Peer) -> None:
-        request = DialBack(facts.ports[1], facts.ports[0])
+    async def ask_peer(peer: Peer) -> None:
+        listen_port, data_port = facts.ports
+        request = DialBack(data_port, listen_port)
         try:
             response = await network.call(peer.id, DIAL, request, timeout=ASK_TIMEOUT_S)
         except NetworkError as error:
-            found.append(DialBackReport(peer, (), str(error)))
+            reports.append(DialBackReport(peer, (), str(error)))
         else:
             tried = (result for result in response.results if result.listen != "skipped")
-            found.append(DialBackReport(peer, tuple(tried)))
+            reports.append(DialBackReport(peer, tuple(tried)))
 
     async with trio.open_nursery() as nursery:
         for peer in choose(facts.connected):
-            nursery.start_soon(one, peer)
-    return sorted(found, key=lambda each: each.peer.name)
+            nursery.start_soon(ask_peer, peer)
+    return sorted(reports, key=lambda report: report.peer.name)
 
 
-def reached(asked: Sequence[DialBackReport] | None) -> bool | None:
+def reached(reports: Sequence[DialBackReport] | None) -> bool | None:
     """Whether any peer got through to the listen port; None if no peer on another machine tried, as
     only that would test a firewall here."""
-    tried = [each.works for each in asked or () if each.results and not each.peer.here]
+    tried = [report.works for report in reports or () if report.results and not report.peer.here]
     return any(tried) if tried else None
 
 
 def reach(
-    facts: Facts, asked: Sequence[DialBackReport] | None, firewalls: Firewalls
+    facts: Facts, reports: Sequence[DialBackReport] | None, firewalls: Firewalls
 ) -> list[Finding]:
+    """Report whether other nodes can connect to this node's listen port and data port."""
     if not facts.connected:
         text = "not tested: there is no other node to connect from"
         return [findings.note("reach", text)]
-    if asked is None:
+    if reports is None:
         text = "other nodes took too long to test whether they can connect"
         return [findings.note("reach", text)]
-    details = tuple(_line(facts, each) for each in asked)
-    able = [each for each in asked if each.works]
-    unable = [each for each in asked if each.results and not each.works]
+    details = tuple(_format_report(facts, report) for report in reports)
+    succeeded = [report for report in reports if report.works]
+    failed = [report for report in reports if report.results and not report.works]
     remedy = how_to_open(firewalls, [("tcp", port) for port in facts.ports])
-    here = f"connect to this machine on port {facts.ports[0]}"
-    if not able and not unable:
+    action = f"connect to this machine on port {facts.ports[0]}"
+    if not succeeded and not failed:
         text = "no other node would try to connect to this one"
         return [findings.note("reach", text, "try again in 30 seconds", details)]
-    if not able:
-        outcomes = {result.listen for each in unable for result in each.results}
-        what = OUTCOME_WORDS[min(outcomes)] if len(outcomes) == 1 else "all its addresses fail"
-        text = f"{_names(unable)} cannot {here}: {what}; it is in the cluster only through "
-        text += "outgoing connections"
+    if not succeeded:
+        outcomes = {result.listen for report in failed for result in report.results}
+        reason = OUTCOME_WORDS[min(outcomes)] if len(outcomes) == 1 else "all its addresses fail"
+        text = (
+            f"{_peer_names(failed)} cannot {action}: {reason}; it is in the cluster only through "
+            "outgoing connections"
+        )
         if outcomes == {"other"}:
             remedy = (
                 "another machine has this one's address, or a router forwards the port elsewhere: "
                 "start with --listen and a port of its own"
             )
         return [findings.problem("reach", text, remedy, details)]
-    data = _data_port(facts, able, firewalls)
-    if unable:
-        text = f"{_names(able)} can {here}, but {_names(unable)} cannot"
-        return [findings.warning("reach", text, remedy, details), *data]
-    text = f"{_names(able)} can {here}"
-    if all(each.peer.here for each in able):
+    data_port_findings = _check_data_port(facts, succeeded, firewalls)
+    if failed:
+        text = f"{_peer_names(succeeded)} can {action}, but {_peer_names(failed)} cannot"
+        return [findings.warning("reach", text, remedy, details), *data_port_findings]
+    text = f"{_peer_names(succeeded)} can {action}"
+    if all(report.peer.here for report in succeeded):
         text += "; they run on this machine, so no firewall was tested"
-    good = {result.address for each in able for result in each.results if result.listen == "ok"}
-    if all(result.address in good for each in able for result in each.results):
-        return [findings.ok("reach", text), *data]
+    attempts = [result for report in succeeded for result in report.results]
+    working_addresses = {result.address for result in attempts if result.listen == "ok"}
+    if all(result.address in working_addresses for result in attempts):
+        return [findings.ok("reach", text), *data_port_findings]
     text += "; not on every address, but one is enough"
-    return [findings.note("reach", text, "", details), *data]
+    return [findings.note("reach", text, "", details), *data_port_findings]
 
 
-def _names(asked: Sequence[DialBackReport]) -> str:
-    return formats.listed(each.peer.name for each in asked)
+def _peer_names(reports: Sequence[DialBackReport]) -> str:
+    return formats.listed(report.peer.name for report in reports)
 
 
-def _line(facts: Facts, asked: DialBackReport) -> str:
-    """A line such as "from ben: 10.0.0.1 (eth0) works, 10.8.0.1 (wg0) no answer"."""
+def _format_report(facts: Facts, report: DialBackReport) -> str:
+    """Return a line such as "from ben: 10.0.0.1 (eth0) works, 10.8.0.1 (wg0) no response"."""
     names = {local.host: f" ({local.interface})" for local in facts.interfaces}
-    hosts = [(parse_address(result.address).host, result.listen) for result in asked.results]
-    tried = ", ".join(f"{host}{names.get(host, '')} {OUTCOME_WORDS[came]}" for host, came in hosts)
-    return f"from {asked.peer.name}: {tried or asked.failure}"
+    hosts = [(parse_address(result.address).host, result.listen) for result in report.results]
+    tried = ", ".join(
+        f"{host}{names.get(host, '')} {OUTCOME_WORDS[outcome]}" for host, outcome in hosts
+    )
+    return f"from {report.peer.name}: {tried or report.failure}"
 
 
-def _data_port(facts: Facts, able: Sequence[DialBackReport], firewalls: Firewalls) -> list[Finding]:
+def _check_data_port(
+    facts: Facts, succeeded: Sequence[DialBackReport], firewalls: Firewalls
+) -> list[Finding]:
     """Check which of the peers that reach the listen port also reach the data port."""
-    data = facts.ports[1]
+    _, data_port = facts.ports
     blocked = [
-        each
-        for each in able
-        if not any(result.listen == result.data == "ok" for result in each.results)
+        report
+        for report in succeeded
+        if not any(result.listen == result.data == "ok" for result in report.results)
     ]
     if not blocked:
-        text = f"{_names(able)} can open data channels on port {data}"
+        text = f"{_peer_names(succeeded)} can open data channels on port {data_port}"
         return [findings.ok("data-port", text)]
     text = (
-        f"{_names(blocked)} cannot connect to the data port {data} of this machine: activations "
-        "take the slower path through the control connection"
+        f"{_peer_names(blocked)} cannot connect to the data port {data_port} of this machine: "
+        "activations take the slower path through the control connection"
     )
-    return [findings.warning("data-port", text, how_to_open(firewalls, [("tcp", data)]))]
+    return [findings.warning("data-port", text, how_to_open(firewalls, [("tcp", data_port)]))]

@@ -22,41 +22,43 @@ _REASONS = {
 
 
 def refusals(facts: Facts) -> list[Finding]:
+    """Report the connections that were refused in the last `RECENT_S` seconds."""
     members = {peer.id for peer in facts.connected}
     # Repeated attempts count once, and nodes that have been admitted since do not count.
-    refused = {
-        (each.peer or each.address, each.reason): each
-        for each in facts.refusals
-        if time.time() - each.at <= RECENT_S and each.peer not in members
-    }.values()
-    found = []
-    if wrong := [each for each in refused if each.reason == "wrong-key"]:
-        found.append(_wrong_key(facts, wrong))
-    for each in refused:
-        if each.reason in _REASONS:
-            check, make = _REASONS[each.reason]
-            text, *remedy = re.split(r"; |\. ", each.message, maxsplit=1)
-            found.append(make(check, f"{text} ({_ago(each)})", "".join(remedy)))
-    if all(each.check != "cluster-key" for each in found):
+    latest = {}
+    for refusal in facts.refusals:
+        if time.time() - refusal.at <= RECENT_S and refusal.peer not in members:
+            latest[refusal.peer or refusal.address, refusal.reason] = refusal
+    refused = latest.values()
+    results = []
+    if wrong_keys := [refusal for refusal in refused if refusal.reason == "wrong-key"]:
+        results.append(_report_wrong_keys(facts, wrong_keys))
+    for refusal in refused:
+        if refusal.reason in _REASONS:
+            check, make_finding = _REASONS[refusal.reason]
+            text, *remedy = re.split(r"; |\. ", refusal.message, maxsplit=1)
+            results.append(make_finding(check, f"{text} ({_ago(refusal)})", "".join(remedy)))
+    if all(finding.check != "cluster-key" for finding in results):
         text = "no node with a different key has tried to connect or has rejected this one"
         if facts.connected:
             names = formats.listed(peer.name for peer in facts.connected)
             text = f"same cluster key as {names}"
-        found.insert(0, findings.ok("cluster-key", text))
-    return found
+        results.insert(0, findings.ok("cluster-key", text))
+    return results
 
 
-def _ago(each: Refusal) -> str:
-    return f"{formats.seconds(max(0.0, time.time() - each.at))} ago"
+def _ago(refusal: Refusal) -> str:
+    return f"{formats.seconds(max(0.0, time.time() - refusal.at))} ago"
 
 
-def _wrong_key(facts: Facts, wrong: list[Refusal]) -> Finding:
+def _report_wrong_keys(facts: Facts, wrong_keys: list[Refusal]) -> Finding:
     who = formats.listed(
-        f"{each.address} ({facts.name(each.peer)})" if each.peer else each.address for each in wrong
+        f"{refusal.address} ({facts.name(refusal.peer)})" if refusal.peer else refusal.address
+        for refusal in wrong_keys
     )
-    hold = "have different keys" if len(wrong) > 1 else "has a different key"
-    last = _ago(max(wrong, key=lambda each: each.at))
-    text = f"{who} {hold} than this node, so they reject each other (last {last})"
+    predicate = "have different keys" if len(wrong_keys) > 1 else "has a different key"
+    last = _ago(max(wrong_keys, key=lambda refusal: refusal.at))
+    text = f"{who} {predicate} than this node, so they reject each other (last {last})"
     if facts.connected:
         remedy = (
             "nothing, if it is not yours. To bring it into this cluster, run `pxd invite` here, "

@@ -9,12 +9,13 @@ from pxd.process.sandbox import VARIABLE, is_turned_off, landlock_version, syste
 
 
 def sandbox(data_dir: Path) -> list[Finding]:
-    without = "models are read without a sandbox"
+    no_sandbox = "models are read without a sandbox"
     if is_turned_off():
-        return [findings.note("sandbox", f"{without}: {VARIABLE} is off", f"unset {VARIABLE}")]
-    if not (version := landlock_version()):
+        return [findings.note("sandbox", f"{no_sandbox}: {VARIABLE} is off", f"unset {VARIABLE}")]
+    version = landlock_version()
+    if not version:
         remedy = "use Linux 5.13 or later, with landlock in the kernel's option `lsm`"
-        text = f"{without}: this system does not offer Landlock"
+        text = f"{no_sandbox}: this system does not offer Landlock"
         return [findings.note("sandbox", text, remedy if sys.platform == "linux" else "")]
     for path in (*system_paths(), Path("/dev/shm")):
         if data_dir.resolve().is_relative_to(path):

@@ -13,23 +13,39 @@ NARROW_GBS = 0.05
 """Less than half a gigabit per second."""
 
 
-def _line(peer: Peer) -> str:
+def _format_link(peer: Peer) -> str:
     rtt = "rtt not measured yet" if peer.rtt is None else f"{peer.rtt * 1000:.2f} ms"
     speed = (
         f"{formats.three_digits(peer.bandwidth)} GB/s"
         if peer.bandwidth
         else "bandwidth not measured yet"
     )
-    way = ", through a relay" * peer.relayed or ", on this machine" * peer.here
-    group = f"; an all-reduce takes {peer.group.p90 * 1000:.2f} ms" * bool(peer.group.p90)
-    return f"{peer.name}: {rtt}, {speed}{way}{group}{', trusted' * peer.group.trusted}"
+    line = f"{peer.name}: {rtt}, {speed}"
+    if peer.relayed:
+        line += ", through a relay"
+    elif peer.here:
+        line += ", on this machine"
+    if peer.group.p90:
+        line += f"; an all-reduce takes {peer.group.p90 * 1000:.2f} ms"
+    if peer.group.trusted:
+        line += ", trusted"
+    return line
+
+
+def _round_trip_s(peer: Peer) -> float:
+    """Estimate the round-trip time to a peer; 0 if nothing was measured yet."""
+    # Pings wait for busy daemons, so a timed all-reduce says more.
+    if peer.group.p90:
+        return 2 * peer.group.p90
+    return peer.rtt or 0
 
 
 def links(facts: Facts) -> list[Finding]:
+    """List the links to connected peers, the worst first, and point out slow ones."""
     peers = sorted(facts.connected, key=lambda peer: (peer.relayed, peer.rtt or 0), reverse=True)
     if not peers:
         return []
-    details = tuple(map(_line, peers[:LISTED]))
+    details = tuple(map(_format_link, peers[:LISTED]))
     if len(peers) > LISTED:
         details += (f"and {len(peers) - LISTED} more, all closer",)
     remedy = "a cable helps most; every token crosses each link of a pipeline"
@@ -39,11 +55,11 @@ def links(facts: Facts) -> list[Finding]:
         complaints.append(f"{names} can be reached only through a relay, which costs speed")
         ports = formats.listed(map(str, facts.ports))
         remedy = f"let TCP {ports} through to one side; {remedy}"
-    # Pings wait for busy daemons, so a timed all-reduce says more.
-    if far := [peer.name for peer in peers if (2 * peer.group.p90 or peer.rtt or 0) > SLOW_RTT_S]:
+    if far := [peer.name for peer in peers if _round_trip_s(peer) > SLOW_RTT_S]:
         away = f"{SLOW_RTT_S * 1000:.0f} ms away, typical of Wi-Fi or long distances"
         complaints.append(f"{formats.listed(far)} over {away}")
-    if narrow := [peer.name for peer in peers if (peer.bandwidth or 1) < NARROW_GBS]:
+    narrow = [peer.name for peer in peers if peer.bandwidth and peer.bandwidth < NARROW_GBS]
+    if narrow:
         complaints.append(f"less than {NARROW_GBS} GB/s to {formats.listed(narrow)}")
     if complaints:
         return [findings.note("links", "; ".join(complaints), remedy, details)]

@@ -14,20 +14,26 @@ from pxd.views import formats
 
 
 def versions(facts: Facts) -> list[Finding]:
-    nodes = defaultdict(list, {facts.own.pxd: ["this node"]})
+    names_by_version = defaultdict(list, {facts.own_record.pxd: ["this node"]})
     for peer in facts.live:
-        nodes[peer.record.pxd or "unknown"].append(peer.name)
-    if len(nodes) == 1:
-        whom = f" on {len(facts.live) + 1} nodes" if facts.live else ""
-        return [findings.ok("version", f"pxd {facts.own.pxd}{whom}")]
-    newest = max(nodes, key=_parsed)
-    text = ", ".join(f"{formats.listed(names)} with pxd {v}" for v, names in nodes.items())
-    behind = formats.listed(name for v, names in nodes.items() if v != newest for name in names)
+        names_by_version[peer.record.pxd or "unknown"].append(peer.name)
+    if len(names_by_version) == 1:
+        suffix = f" on {len(facts.live) + 1} nodes" if facts.live else ""
+        return [findings.ok("version", f"pxd {facts.own_record.pxd}{suffix}")]
+    newest = max(names_by_version, key=_parse_version)
+    text = ", ".join(
+        f"{formats.listed(names)} with pxd {version}" for version, names in names_by_version.items()
+    )
+    outdated = []
+    for version, names in names_by_version.items():
+        if version != newest:
+            outdated += names
+    behind = formats.listed(outdated)
     return [findings.warning("version", text, f"update {behind} to pxd {newest}")]
 
 
-def _parsed(version: str) -> Version:
-    """A version that cannot be parsed counts as the oldest."""
+def _parse_version(version: str) -> Version:
+    """Parse a version. An invalid one counts as the oldest."""
     try:
         return Version(version)
     except InvalidVersion:
@@ -36,26 +42,27 @@ def _parsed(version: str) -> Version:
 
 def models(facts: Facts) -> list[Finding]:
     """Compare models of the same name by the fingerprints in the records."""
-    held: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    records = [("this node", facts.own), *((peer.name, peer.record) for peer in facts.live)]
+    holders_by_model: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    records = [("this node", facts.own_record), *((peer.name, peer.record) for peer in facts.live)]
     for name, record in records:
         for model in record.models:
             if model.fingerprint:
-                held[model.name][model.fingerprint].append(name)
-    found = []
-    for model_name, revisions in sorted(held.items()):
+                holders_by_model[model.name][model.fingerprint].append(name)
+    results = []
+    for model_name, revisions in sorted(holders_by_model.items()):
         if len(revisions) == 1:
             [holders] = revisions.values()
             text = f"same revision of {model_name} on {formats.listed(holders)}"
-            found.append(findings.ok("model-files", text))
+            results.append(findings.ok("model-files", text))
             continue
         text = f"the files of {model_name} differ between nodes, which cannot serve it together"
         remedy = f"copy the same files to all nodes, then `pxd pin {model_name}`"
         details = tuple(
-            f"{fingerprint[:12]}: {formats.listed(on)}" for fingerprint, on in revisions.items()
+            f"{fingerprint[:12]}: {formats.listed(names)}"
+            for fingerprint, names in revisions.items()
         )
-        found.append(findings.warning("model-files", text, remedy, details))
-    return found
+        results.append(findings.warning("model-files", text, remedy, details))
+    return results
 
 
 def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
@@ -63,7 +70,7 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
 
     Blocks, so run it in a worker thread. It does not contact the hub.
     """
-    found = []
+    results = []
     for name, source in sources.items():
         holders = [peer.name for peer in facts.live if peer.record.offers(name)]
         try:
@@ -71,16 +78,16 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
                 continue
             text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
         except ModelError as error:
-            if facts.own.offers(name):
+            if facts.own_record.offers(name):
                 continue  # a GGUF file, or a copy that was made here
             if not holders:
                 remedy = (
                     "put the model there on at least one node, or choose one by its Hugging "
                     "Face ID: `pxd pin M`"
                 )
-                found.append(findings.problem("model-files", str(error), remedy))
+                results.append(findings.problem("model-files", str(error), remedy))
                 continue
         if holders:
             text = f"this node gets its files of {name} from {formats.listed(holders)}"
-        found.append(findings.note("model-files", text))
-    return found
+        results.append(findings.note("model-files", text))
+    return results

@@ -1,4 +1,4 @@
-"""Says why Vulkan cannot reach a GPU of AMD's or Intel's."""
+"""Says why Vulkan cannot reach an AMD or Intel GPU."""
 
 from collections.abc import Sequence
 from ctypes.util import find_library

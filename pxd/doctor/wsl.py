@@ -1,4 +1,4 @@
-"""Recognises WSL 2's NAT, behind which no other machine finds or reaches a node."""
+"""Recognizes WSL 2's NAT, behind which no other machine finds or reaches a node."""
 
 import platform
 from contextlib import suppress
@@ -14,21 +14,22 @@ _WSL_VM = "{40E0AC32-46A5-438A-A0B2-2B479E8F2E90}"
 
 
 async def networking_mode() -> str:
-    """As `wslinfo` names it, such as nat or mirrored; empty outside of WSL 2."""
-    # WSL 1 writes Microsoft, and shares the network of Windows.
+    """Return WSL 2's networking mode, such as "nat" or "mirrored"; empty outside of WSL 2."""
+    # WSL 1 writes "Microsoft" with a capital, and shares the network of Windows.
     if "microsoft" not in platform.release():
         return ""
     with suppress(OSError):  # Old releases lack the program, and so do containers.
         command = ["wslinfo", "--networking-mode"]
-        done = await trio.run_process(
+        process = await trio.run_process(
             command, capture_stdout=True, capture_stderr=True, check=False
         )
-        if not done.returncode:
-            return done.stdout.decode(errors="replace").strip()
+        if not process.returncode:
+            return process.stdout.decode(errors="replace").strip()
     return "mirrored" if "loopback0" in psutil.net_if_addrs() else "nat"
 
 
 def nat(mode: str | None, ports: tuple[int, int]) -> list[Finding]:
+    """Warn if WSL runs behind NAT, with the commands that switch it to mirrored networking."""
     if mode != "nat":
         return []
     rule = f"New-NetFirewallHyperVRule -VMCreatorId '{_WSL_VM}' -Direction Inbound"

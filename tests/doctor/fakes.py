@@ -57,7 +57,7 @@ def status(**more: Any) -> ClusterStatus:
 
 def facts(*peers: Peer, **more: Any) -> Facts:
     fields: dict[str, Any] = {
-        "own": record("me", "10.0.0.1"),
+        "own_record": record("me", "10.0.0.1"),
         "settings": Settings(data_dir=Path("/nowhere/pxd"), name="me"),
         "status": status(),
         "interfaces": (ETH,),

@@ -66,7 +66,7 @@ def test_nodes_in_trouble(other: Peer, level: str, words: str) -> None:
 
 
 def test_the_daemons_own_problem_is_repeated() -> None:
-    found = cluster_health.daemon(facts(own=record("me", problem="comes to another plan")))
+    found = cluster_health.daemon(facts(own_record=record("me", problem="comes to another plan")))
     assert levels(found)["node"] == "warning"
     assert found[1].text == "comes to another plan"
 
@@ -88,7 +88,7 @@ def test_no_model_yet_and_a_stage_that_failed() -> None:
     stage = StageReport(
         model="demo", pipeline="p", start=0, end=3, state="failed", reason="out of memory"
     )
-    found = cluster_health.models(facts(own=record("me", stages=(stage,))))
+    found = cluster_health.models(facts(own_record=record("me", stages=(stage,))))
     assert levels(found) == {"model": "problem"}
     assert "out of memory" in found[1].text
 
@@ -173,12 +173,12 @@ def holding(who: Peer, files_digest: str) -> Peer:
 
 def test_revisions_of_a_model() -> None:
     own = record("me", models=(HeldModel("demo", "aaa"),))
-    same = facts(holding(BEN, "aaa"), own=own)
+    same = facts(holding(BEN, "aaa"), own_record=own)
     assert (
         only(versions_and_files.models(same)).text == "same revision of demo on this node and ben"
     )
     differ = only(
-        versions_and_files.models(facts(holding(BEN, "bbb"), holding(CARL, "aaa"), own=own))
+        versions_and_files.models(facts(holding(BEN, "bbb"), holding(CARL, "aaa"), own_record=own))
     )
     assert differ.level == "warning"
     assert "`pxd pin demo`" in differ.remedy
@@ -190,10 +190,10 @@ def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert versions_and_files.files(facts(), {"demo": "demo"}) == []
     gone = str(tmp_path / "gone")
     assert only(versions_and_files.files(facts(), {"gone": gone})).level == "problem"
-    made_here = facts(own=record("me", models=(HeldModel("gone"),)))
+    made_here = facts(own_record=record("me", models=(HeldModel("gone"),)))
     assert versions_and_files.files(made_here, {"gone": gone}) == []
     holder = msgspec.structs.replace(BEN, record=record("ben", models=(HeldModel("gone"),)))
-    both = facts(holder, own=made_here.own)
+    both = facts(holder, own_record=made_here.own_record)
     assert versions_and_files.files(both, {"gone": gone}) == []
     coming = only(versions_and_files.files(facts(holder, CARL), {"gone": gone}))
     assert (coming.level, "from ben" in coming.text) == ("note", True)
@@ -281,7 +281,7 @@ def the_machine(**more: object) -> DiskAndMemory:
         "total": 32 * GIB,
         "available": 20 * GIB,
         "swapped": 0,
-        "own": 4 * GIB,
+        "pxd_resident": 4 * GIB,
     }
     return DiskAndMemory(**(fields | more))  # type: ignore[arg-type]
 
@@ -324,7 +324,7 @@ def test_no_measurements_in_time() -> None:
 def test_this_machine(tmp_path: Path) -> None:
     here = disk_and_memory.measure(tmp_path / "not" / "made" / "yet")
     assert here.data_free
-    assert 0 < here.own < here.total
+    assert 0 < here.pxd_resident < here.total
 
 
 def test_executors(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -277,7 +277,7 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     async def answered(*_: object) -> list[MulticastResult]:
         return [MulticastResult(ETH, "", ("10.0.0.2",))]
 
-    monkeypatch.setattr(doctor, "_measured", measured)
+    monkeypatch.setattr(doctor, "_measure_device", measured)
     monkeypatch.setattr(multicast_probe, "test_all", answered)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listener.socket.getsockname()[1]

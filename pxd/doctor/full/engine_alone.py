@@ -1,4 +1,4 @@
-"""Gives pxd's completions to the engine alone, token by token, and measures how they differ.
+"""Replays pxd's completions on the bare engine, without pxd, and measures how the two differ.
 
 Texts cannot be compared: another batch rounds differently, and after a near tie all tokens differ.
 So the engine reads pxd's tokens, and its log probabilities judge each. It runs in a process of its
@@ -28,15 +28,19 @@ ENGINES = {
     "llama.cpp": ("llama.cpp", "llama_cpp"),
 }
 """By the kind of executor: the engine to compare it with, and the package of its `alone.py`."""
-COMPLETIONS, COMPARISONS = "completions.json", "comparisons.json"
+COMPLETIONS = "completions.json"
+COMPARISONS = "comparisons.json"
 TOP_K = 40
 TIE_NATS = 0.25
 """Rounding decides whether a token that is so close to the last of `TOP_K` is among them."""
 
 
 class Completion(msgspec.Struct, kw_only=True):
-    """`top` has the largest log probabilities at each token, the largest first, if they were asked
-    for. With a `seed`, tokens were sampled from `TOP_K` at temperature 1."""
+    """The token ids of one completion by pxd.
+
+    `top` has the largest log probabilities at each token in descending order, if they were asked
+    for. With a `seed`, tokens were sampled from `TOP_K` at temperature 1; without one, greedily.
+    """
 
     prompt: list[int] = []
     tokens: list[int] = []
@@ -47,8 +51,13 @@ class Completion(msgspec.Struct, kw_only=True):
 
 
 class Comparison(msgspec.Struct):
-    """For each token, in nats: the mean error of its `top`, and by how much the engine prefers
-    another token. `times` are as in `Completion`."""
+    """How the engine alone differs from a completion. Each list has an entry for each token.
+
+    Attributes:
+        errors: The mean absolute error of `Completion.top`, in nats. Empty without `top`.
+        gaps: By how many nats the engine prefers another token; 0 if it agrees.
+        times: The seconds from the start until the engine had the token's logits.
+    """
 
     errors: list[float]
     gaps: list[float]
@@ -56,22 +65,30 @@ class Comparison(msgspec.Struct):
 
 
 def compare(completion: Completion, logits: Sequence[np.ndarray], times: list[float]) -> Comparison:
-    errors, gaps = [], []
+    """Compare a completion with the engine's logits, which are ``(vocab,)`` for each token.
+
+    Raises `ValueError` if the engine gives one of the tokens no finite log probability.
+    """
+    errors = []
+    gaps = []
     for index, (token, row) in enumerate(zip(completion.tokens, logits, strict=True)):
         logprobs = row - np.logaddexp.reduce(row.astype(np.float64))
         if not np.isfinite(logprobs[token]):
             raise ValueError(f"it gives token {index + 1} the log probability {logprobs[token]}")
-        best = np.sort(logprobs)[::-1]
+        descending = np.sort(logprobs)[::-1]
         if completion.top:
             top = completion.top[index]
-            errors.append(float(np.abs(best[: len(top)] - top).mean()))
+            errors.append(float(np.abs(descending[: len(top)] - top).mean()))
         if completion.seed is None:
-            gaps.append(float(best[0] - logprobs[token]))
+            gaps.append(float(descending[0] - logprobs[token]))
             continue
-        position, last = len(completion.prompt) + index, best[TOP_K - 1]
+        # Repeat the sampling with the same noise. A token is wrong by as much as another one beats
+        # it, or as it falls short of the top k.
+        position = len(completion.prompt) + index
+        top_k_cutoff = descending[TOP_K - 1]
         scores = logprobs + gumbel_noise(completion.seed, position, len(row))
-        rival = scores.max(where=logprobs > last + TIE_NATS, initial=scores[token])
-        gaps.append(float(max(rival - scores[token], last - logprobs[token])))
+        rival = scores.max(where=logprobs > top_k_cutoff + TIE_NATS, initial=scores[token])
+        gaps.append(float(max(rival - scores[token], top_k_cutoff - logprobs[token])))
     return Comparison(errors, gaps, times)
 
 
@@ -79,14 +96,17 @@ def main(kind: str, model: str, directory: str) -> None:
     completions = msgspec.json.decode(
         Path(directory, COMPLETIONS).read_bytes(), type=list[Completion]
     )
-    score: Score = import_module(f"pxd.executors.{ENGINES[kind][1]}.alone").load(Path(model))
+    _, package = ENGINES[kind]
+    score: Score = import_module(f"pxd.executors.{package}.alone").load(Path(model))
     # A long prompt is read only once if both layouts have continued it alike.
-    alike = defaultdict(list)
+    indices_by_tokens = defaultdict(list)
     comparisons: dict[int, Comparison] = {}
-    for index, each in enumerate(completions):
-        alike[tuple(each.prompt), tuple(each.tokens)].append(index)
-    for (prompt, tokens), indices in alike.items():
-        began, logits, times = time.monotonic(), [], []
+    for index, completion in enumerate(completions):
+        indices_by_tokens[tuple(completion.prompt), tuple(completion.tokens)].append(index)
+    for (prompt, tokens), indices in indices_by_tokens.items():
+        began = time.monotonic()
+        logits = []
+        times = []
         for row in score(prompt, tokens):
             logits.append(row)
             times.append(time.monotonic() - began)

@@ -1,4 +1,9 @@
-"""Checks one model on one executor, and finds the first layer that is wrong."""
+"""Checks one model on one executor, and finds the first layer that is wrong.
+
+The model is served in two layouts: whole on one node, and split over two. Each layout runs the
+requests of `CHECKS`. Then the engine alone scores their completions; see `engine_alone`. If a tiny
+model fails whole, it is cut to fewer and fewer layers to locate the fault.
+"""
 
 import json
 import math
@@ -36,19 +41,24 @@ from pxd.views.status_types import ClusterStatus
 
 # The error that rounding explains; see `Comparison`. It is the median token's, because rounding
 # gives single tokens other experts. On a CPU, the tiny models have up to 0.06 in bfloat16, and
-# 0.002 in llama.cpp's float16. A deep or quantised model has more.
-MAX_ERROR, MAX_TINY_ERROR, MAX_TINY_GGUF_ERROR = 0.3, 0.15, 0.05
+# 0.002 in llama.cpp's float16. A deep or quantized model has more.
+MAX_ERROR = 0.3
+MAX_TINY_ERROR = 0.15
+MAX_TINY_GGUF_ERROR = 0.05
 MAX_GAP = 2.0
 STRICTER = 0.5
-"""A fault grows from layer to layer. So does rounding, and the search for a layer allows less."""
+"""Scales the allowed error in the search for a layer, as fewer layers add less rounding."""
 TINY_NODE_GIB = {"sglang": 4.0}
 NODE_GIB = 2.0
 """The memory of a node with a tiny model."""
 SLOW = 0.5
 """Below this share of the engine's speed, a real model gets a warning."""
 
-WHOLE, SPLIT = "whole", "two stages"
-GREEDY, LONG, KILLED = "greedy", "long prompt", "killed stage"
+WHOLE = "whole"
+SPLIT = "two stages"
+GREEDY = "greedy"
+LONG = "long prompt"
+KILLED = "killed stage"
 CHECKS: dict[str, Callable[[Requests], list[Completion]]] = {
     GREEDY: Requests.greedy,
     "sampled": Requests.sampled,
@@ -61,7 +71,7 @@ _FAILURES = (CheckFailed, httpx.HTTPError, ExecutorError, subprocess.TimeoutExpi
 
 
 class ModelCheck:
-    """Adds to `findings` as it goes, so that an interrupted check keeps what it has."""
+    """Checks a model, adding to `findings` as it goes so that an interruption loses nothing."""
 
     def __init__(
         self,
@@ -71,8 +81,17 @@ class ModelCheck:
         findings: list[Finding],
         show: Callable[[str], None],
     ) -> None:
-        """`kind` is as for `pxd start --executor`. `root` is a directory for this kind alone."""
-        self._model, self._kind, self._root, self._findings = model, kind, root, findings
+        """Set up the check.
+
+        Args:
+            kind: The executor, as for `pxd start --executor`.
+            root: A scratch directory that no other kind of executor uses.
+            show: Is called with a line of progress.
+        """
+        self._model = model
+        self._kind = kind
+        self._root = root
+        self._findings = findings
         self._on_progress = show
         self._options = ["--executor", kind]
         if model.depth:
@@ -80,24 +99,24 @@ class ModelCheck:
         tiny_error = MAX_TINY_GGUF_ERROR if kind == LLAMA_CPP else MAX_TINY_ERROR
         self._max_error = tiny_error if model.depth else MAX_ERROR
         self._completions: dict[tuple[str, str], list[Completion]] = {}
-        """By layout and check."""
-        self._stages: dict[str, list[str]] = {}
+        """The completions of each layout and check."""
+        self._stage_lines: dict[str, list[str]] = {}
         self._long_prompt = 0
         self._failed_whole: list[str] = []
 
     @property
-    def _place(self) -> str:
+    def _title(self) -> str:
         title = KINDS[self._kind].title if self._kind in KINDS else "pxd"
         return f"{title}, {self._model.name}"
 
-    def _show(self, doing: str) -> None:
-        self._on_progress(f"{self._place}: {doing}")
+    def _show(self, activity: str) -> None:
+        self._on_progress(f"{self._title}: {activity}")
 
     def _add(self, level: Callable[..., Finding], text: str, *details: str) -> None:
-        self._findings.append(level(self._place, text, details=details))
+        self._findings.append(level(self._title, text, details=details))
 
-    def _fail(self, layout: str, checks: Sequence[str], why: object, *details: str) -> None:
-        self._add(problem, f"{layout}, {', '.join(checks)}: {why}", *details)
+    def _fail(self, layout: str, checks: Sequence[str], reason: object, *details: str) -> None:
+        self._add(problem, f"{layout}, {', '.join(checks)}: {reason}", *details)
         if layout == WHOLE:
             self._failed_whole.append(checks[0] if checks[0] in CHECKS else GREEDY)
 
@@ -116,33 +135,40 @@ class ModelCheck:
         """Run only one of `CHECKS`, on one node."""
         self._serve(WHOLE, [check])
         self._compare()
-        return all(each.level != "problem" for each in self._findings)
+        return all(finding.level != "problem" for finding in self._findings)
 
     def _serve(
         self, layout: str, checks: Sequence[str], options: Sequence[str] = ()
     ) -> ClusterStatus | None:
-        """Collect the completions of `checks`. Returns the status, unless that has failed."""
+        """Serve the model in a layout, and collect the completions of `checks`.
+
+        Returns the cluster's status, or None after a failure, which becomes a finding.
+        """
         check = "loading"
 
-        def show(doing: str) -> None:
-            self._show(f"{layout}, {doing}")
+        def show(activity: str) -> None:
+            self._show(f"{layout}, {activity}")
 
         show("starting")
-        count, path, options = 1 + (layout == SPLIT), self._model.path, [*self._options, *options]
+        num_nodes = 2 if layout == SPLIT else 1
+        path = self._model.path
+        options = [*self._options, *options]
         try:
-            with private_cluster(self._root, path, count, options, show) as nodes:
+            with private_cluster(self._root, path, num_nodes, options, show) as nodes:
                 status = nodes[0].status()
-                self._kind = next(each for each in status.nodes if each.stages).stages[0].executor
+                serving_node = next(node for node in status.nodes if node.stages)
+                self._kind = serving_node.stages[0].executor  # Resolves "auto".
                 requests = Requests(nodes, self._long_prompt)
                 check = "known answers"
                 self._check_known(layout, requests)
                 for check in checks:
                     show(check)
                     if check == KILLED:
+                        # Afterwards, the stage's restart would look like a crash.
                         status = nodes[0].status()
                     self._completions[layout, check] = CHECKS[check](requests)
                 self._long_prompt = requests.long_prompt
-                self._describe(layout, status if KILLED in checks else nodes[0].status())
+                self._record_stages(layout, status if KILLED in checks else nodes[0].status())
                 return status
         except _FAILURES as error:
             if isinstance(error, DoesNotFit) and layout == SPLIT and not self._model.depth:
@@ -154,8 +180,9 @@ class ModelCheck:
             return None
 
     def _check_known(self, layout: str, requests: Requests) -> None:
-        """The engine may itself be wrong on this machine, and then agrees with pxd."""
-        name, depth = self._model.name, self._model.depth
+        """Compare with known answers, since an engine that is wrong here would agree with pxd."""
+        name = self._model.name
+        depth = self._model.depth
         if depth:
             known = json.loads(KNOWN_LOGPROBS.read_text())[f"{name} {depth}"]
             error = median(abs(a - b) for a, b in zip(requests.known(), known, strict=True))
@@ -164,18 +191,23 @@ class ModelCheck:
                 self._fail(layout, ["known answers"], text)
             elif layout == WHOLE:
                 self._add(ok, text)
-        if layout == WHOLE and (not depth or (name != HYBRID and depth == DEPTHS[name][-1])):
+        # A tiny model cannot chat if it has random weights, or was cut to fewer layers.
+        can_chat = not depth or (name != HYBRID and depth == DEPTHS[name][-1])
+        if layout == WHOLE and can_chat:
             answer = requests.chat("What is the capital of France?")
-            level = ok if "Paris" in answer else problem if depth else warning
+            level_if_wrong = problem if depth else warning
+            level = ok if "Paris" in answer else level_if_wrong
             self._add(level, f"asked for the capital of France, it says {answer[:80]!r}")
 
-    def _describe(self, layout: str, status: ClusterStatus) -> None:
-        lines = self._stages[layout] = []
+    def _record_stages(self, layout: str, status: ClusterStatus) -> None:
+        """Keep a line about each stage for the report, and add findings for their problems."""
+        lines = self._stage_lines[layout] = []
         for node in sorted(status.nodes, key=lambda node: [stage.start for stage in node.stages]):
             if node.problem:
                 self._add(warning, f"{layout}: {node.problem}")
             for stage in node.stages:
-                device, layers = node.devices[stage.device], layer_range(stage.start, stage.end)
+                device = node.devices[stage.device]
+                layers = layer_range(stage.start, stage.end)
                 paths = ", ".join(path.name for path in stage.fast_paths if not path.reason)
                 where = f"layers {layers} on {device.label} ({device.name})"
                 lines.append(f"{where}, with {paths}" if paths else where)
@@ -186,83 +218,99 @@ class ModelCheck:
                     self._fail(layout, [f"layers {layers}"], "the engine has crashed")
 
     def _compare(self) -> None:
+        """Have the engine alone score all completions, and add a finding for each layout."""
         if not self._completions:
             return
-        engine = ENGINES[self._kind][0]
+        engine, _ = ENGINES[self._kind]
         self._show(f"comparing with {engine} alone")
         try:
             comparisons = self._ask_engine()
         except _FAILURES as error:
             self._add(problem, f"{engine} alone did not run, so nothing was compared: {error}")
             return
-        compared = {
-            key: [next(comparisons) for _ in each] for key, each in self._completions.items()
-        }
-        for layout in (WHOLE, SPLIT):
-            checks = {check: each for (where, check), each in compared.items() if where == layout}
-            judged = {check: self._judge(each) for check, each in checks.items()}
-            if wrong := [check for check, (_, is_right) in judged.items() if not is_right]:
-                lines = (f"{check}: {judged[check][0]}" for check in wrong)
-                why = f"pxd's output differs from {engine}"
-                self._fail(layout, wrong, why, *self._stages.get(layout, ()), *lines)
+        by_layout: dict[str, dict[str, list[Comparison]]] = {WHOLE: {}, SPLIT: {}}
+        for (layout, check), completions in self._completions.items():
+            by_layout[layout][check] = [next(comparisons) for _ in completions]
+        for layout, checks in by_layout.items():
+            wrong = {}
+            for check, group in checks.items():
+                summary, is_right = self._judge(group)
+                if not is_right:
+                    wrong[check] = summary
+            if wrong:
+                lines = (f"{check}: {summary}" for check, summary in wrong.items())
+                reason = f"pxd's output differs from {engine}"
+                self._fail(layout, list(wrong), reason, *self._stage_lines.get(layout, ()), *lines)
             elif checks:
-                self._passed(layout, checks)
+                self._report_passed(layout, checks)
 
     def _judge(self, comparisons: Sequence[Comparison]) -> tuple[str, bool]:
-        errors = [median(each.errors) for each in comparisons if each.errors]
-        gaps = [gap for each in comparisons for gap in each.gaps]
+        """Return a summary of the comparisons, and whether they are within the limits."""
+        errors = [median(comparison.errors) for comparison in comparisons if comparison.errors]
+        gaps = [gap for comparison in comparisons for gap in comparison.gaps]
         text = (
             f"{gaps.count(0)} of {len(gaps)} tokens as on {ENGINES[self._kind][0]} alone, "
             f"error {max(errors):.3f} (limit {self._max_error:g}), gap {max(gaps):.2f}"
         )
         return text, max(errors) <= self._max_error and max(gaps) <= MAX_GAP
 
-    def _passed(self, layout: str, checks: dict[str, list[Comparison]]) -> None:
-        text, _ = self._judge([each for group in checks.values() for each in group])
-        lines, is_slow = [f"passed: {', '.join(checks)}"], False
-        for check, (*_, alone) in checks.items():
+    def _report_passed(self, layout: str, checks: dict[str, list[Comparison]]) -> None:
+        text, _ = self._judge([comparison for group in checks.values() for comparison in group])
+        lines = [f"passed: {', '.join(checks)}"]
+        is_slow = False
+        for check, comparisons in checks.items():
+            alone = comparisons[-1]
             ours = self._completions[layout, check][-1]
             if check == GREEDY:
-                doing, speeds = "decodes", [tokens_per_s(each.times) for each in (ours, alone)]
+                activity = "decodes"
+                our_speed = tokens_per_s(ours.times)
+                alone_speed = tokens_per_s(alone.times)
             elif check == LONG:
-                doing = f"reads {len(ours.prompt):,} tokens at"
-                speeds = [len(ours.prompt) / each.times[0] for each in (ours, alone)]
+                activity = f"reads {len(ours.prompt):,} tokens at"
+                our_speed = len(ours.prompt) / ours.times[0]
+                alone_speed = len(ours.prompt) / alone.times[0]
             else:
                 continue
-            lines.append(f"{doing} {rate(speeds[0])} tokens a second; alone {rate(speeds[1])}")
-            is_slow |= speeds[0] < SLOW * speeds[1]
+            lines.append(f"{activity} {rate(our_speed)} tokens a second; alone {rate(alone_speed)}")
+            if our_speed < SLOW * alone_speed:
+                is_slow = True
         if KILLED in checks:
-            pause = max(b - a for a, b in pairwise(self._completions[layout, KILLED][0].times))
+            times = self._completions[layout, KILLED][0].times
+            pause = max(later - earlier for earlier, later in pairwise(times))
             lines.append(f"resumes {seconds(pause)} after its last stage is killed")
-        self._add(ok, f"{layout}: {text}", *self._stages.get(layout, ()), *lines)
+        self._add(ok, f"{layout}: {text}", *self._stage_lines.get(layout, ()), *lines)
         if is_slow and layout == WHOLE and not self._model.depth:
             self._add(warning, f"it has less than {SLOW:.0%} of the speed of the engine alone")
 
     def _ask_engine(self) -> Iterator[Comparison]:
-        completions = [each for group in self._completions.values() for each in group]
+        """Run `engine_alone` in a subprocess. Return a comparison for each completion, in order."""
+        completions = [completion for group in self._completions.values() for completion in group]
         (self._root / engine_alone.COMPLETIONS).write_bytes(msgspec.json.encode(completions))
-        path, (python, variables) = self._model.path, python_for(self._kind)
+        path = self._model.path
+        python, environment = python_for(self._kind)
         arguments = (self._kind, path if path.is_dir() else gguf_of(path), self._root)
         # On a busy machine, more threads than idle cores would mostly wait for each other.
-        idle = (psutil.cpu_count(logical=False) or 1) * (1 - psutil.cpu_percent(0.3) / 100)
-        variables.setdefault("OMP_NUM_THREADS", str(max(1, round(idle))))
-        done = subprocess.run(
+        num_cores = psutil.cpu_count(logical=False) or 1
+        num_idle_cores = num_cores * (1 - psutil.cpu_percent(0.3) / 100)
+        environment.setdefault("OMP_NUM_THREADS", str(max(1, round(num_idle_cores))))
+        process = subprocess.run(
             [python, "-P", "-m", engine_alone.__name__, *arguments],
-            env=variables,
+            env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",
             timeout=2 * TIMEOUT_S,
             check=False,
         )
-        if done.returncode:
-            raise CheckFailed(f"exit code {done.returncode}: {last_line(done.stderr)}")
+        if process.returncode:
+            raise CheckFailed(f"exit code {process.returncode}: {last_line(process.stderr)}")
         result = (self._root / engine_alone.COMPARISONS).read_bytes()
         return iter(msgspec.json.decode(result, type=list[Comparison]))
 
     def _find_layer(self, check: str) -> None:
         """Repeat a check that has failed with fewer layers, by bisection."""
-        name, depths = self._model.name, DEPTHS[self._model.name]
+        name = self._model.name
+        depths = DEPTHS[self._model.name]
 
         def fails(depth: int) -> bool:
             self._show(f"finding the wrong layer: trying the first {depth}")
@@ -272,10 +320,11 @@ class ModelCheck:
             trial._long_prompt = self._long_prompt
             return not trial.passes_whole(check)
 
-        end = depths[bisect_left(depths[:-1], True, key=fails)]
+        first_failing = bisect_left(depths[:-1], True, key=fails)
+        end = depths[first_failing]
         start = end - depths.step
-        place = f"layer {end}" if depths.step == 1 else f"layers {layer_range(start, end)}"
+        layers = f"layer {end}" if depths.step == 1 else f"layers {layer_range(start, end)}"
         if start:
-            self._add(problem, f"the fault first appears in {place}: the layers before that pass")
+            self._add(problem, f"the fault first appears in {layers}: the layers before that pass")
         elif self._completions:
-            self._add(problem, f"the fault is in {place}, or in code that all layers share")
+            self._add(problem, f"the fault is in {layers}, or in code that all layers share")

@@ -26,10 +26,12 @@ Weights = dict[str, np.ndarray]
 
 HYBRID = "hybrid"
 DEPTHS = {DEMO_MODEL: range(1, 9), HYBRID: range(2, 5, 2)}
-"""The numbers of layers to which each can be cut. The last is the whole model's."""
+"""The numbers of layers to which each tiny model can be cut. The last is the whole model's."""
 KNOWN_PROMPT = tuple(range(7, 740, 23))
 KNOWN_LOGPROBS = Path(__file__).with_name("known_logprobs.json")
-"""Of that prompt's tokens, by model and depth. `tests/doctor/known_logprobs.py` writes it."""
+"""The log probabilities of `KNOWN_PROMPT`, by model and depth. `tests/doctor/known_logprobs.py`
+writes this file.
+"""
 
 _HYBRID = {
     "architectures": ["Qwen3_5MoeForCausalLM"], "model_type": "qwen3_5_moe_text",
@@ -69,7 +71,12 @@ _MEAN_AND_GAIN = {
 
 
 class CheckedModel(NamedTuple):
-    """`path` is a directory, a GGUF file or Ollama's manifest. A tiny model has a `depth`."""
+    """A model to check.
+
+    Attributes:
+        path: A directory, a GGUF file or Ollama's manifest.
+        depth: The number of layers of a tiny model; 0 for a model of the user's.
+    """
 
     name: str
     path: Path
@@ -77,7 +84,7 @@ class CheckedModel(NamedTuple):
 
 
 def write_tiny(name: str, depth: int, kind: str, directory: Path) -> CheckedModel:
-    """Write the first layers of one of `DEPTHS`, in the format of an executor of that `kind`."""
+    """Write a tiny model's first `depth` layers, in the format of the executor `kind`."""
     config = json.loads((DEMO_DIRECTORY / "config.json").read_text()) | {"num_hidden_layers": depth}
     if name == HYBRID:
         layers = ["linear_attention", "full_attention"] * (depth // 2)
@@ -85,8 +92,14 @@ def write_tiny(name: str, depth: int, kind: str, directory: Path) -> CheckedMode
         weights = _random_weights(depth, config["vocab_size"])
     else:
         stored = map_tensors(DEMO_DIRECTORY / "model.safetensors").items()
-        cut = tuple(f"model.layers.{n}." for n in range(depth, DEPTHS[name][-1]))
-        weights = {key: to_float32(values) for key, values in stored if not key.startswith(cut)}
+        dropped_prefixes = tuple(
+            f"model.layers.{layer}." for layer in range(depth, DEPTHS[name][-1])
+        )
+        weights = {
+            key: to_float32(values)
+            for key, values in stored
+            if not key.startswith(dropped_prefixes)
+        }
     path = directory / f"{kind}-{depth}" / f"tiny-{name}"
     path.mkdir(parents=True, exist_ok=True)
     if kind == LLAMA_CPP:
@@ -109,17 +122,20 @@ def _random_weights(depth: int, vocab_size: int) -> Weights:
         tensors = {f"{part}.{name}": shape for name, shape in mixer.items()} | _EVERY_LAYER
         shapes |= {f"model.layers.{layer}.{name}": shape for name, shape in tensors.items()}
     # Unlike NumPy's newer generators, this one gives the same numbers in every release.
-    random, weights = np.random.RandomState(0), {}
+    rng = np.random.RandomState(0)
+    weights = {}
     for name, shape in shapes.items():
-        mean, gain = next((each for part, each in _MEAN_AND_GAIN.items() if part in name), (0, 1))
-        values = mean + gain * random.standard_normal(shape) / math.sqrt(shape[-1])
+        matches = (pair for part, pair in _MEAN_AND_GAIN.items() if part in name)
+        mean, gain = next(matches, (0, 1))
+        values = mean + gain * rng.standard_normal(shape) / math.sqrt(shape[-1])
         weights[name] = to_float32(to_bfloat16(values))
     return weights
 
 
 def _write_safetensors(path: Path, weights: Weights, in_float32: bool) -> None:
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    data, dtype = bytearray(), "F32" if in_float32 else "BF16"
+    data = bytearray()
+    dtype = "F32" if in_float32 else "BF16"
     for name, values in weights.items():
         start = len(data)
         data += (values if in_float32 else to_bfloat16(values)).tobytes()
@@ -130,7 +146,10 @@ def _write_safetensors(path: Path, weights: Weights, in_float32: bool) -> None:
 
 
 def _gguf_tokenizer() -> dict[str, Any]:
-    """`demo`'s. It has no merges, and looks words up whole, as Llama 3's does first."""
+    """Return the demo model's tokenizer as GGUF metadata.
+
+    That tokenizer has no merges. It looks words up whole, as Llama 3's does before it merges.
+    """
     settings = json.loads((DEMO_DIRECTORY / "tokenizer_config.json").read_text())
     return gguf_vocabulary(DEMO_DIRECTORY) | {
         "tokenizer.ggml.pre": "llama3",
@@ -146,7 +165,8 @@ def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
     state = read_state(files.state)
     sources = {**dict(state.sources), **state.local_sources}
     name = asked_for(asked, sources) or asked
-    for source in (asked,) if asked.startswith("/") else repositories_of(sources.get(name, name)):
+    candidates = (asked,) if asked.startswith("/") else repositories_of(sources.get(name, name))
+    for source in candidates:
         if local := find_local(source):
             source = local.source
         path = cached_directory(source) if is_hub_id(source) else Path(source)

@@ -21,8 +21,11 @@ from pxd.settings import DataFiles
 from pxd.views.status_types import ClusterStatus, ModelView
 
 TIMEOUT_S = 1800.0
-"""For a load or a request. An executor may have kernels to compile."""
-BLOCKED_S, STOP_S, POLL_S = 10.0, 15.0, 0.1
+"""The time limit for a load or a request. An executor may have kernels to compile."""
+BLOCKED_S = 10.0
+"""How long a model may be blocked before the check gives up."""
+STOP_S = 15.0
+POLL_S = 0.1
 _PRIVATE = "--no-mdns --http 127.0.0.1:0 --listen 127.0.0.1:0 --kv-offload 0 --leave-timeout 0"
 
 
@@ -39,30 +42,37 @@ def last_line(output: str) -> str:
 
 
 class PrivateNode:
-    """Its methods raise `CheckFailed` and `httpx.HTTPError`."""
+    """A `pxd start` subprocess. Its methods raise `CheckFailed` and `httpx.HTTPError`."""
 
     def __init__(self, root: Path, options: Sequence[str], ticket: str, measured: Path) -> None:
-        """`measured` is where nodes with the same executor share the measurement of devices."""
-        self._files, self._measured = DataFiles(Path(tempfile.mkdtemp(dir=root))), measured
+        """Start the node. Nodes share their device measurements in the file `measured`."""
+        self._files = DataFiles(Path(tempfile.mkdtemp(dir=root)))
+        self._measured = measured
         self._output = self._files.root / "output"
         if measured.exists():
             shutil.copyfile(measured, self._files.hardware)
-        variables = {k: v for k, v in worker_environment().items() if not k.startswith("PXD_")}
-        variables |= {"PXD_JOIN": ticket, "PXD_DATA_DIR": str(self._files.root)}
+        environment = {
+            name: value
+            for name, value in worker_environment().items()
+            if not name.startswith("PXD_")
+        }
+        environment |= {"PXD_JOIN": ticket, "PXD_DATA_DIR": str(self._files.root)}
         with self._output.open("wb") as output:
             self._process = psutil.Popen(
                 [sys.executable, "-P", "-m", "pxd", "start", *_PRIVATE.split(), *options],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=variables,
+                env=environment,
             )
         self.http = httpx.Client(trust_env=False, timeout=TIMEOUT_S)
 
     def connect(self) -> None:
+        """Wait until the node is up, and point `http` at it."""
         self.wait_until(self._files.daemon.exists)
         address = json.loads(self._files.daemon.read_text())
-        self.http.base_url, self.http.headers["X-Pxd-Control"] = address["http"], address["token"]
+        self.http.base_url = address["http"]
+        self.http.headers["X-Pxd-Control"] = address["token"]
         if self._files.hardware.exists():
             shutil.copyfile(self._files.hardware, self._measured)
 
@@ -77,6 +87,7 @@ class PrivateNode:
         raise CheckFailed(f"the node exited: {last_line(self._output.read_text(errors='replace'))}")
 
     def call(self, path: str, body: object = None) -> Any:
+        """POST `body`, or GET without one, and return the decoded response."""
         response = self.http.request("GET" if body is None else "POST", path, json=body)
         if response.is_error:
             raise CheckFailed(response.json()["error"]["message"])
@@ -89,30 +100,32 @@ class PrivateNode:
         executors = []
         for child in self._process.children():
             with suppress(psutil.NoSuchProcess):
-                executors += [child] if "pxd.executors.worker" in child.cmdline() else []
+                if "pxd.executors.worker" in child.cmdline():
+                    executors.append(child)
         return executors
 
     def stop(self) -> None:
         self.http.close()
         with suppress(psutil.NoSuchProcess):
-            family = [self._process, *self._process.children(recursive=True)]
+            processes = [self._process, *self._process.children(recursive=True)]
             self._process.terminate()
-            for process in psutil.wait_procs(family, STOP_S)[1]:
+            _, survivors = psutil.wait_procs(processes, STOP_S)
+            for process in survivors:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
 
 
 @contextmanager
 def private_cluster(
-    root: Path, model: Path, count: int, options: Sequence[str], show: Callable[[str], None]
+    root: Path, model: Path, num_nodes: int, options: Sequence[str], show: Callable[[str], None]
 ) -> Iterator[list[PrivateNode]]:
-    """Start `count` nodes, and wait until they serve the model. Raises as `PrivateNode` does."""
+    """Start nodes, and wait until they serve the model. Raises as `PrivateNode` does."""
     with ExitStack() as stack:
         nodes: list[PrivateNode] = []
-        for number in range(1, count + 1):
+        for number in range(1, num_nodes + 1):
             ticket = nodes[0].call("/cluster/ticket")["ticket"] if nodes else ""
-            named = [*options, "--name", f"node{number}", "--model", os.fspath(model)]
-            nodes.append(PrivateNode(root, named, ticket, root / "hardware.json"))
+            node_options = [*options, "--name", f"node{number}", "--model", os.fspath(model)]
+            nodes.append(PrivateNode(root, node_options, ticket, root / "hardware.json"))
             stack.callback(nodes[-1].stop)
             nodes[-1].connect()
         unblocked_at = time.monotonic()
@@ -124,7 +137,9 @@ def private_cluster(
             if view is None or not view.is_blocked:
                 unblocked_at = time.monotonic()
             elif time.monotonic() - unblocked_at > BLOCKED_S:
-                raise (CheckFailed if view.state == "failed" else DoesNotFit)(view.reason)
+                if view.state == "failed":
+                    raise CheckFailed(view.reason)
+                raise DoesNotFit(view.reason)
             progress = next(iter(status.progress.values()), "")
             show(f"loading {progress}".strip() if view and view.state == "loading" else "loading")
             return view is not None and view.state == "serving"

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 _PATTERNS = (
     (r"\b[a-z][a-z0-9+]*://\S+|\S+@\S+", "ADDRESS"),
-    # A path may have spaces, so it lasts until a mark that usually ends one.
+    # A path may have spaces, so it lasts until punctuation that usually ends one.
     (r"""[^\s'"(=]*[/\\](?:[^'",;:)]|[',;:)](?=\w))*""", "PATH"),
     (r"\b\d{1,3}(?:\.\d{1,3}){3}\b(?::\d+)?", "ADDRESS"),
     (r"(?<![\w:])(?:[0-9a-f]{0,4}:){2,}[0-9a-f]{0,4}(?:%\w+)?(?![\w:])", "ADDRESS"),
@@ -27,5 +27,5 @@ def redact(text: str, names: Iterable[str]) -> str:
 
 
 def model_name(name: str, names: Iterable[str]) -> str:
-    """The last part of a model's name: servers often use its path, or its owner's account."""
+    """Return the redacted last part of a model's name. The rest may be a path or an account."""
     return redact(re.split(r"[/\\]", name.rstrip("/\\"))[-1], names)

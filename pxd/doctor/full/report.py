@@ -8,7 +8,7 @@ import re
 import socket
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -28,10 +28,14 @@ from pxd.views.formats import GIB, device, gib, plural
 def examine_fully(
     model: CheckedModel | None, executor: str, show: Callable[[str], None]
 ) -> DoctorReport:
-    """Check `model`, or else the tiny ones. With the `executor` auto, that is on the executor that
-    a node would choose for it, and those are on all. Errors and Ctrl-C become findings."""
-    began, names = time.monotonic(), _private_names()
-    findings = _setup()
+    """Check `model`, or else the tiny models. Errors and Ctrl-C become findings.
+
+    If `executor` is "auto", a given model runs on the executor that a node would choose for it, and
+    the tiny models run on every installed one.
+    """
+    began = time.monotonic()
+    names = _private_names()
+    findings = _describe_setup()
     installed = [kind for kind in KINDS if is_installed(kind)]
     kinds = installed if executor == "auto" and not model else [executor]
     if model:
@@ -48,9 +52,9 @@ def examine_fully(
         node="full check",
         version=pxd.__version__,
         daemon=True,
-        healthy=all(each.level != "problem" for each in findings),
+        healthy=all(finding.level != "problem" for finding in findings),
         seconds=round(time.monotonic() - began, 2),
-        findings=tuple(_redacted(each, names) for each in findings),
+        findings=tuple(_redacted(finding, names) for finding in findings),
     )
 
 
@@ -61,27 +65,34 @@ def _check(
         with tempfile.TemporaryDirectory(prefix="pxd-doctor-") as directory:
             root = Path(directory)
             tiny = (write_tiny(name, depths[-1], kind, root) for name, depths in DEPTHS.items())
-            for each in [model] if model else tiny:
-                ModelCheck(each, kind, root, findings, show).run()
+            models: Iterable[CheckedModel] = [model] if model else tiny
+            for checked in models:
+                ModelCheck(checked, kind, root, findings, show).run()
     except Exception as error:  # noqa: BLE001 - A report is needed most where nothing works.
         findings.append(problem(kind, f"the check could not continue: {error!r}"))
 
 
 def _has_memory(kind: str, findings: list[Finding]) -> bool:
-    """A running node must not be pushed into swap. Loading checks the room for weights."""
-    needed, free = model_check.NODE_GIB * GIB, hardware.memory_available()
+    """Whether there is memory for one more node. If not, add a finding.
+
+    A running node must not be pushed into swap. Loading checks that the weights fit.
+    """
+    needed = model_check.NODE_GIB * GIB
+    free = hardware.memory_available()
+    if free >= needed:
+        return True
     text = f"not checked: it needs {gib(needed)} of memory, and {gib(free)} are free"
     remedy = "close other programs, or stop a running node with `pxd stop`"
-    if free < needed:
-        findings.append(problem(kind, text, remedy))
-    return free >= needed
+    findings.append(problem(kind, text, remedy))
+    return False
 
 
-def _setup() -> list[Finding]:
+def _describe_setup() -> list[Finding]:
     # A kernel's full release may name who built it.
     release = re.split(r"[^\d.]", platform.mac_ver()[0] or platform.release())[0]
     system = f"{platform.system().replace('Darwin', 'macOS')} {release} ({platform.machine()})"
-    cores, memory = plural(os.cpu_count() or 1, "core"), gib(hardware.memory_total())
+    cores = plural(os.cpu_count() or 1, "core")
+    memory = gib(hardware.memory_total())
     versions = [f"Python {platform.python_version()}"]
     if driver := hardware.nvidia_driver():
         versions.append(f"NVIDIA driver {driver}")
@@ -105,7 +116,7 @@ def _private_names() -> list[str]:
 
 
 def _redacted(finding: Finding, names: list[str]) -> Finding:
-    """Only what went wrong quotes other programs."""
+    """Redact a warning or a problem. Other findings never quote other programs."""
     if finding.level in ("ok", "note"):
         return finding
     details = tuple(redact(line, names) for line in finding.details)

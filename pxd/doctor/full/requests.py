@@ -14,8 +14,11 @@ from pxd.doctor.full.engine_alone import TOP_K, Completion
 from pxd.doctor.full.models import KNOWN_PROMPT
 from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode
 
-TOKENS, TOP_LOGPROBS = 24, 8
-LONG_PROMPT, CPU_PROMPT_S = 30_000, 60.0
+TOKENS = 24
+TOP_LOGPROBS = 8
+LONG_PROMPT = 30_000
+CPU_PROMPT_S = 60.0
+"""On a CPU, the long prompt is shortened so that its prefill takes about this long at most."""
 BATCH_PROMPTS = (5, 40, 100, 300)
 MAX_TOKENS_TO_KILL = 1500
 _PLAIN: dict[str, Any] = {
@@ -25,35 +28,47 @@ _PLAIN: dict[str, Any] = {
 
 
 def tokens_per_s(times: Sequence[float]) -> float:
-    """The speed of decoding, after the first token."""
+    """Return the decode speed, given the arrival time of each token."""
     return (len(times) - 1) / max(times[-1] - times[0], 1e-6)
 
 
 class Requests:
-    """Asks the first of `nodes`. A `long_prompt` of 0 is chosen by `long`."""
+    """Sends the requests of the checks to the first of `nodes`.
+
+    `long_prompt` is the long prompt's length in tokens. If it is 0, `long` chooses and sets it.
+    """
 
     def __init__(self, nodes: Sequence[PrivateNode], long_prompt: int) -> None:
-        self._nodes, self._node, self.long_prompt = nodes, nodes[0], long_prompt
+        self._nodes = nodes
+        self._node = nodes[0]
+        self.long_prompt = long_prompt
         text = prompt_text(random_words(64, random.Random(0)))
-        self._tokens = self._complete(text, max_tokens=2).prompt
-        self._speed = 0.0
+        self._prompt_ids = self._complete(text, max_tokens=2).prompt
+        self._tokens_per_s = 0.0
 
-    def _prompt(self, length: int) -> list[int]:
+    def _random_prompt(self, length: int) -> list[int]:
         # The first token may be one that the model needs at the start.
-        return [self._tokens[0], *random.Random(length).choices(self._tokens[1:], k=length - 1)]
+        return [
+            self._prompt_ids[0],
+            *random.Random(length).choices(self._prompt_ids[1:], k=length - 1),
+        ]
 
     def _complete(
         self, prompt: str | list[int], on_token: Callable[[], None] = lambda: None, **fields: Any
     ) -> Completion:
+        """Stream one completion. `fields` override the defaults in the request's body."""
         body = _PLAIN | {"prompt": prompt, "max_tokens": TOKENS, "logprobs": TOP_LOGPROBS}
         body |= {"stream": True, "return_token_ids": True, "cache_salt": secrets.token_hex(8)}
         body |= fields
-        completion, began = Completion(seed=fields.get("seed")), time.monotonic()
+        completion = Completion(seed=fields.get("seed"))
+        began = time.monotonic()
         with self._node.http.stream("POST", "/v1/completions", json=body) as response:
             for line in response.iter_lines():
-                if not (data := line.removeprefix("data: ")).startswith("{"):
+                data = line.removeprefix("data: ")
+                if not data.startswith("{"):
                     continue
-                if error := (chunk := json.loads(data)).get("error"):
+                chunk = json.loads(data)
+                if error := chunk.get("error"):
                     raise CheckFailed(error["message"])
                 [choice] = chunk["choices"]
                 completion.prompt += choice.get("prompt_token_ids") or ()
@@ -68,7 +83,7 @@ class Requests:
         return completion
 
     def known(self) -> list[float]:
-        """The log probabilities of `KNOWN_PROMPT`'s tokens, but for the first."""
+        """Return the log probabilities of `KNOWN_PROMPT`'s tokens, except the first."""
         body = {"prompt": KNOWN_PROMPT, "echo": True, "logprobs": 0, "max_tokens": 0}
         [choice] = self._node.call("/v1/completions", _PLAIN | body)["choices"]
         return list(choice["logprobs"]["token_logprobs"][1:])
@@ -80,28 +95,29 @@ class Requests:
         return str(choice["message"]["content"] or "")
 
     def greedy(self) -> list[Completion]:
-        """The last is without log probabilities, which can keep a request off a fast path."""
-        scored = self._complete(self._tokens)
-        plain = self._complete(self._prompt(32), logprobs=None, max_tokens=2 * TOKENS)
-        self._speed = tokens_per_s(plain.times)
+        """Decode with log probabilities, and then without, as they can rule out a fast path."""
+        scored = self._complete(self._prompt_ids)
+        plain = self._complete(self._random_prompt(32), logprobs=None, max_tokens=2 * TOKENS)
+        self._tokens_per_s = tokens_per_s(plain.times)
         return [scored, plain]
 
     def sampled(self) -> list[Completion]:
-        return [self._complete(self._tokens, temperature=1, top_k=TOP_K, seed=7)]
+        return [self._complete(self._prompt_ids, temperature=1, top_k=TOP_K, seed=7)]
 
     def batch(self) -> list[Completion]:
         pool = ThreadPoolExecutor(len(BATCH_PROMPTS))
         try:
-            return list(pool.map(self._complete, map(self._prompt, BATCH_PROMPTS)))
+            return list(pool.map(self._complete, map(self._random_prompt, BATCH_PROMPTS)))
         finally:
             pool.shutdown(wait=False)  # After Ctrl-C, the requests end with their node.
 
     def cached(self) -> list[Completion]:
-        prompt = self._prompt(BATCH_PROMPTS[-1])
+        prompt = self._random_prompt(BATCH_PROMPTS[-1])
         self._complete(prompt, cache_salt="cached", max_tokens=1)
         return [self._complete(prompt, cache_salt="cached")]
 
     def long(self) -> list[Completion]:
+        """Complete a long prompt. On a CPU, start short and double it while time allows."""
         status = self._node.status()
         longest = min(self.long_prompt or LONG_PROMPT, status.models[0].context - TOKENS)
         on_cpu = any(
@@ -109,9 +125,12 @@ class Requests:
             for node in status.nodes
             for stage in node.stages
         )
-        halvings = (longest // 400).bit_length() - 1 if on_cpu and not self.long_prompt else 0
-        for halved in range(max(0, halvings), -1, -1):
-            completion = self._complete(self._prompt(longest >> halved))
+        max_halvings = 0
+        if on_cpu and not self.long_prompt:
+            # The shortest prompt still has at least 400 tokens.
+            max_halvings = max(0, (longest // 400).bit_length() - 1)
+        for halvings in range(max_halvings, -1, -1):
+            completion = self._complete(self._random_prompt(longest >> halvings))
             # Twice the length takes two to four times as long.
             if 3 * completion.times[0] > CPU_PROMPT_S:
                 break
@@ -119,17 +138,18 @@ class Requests:
         return [completion]
 
     def killed(self) -> list[Completion]:
-        """Kill the last stage's executor after the first token, of as many as take a second."""
-        before = self._node.status()
-        last = before.models[0].pipelines[0][-1].node
-        victims = next(node for node in self._nodes if node.status().self_id == last).executors()
+        """Generate for about a second, and kill the last stage's executor at the first token."""
+        status = self._node.status()
+        last_node_id = status.models[0].pipelines[0][-1].node
+        last_node = next(node for node in self._nodes if node.status().self_id == last_node_id)
+        victims = last_node.executors()
 
         def kill() -> None:
             while victims:
                 victims.pop().kill()
 
-        count = min(max(TOKENS, round(self._speed)), MAX_TOKENS_TO_KILL)
-        completion = self._complete(self._tokens, kill, max_tokens=count)
+        num_tokens = min(max(TOKENS, round(self._tokens_per_s)), MAX_TOKENS_TO_KILL)
+        completion = self._complete(self._prompt_ids, kill, max_tokens=num_tokens)
         if not any(node.resumed_answers for node in self._node.status().nodes):
             raise CheckFailed("the completion ended before its stage was killed")
         return [completion]

@@ -20,6 +20,7 @@ _NAMES = {
     "ssm_in_proj_qkv": "attn_qkv", "ssm_in_proj_z": "attn_gate", "in_proj_a": "alpha",
     "in_proj_b": "beta", "dt_bias": "dt.bias", "out_proj": "out",
 }  # fmt: skip
+"""Substitutions that turn transformers' tensor names into GGUF's, applied in this order."""
 _SETTINGS = {
     "num_hidden_layers": "block_count", "max_position_embeddings": "context_length",
     "hidden_size": "embedding_length", "intermediate_size": "feed_forward_length",
@@ -32,6 +33,7 @@ _SETTINGS = {
     "linear_conv_kernel_dim": "ssm.conv_kernel", "linear_key_head_dim": "ssm.state_size",
     "linear_num_key_heads": "ssm.group_count", "linear_num_value_heads": "ssm.time_step_rank",
 }  # fmt: skip
+"""GGUF's metadata key for each field of config.json."""
 
 
 def write_gguf(
@@ -41,18 +43,26 @@ def write_gguf(
     tokenizer: Mapping[str, Any],
     dtype: type[np.floating[Any]] = np.float16,
 ) -> None:
-    """`config` and `weights` are as for transformers, and `tokenizer` is GGUF's metadata. Matrices
-    get the `dtype`. A recurrent layer must have one head for keys, or its heads need reordering."""
-    is_hybrid, rope = "linear_key_head_dim" in config, config.get("rope_parameters") or config
-    kind = "qwen35moe" if is_hybrid else config["model_type"]
+    """Write a model as a GGUF file.
+
+    Args:
+        config: The model's config.json. A recurrent layer must have only one key head, because
+            more would need reordering.
+        weights: The tensors, under transformers' names.
+        tokenizer: The tokenizer, as GGUF metadata.
+        dtype: The type of the large matrices. All other tensors are float32.
+    """
+    is_hybrid = "linear_key_head_dim" in config
+    rope = config.get("rope_parameters") or config
+    architecture = "qwen35moe" if is_hybrid else config["model_type"]
     settings = {key: config[name] for name, key in _SETTINGS.items() if name in config}
     settings["attention.value_length"] = config["head_dim"]
     settings["rope.freq_base"] = float(rope["rope_theta"])
     if is_hybrid:
         settings["rope.dimension_count"] = 2 * sum(rope["mrope_section"])
         settings["rope.dimension_sections"] = [*rope["mrope_section"], 0]
-        heads = config["linear_num_value_heads"]
-        settings["ssm.inner_size"] = heads * config["linear_value_head_dim"]
+        num_heads = config["linear_num_value_heads"]
+        settings["ssm.inner_size"] = num_heads * config["linear_value_head_dim"]
     arrays = {}
     for name, values in weights.items():
         name = name.replace("post_attention_layer", "post_attention_" if is_hybrid else "ffn_")
@@ -62,15 +72,15 @@ def write_gguf(
         if name.endswith("ssm_a"):
             values = -np.exp(values)
         elif is_hybrid and "norm" in name and "ssm" not in name:
-            values = values + 1
+            values = values + 1  # Qwen3.5 stores these weights as offsets from one.
         is_matrix = values.ndim > 1 and "conv1d" not in name and "gate_inp" not in name
         arrays[name] = values.astype(dtype if is_matrix else np.float32)
-    metadata = {f"{kind}.{key}": value for key, value in settings.items()}
-    write_file(path, {"general.architecture": kind, **metadata, **tokenizer}, arrays)
+    metadata = {f"{architecture}.{key}": value for key, value in settings.items()}
+    write_file(path, {"general.architecture": architecture, **metadata, **tokenizer}, arrays)
 
 
 def gguf_vocabulary(directory: Path, size: int = 0) -> dict[str, Any]:
-    """GGUF's metadata for the tokens of a model's byte-level tokenizer, padded to `size`."""
+    """Return a byte-level tokenizer's vocabulary as GGUF metadata, padded to `size` tokens."""
     tokenizer = json.loads((directory / "tokenizer.json").read_text())
     plain = sorted(tokenizer["model"]["vocab"], key=tokenizer["model"]["vocab"].get)
     special = [token["content"] for token in tokenizer["added_tokens"]]
@@ -79,6 +89,7 @@ def gguf_vocabulary(directory: Path, size: int = 0) -> dict[str, Any]:
     return {
         "tokenizer.ggml.model": "gpt2",
         "tokenizer.ggml.tokens": [*plain, *special, *padding],
+        # The token types are normal (1), control (3) and unused (5).
         "tokenizer.ggml.token_type": [1] * len(plain) + [3] * len(special) + [5] * len(padding),
         "tokenizer.ggml.eos_token_id": len(plain) + special.index(eos),
     }
