@@ -17,14 +17,19 @@ from pxd.bench.warm_up import WarmServer
 
 SAMPLE_LINES = 60
 CHARS_PER_TOKEN = 3.0
-"""For a server that counts no tokens. Few tokenizers need more tokens for code."""
+"""Assumed if the server reports no token counts. Few tokenizers need more tokens for code."""
 NO_REASONING = {"reasoning_effort": "none", "chat_template_kwargs": {"enable_thinking": False}}
 """Reasoning would use up an editing turn before the edit begins."""
 
 
 class TurnResult(msgspec.Struct, frozen=True, kw_only=True):
-    """`seconds` is `measured_s`, plus the time that an answer which ended early would have taken
-    for its remaining tokens. `copied` is the share of its characters in lines of the prompt."""
+    """The timing of one turn.
+
+    Attributes:
+        seconds: `measured_s`, plus the time that an output which ended early would have taken for
+            its remaining tokens.
+        copied: The fraction of the output's characters that are in lines copied from the prompt.
+    """
 
     kind: Kind
     seconds: float
@@ -47,15 +52,17 @@ class _OllamaModels(msgspec.Struct):
 
 
 async def server_context(warm: WarmServer, timeout_s: float) -> int | None:
-    """The context of the server's model; None if the server does not say."""
+    """Return the context length of the server's model, or None if the server does not say."""
     root = replace(warm.server, url=warm.server.url.removesuffix("/v1"))
     contexts: dict[str, int | None] = {}
     with trio.move_on_after(timeout_s), suppress(RequestFailed):
-        contexts = {each.id: each.context for each in await list_models(warm.server)}
+        contexts = {model.id: model.context for model in await list_models(warm.server)}
         if not any(contexts.values()):
             running = (await get(root, "api/ps", _OllamaModels)).models
-            contexts = {each.name: each.context_length for each in running}
-    return contexts.get(warm.model) or min(filter(None, contexts.values()), default=None)
+            contexts = {model.name: model.context_length for model in running}
+    if context := contexts.get(warm.model):
+        return context
+    return min(filter(None, contexts.values()), default=None)
 
 
 async def fit_session(warm: WarmServer, context: int, timeout_s: float) -> list[Turn]:
@@ -68,21 +75,25 @@ async def fit_session(warm: WarmServer, context: int, timeout_s: float) -> list[
     tokens = (await timed(warm.server, request, timeout_s)).prompt_tokens or 0
     if tokens <= warm.sizer.overhead:
         return draft
-    return write_session(context, min(max(len(sample) / (tokens - warm.sizer.overhead), 1), 6))
+    chars_per_token = len(sample) / (tokens - warm.sizer.overhead)
+    return write_session(context, min(max(chars_per_token, 1), 6))
 
 
 async def replay_session(
     warm: WarmServer, turns: Sequence[Turn], timeout_s: float
 ) -> AsyncIterator[TurnResult]:
-    """Raises `RequestFailed`, also if the server shortens the conversation."""
+    """Send the turns as one growing conversation, and yield the result of each.
+
+    Raises `RequestFailed` if a request fails, or if the server truncates the conversation.
+    """
     # Not every server knows `cache_salt`, so the text must differ from earlier runs', too.
     salt = str(10**6 + secrets.randbelow(10**6))
     messages = [{"role": "system", "content": f"Session {salt}. {SYSTEM}"}]
     fields: dict[str, Any] = NO_REASONING if warm.server.extensions else {}
     pieces: list[str] = []
-    before = 0
+    previous_tokens = 0
 
-    def keep(chunk: ChatChunk) -> None:
+    def collect_text(chunk: ChatChunk) -> None:
         pieces.extend(choice.delta.content or "" for choice in chunk.choices or ())
 
     for turn in turns:
@@ -96,28 +107,39 @@ async def replay_session(
             cache_salt=salt,
             fields=fields,
         )
-        timing = await timed(warm.server, request, timeout_s, keep)
-        if timing.prompt_tokens and timing.prompt_tokens <= before:
-            raise RequestFailed(f"the server truncated the conversation at {before:,} tokens")
-        before = timing.prompt_tokens or 0
-        measured, missing = timing.ended - timing.sent, turn.output_tokens - timing.output_tokens
-        prompt, lines = "".join(each["content"] for each in messages), "".join(pieces).split("\n")
+        timing = await timed(warm.server, request, timeout_s, collect_text)
+        if timing.prompt_tokens and timing.prompt_tokens <= previous_tokens:
+            raise RequestFailed(
+                f"the server truncated the conversation at {previous_tokens:,} tokens"
+            )
+        previous_tokens = timing.prompt_tokens or 0
+        measured_s = timing.ended - timing.sent
+        num_missing_tokens = turn.output_tokens - timing.output_tokens
+        prompt = "".join(message["content"] for message in messages)
         yield TurnResult(
             kind=turn.kind,
-            seconds=measured + max(missing, 0) * (timing.tpot_s or 0.0),
-            measured_s=measured,
+            seconds=measured_s + max(num_missing_tokens, 0) * (timing.tpot_s or 0.0),
+            measured_s=measured_s,
             ttft_s=timing.ttft_s,
             prompt_tokens=timing.prompt_tokens,
             cached_tokens=timing.cached_tokens,
             output_tokens=timing.output_tokens,
             planned_output_tokens=turn.output_tokens,
-            copied=sum(len(line) for line in lines if line in prompt) / (sum(map(len, lines)) or 1),
+            copied=_copied_fraction("".join(pieces), prompt),
         )
         messages.append({"role": "assistant", "content": turn.answer})
 
 
+def _copied_fraction(output: str, prompt: str) -> float:
+    lines = output.split("\n")
+    num_chars = sum(len(line) for line in lines)
+    num_copied = sum(len(line) for line in lines if line in prompt)
+    return num_copied / num_chars if num_chars else 0.0
+
+
 def median_seconds(results: Sequence[TurnResult]) -> dict[Kind, float]:
-    return {
-        kind: statistics.median(each.seconds for each in results if each.kind == kind)
-        for kind in dict.fromkeys(each.kind for each in results)
-    }
+    """Return the median time of each kind of turn, in the order in which the kinds first occur."""
+    by_kind: dict[Kind, list[float]] = {}
+    for result in results:
+        by_kind.setdefault(result.kind, []).append(result.seconds)
+    return {kind: statistics.median(seconds) for kind, seconds in by_kind.items()}

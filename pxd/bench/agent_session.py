@@ -13,10 +13,16 @@ from itertools import count
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-FIRST_TOKENS, MAX_ROUNDS, MIN_ROUNDS = 30_000, 4, 2
-READ_TOKENS, TOOL_TOKENS, EDIT_TOKENS, OUTPUT_TOKENS = 1300, 875, 450, 214
-"""What the three turns of a round add, and what each writes. A real agent's median turn adds 875
-tokens and writes 214 (TraceLab, arXiv 2606.30560)."""
+FIRST_TOKENS = 30_000
+MAX_ROUNDS = 4
+MIN_ROUNDS = 2
+
+# How many prompt tokens the three turns of a round add, and how many tokens each writes. A real
+# agent's median turn adds 875 tokens and writes 214 (TraceLab, arXiv 2606.30560).
+READ_TOKENS = 1300
+TOOL_TOKENS = 875
+EDIT_TOKENS = 450
+OUTPUT_TOKENS = 214
 ROUND_TOKENS = READ_TOKENS + TOOL_TOKENS + EDIT_TOKENS + 3 * OUTPUT_TOKENS
 USABLE = 0.88
 """The share of a context that is planned with, since token counts are estimates."""
@@ -40,63 +46,83 @@ class _Function(NamedTuple):
     argument: str
     purpose: str
     code: str
-    """Without the docstring, so that a model cannot copy its descriptions."""
+    """The source without its docstring, so that a model cannot copy the description."""
 
 
-def _functions() -> Iterator[_Function]:
-    """Documented functions with an argument, endlessly and always in the same order."""
+def _stdlib_functions() -> Iterator[_Function]:
+    """Yield functions of the standard library, endlessly and always in the same order."""
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("[a-z]*.py"))
     for seed in count():
         for file in random.Random(seed).sample(files, len(files)):
-            text = file.read_text(encoding="utf-8")
-            lines = text.split("\n")
-            for node in ast.parse(text).body:
-                if not (isinstance(node, ast.FunctionDef) and node.args.args and node.body[1:]):
-                    continue
-                if purpose := " ".join((ast.get_docstring(node) or "").split()[:30]):
-                    doc = node.body[0]
-                    kept = lines[node.lineno - 1 : doc.lineno - 1]
-                    kept += lines[doc.end_lineno : node.end_lineno]
-                    code = "\n".join(filter(str.strip, kept))
-                    yield _Function(file.name, node.name, node.args.args[0].arg, purpose, code)
+            yield from _parse_functions(file)
+
+
+def _parse_functions(file: Path) -> Iterator[_Function]:
+    """Yield a file's top-level functions that have an argument, a docstring and a body."""
+    text = file.read_text(encoding="utf-8")
+    lines = text.split("\n")
+    for node in ast.parse(text).body:
+        if not (isinstance(node, ast.FunctionDef) and node.args.args and len(node.body) > 1):
+            continue
+        words = (ast.get_docstring(node) or "").split()
+        if not words:
+            continue
+        docstring = node.body[0]
+        signature = lines[node.lineno - 1 : docstring.lineno - 1]
+        body = lines[docstring.end_lineno : node.end_lineno]
+        yield _Function(
+            file=file.name,
+            name=node.name,
+            argument=node.args.args[0].arg,
+            purpose=" ".join(words[:30]),
+            code="\n".join(line for line in signature + body if line.strip()),
+        )
 
 
 def write_session(context: int, chars_per_token: float) -> list[Turn]:
-    """A session that fits `context` tokens. To shrink, it first drops rounds and shortens its first
-    prompt, and then shortens its turns."""
-    usable = USABLE * context
-    rounds = max(MIN_ROUNDS, min(MAX_ROUNDS, int(usable / 2 / ROUND_TOKENS)))
-    scale = min(1.0, 0.75 * usable / (rounds * ROUND_TOKENS))
-    first = min(FIRST_TOKENS, usable - scale * rounds * ROUND_TOKENS)
-    functions = _functions()
-    files = _code(_take(functions, first * chars_per_token))
+    """Write a session that fits `context` tokens.
+
+    For a small context, it first drops rounds and shortens the first prompt, and then the turns.
+    """
+    usable_tokens = USABLE * context
+    num_rounds = max(MIN_ROUNDS, min(MAX_ROUNDS, int(usable_tokens / 2 / ROUND_TOKENS)))
+    scale = min(1.0, 0.75 * usable_tokens / (num_rounds * ROUND_TOKENS))
+    first_tokens = min(FIRST_TOKENS, usable_tokens - scale * num_rounds * ROUND_TOKENS)
+    functions = _stdlib_functions()
+    files = _code_block(_take(functions, first_tokens * chars_per_token))
     turns = [Turn("first", f"This is the project:\n{files}\nAre you ready?", "Yes.", 1)]
-    for _ in range(rounds):
-        turns += _round(functions, scale * chars_per_token, round(scale * OUTPUT_TOKENS))
+    for _ in range(num_rounds):
+        turns += _write_round(functions, scale * chars_per_token, round(scale * OUTPUT_TOKENS))
     return turns
 
 
-def _round(functions: Iterator[_Function], chars: float, output: int) -> list[Turn]:
-    """`chars` is the number of characters for each token of a turn's full size."""
-    written = OUTPUT_TOKENS * chars
+def _write_round(
+    functions: Iterator[_Function], chars_per_token: float, output_tokens: int
+) -> list[Turn]:
+    """Write a reading turn, a tool turn and an editing turn.
+
+    `chars_per_token` converts the turns' full sizes to characters, so a lower value shrinks them.
+    """
+    output_chars = OUTPUT_TOKENS * chars_per_token
     # A little longer than an answer may be, so that the answer has its full length.
-    fitting = (each for each in functions if 1.1 * written < len(each.code) < 1.4 * written + 40)
-    edited, new = next(fitting), next(fitting)
-    others = _take(functions, READ_TOKENS * chars - len(edited.code))
+    fitting = (
+        function
+        for function in functions
+        if 1.1 * output_chars < len(function.code) < 1.4 * output_chars + 40
+    )
+    edited = next(fitting)
+    new = next(fitting)
+    others = _take(functions, READ_TOKENS * chars_per_token - len(edited.code))
     file = [*others[: len(others) // 2], edited, *others[len(others) // 2 :]]
-    described = "\n".join(f"- `{each.name}`: {each.purpose}" for each in file)[: int(written)]
-    read = f"$ cat {edited.file}\n{_code(file)}\nExplain in detail what each function does."
+    purposes = "\n".join(f"- `{function.name}`: {function.purpose}" for function in file)
+    described = purposes[: int(output_chars)]
+    read = f"$ cat {edited.file}\n{_code_block(file)}\nExplain in detail what each function does."
 
     def grep(tokens: int) -> str:
-        hits = (
-            f"{each.file}: {line.strip()}"
-            for each in functions
-            for line in each.code.split("\n")
-            if " if " in line
-        )
+        hits = _grep_hits(functions)
         text = "$ grep -r ' if ' ."
         # The request that follows, and the answer's excess, take the rest.
-        while len(text) < 0.9 * tokens * chars - 300:
+        while len(text) < 0.9 * tokens * chars_per_token - 300:
             text += f"\n{next(hits)}"
         return text
 
@@ -104,28 +130,37 @@ def _round(functions: Iterator[_Function], chars: float, output: int) -> list[Tu
         f"{grep(TOOL_TOKENS)}\n\nWrite a new function `{new.name}` for {new.file}, with thorough "
         f"error handling. Its purpose: {new.purpose}"
     )
-    old, renamed = edited.argument, f"given_{edited.argument}"
+    old = edited.argument
+    renamed = f"given_{edited.argument}"
     edit = (
         f"{grep(EDIT_TOKENS)}\n\nEdit the function `{edited.name}` of {edited.file} above: rename "
         f"`{old}` to `{renamed}`, and change nothing else. Answer only with the whole function."
     )
     changed = edited._replace(code=re.sub(rf"(?<![\w.]){old}\b", renamed, edited.code))
     return [
-        Turn("read", read, described, output),
-        Turn("tool", tool, _code([new]), output),
-        Turn("edit", edit, _code([changed]), output),
+        Turn("read", read, described, output_tokens),
+        Turn("tool", tool, _code_block([new]), output_tokens),
+        Turn("edit", edit, _code_block([changed]), output_tokens),
     ]
 
 
+def _grep_hits(functions: Iterator[_Function]) -> Iterator[str]:
+    for function in functions:
+        for line in function.code.split("\n"):
+            if " if " in line:
+                yield f"{function.file}: {line.strip()}"
+
+
 def _take(functions: Iterator[_Function], chars: float) -> list[_Function]:
-    """The next functions that have almost `chars` characters together."""
+    """Take the next functions that together have almost `chars` characters."""
     taken = []
     while chars > 150:
-        if len((function := next(functions)).code) < chars:
+        function = next(functions)
+        if len(function.code) < chars:
             taken.append(function)
             chars -= len(function.code) + 2
     return taken
 
 
-def _code(functions: list[_Function]) -> str:
-    return "```python\n" + "\n\n".join(each.code for each in functions) + "\n```"
+def _code_block(functions: list[_Function]) -> str:
+    return "```python\n" + "\n\n".join(function.code for function in functions) + "\n```"

@@ -18,7 +18,7 @@ from pxd.views.formats import clean
 from pxd.wire import DECODE_ERRORS
 
 MAX_BYTES = 1 << 20
-"""Of one event, and of a response that is no stream."""
+"""The maximum size of one event, and of a response that is not a stream."""
 SHOWN_CHARS = 300
 MIN_KEY_CHARS = 6
 """Shorter keys are placeholders, such as "x" or "none"."""
@@ -105,12 +105,14 @@ class _ModelList(msgspec.Struct):
 class RequestFailed(Exception):
     """A request did not get its whole response.
 
-    The message is one short line without the key. Of its parts, `kind` never quotes the server.
+    The message is one short line without the API key. `detail` may quote the server, and `kind`
+    never does.
     """
 
     def __init__(self, kind: str, detail: str = "") -> None:
         super().__init__(f"{kind}: {detail}" if detail else kind)
-        self.kind, self.detail = kind, detail
+        self.kind = kind
+        self.detail = detail
 
 
 class ServerUnreachable(RequestFailed):
@@ -128,26 +130,29 @@ class ErrorResponse(RequestFailed):
     def __init__(self, server: ChatServer, status: int, body: bytes, retry_after: str = "") -> None:
         where = "error in the stream" if status == 200 else f"HTTP {status}"
         super().__init__(where, printable(server, _error_message(body)))
-        self.status, self.body, self.retry_after = status, body, retry_after
+        self.status = status
+        self.body = body
+        self.retry_after = retry_after
 
 
 def printable(server: ChatServer, text: str) -> str:
-    """Make a short line of a server's text. Some servers quote the key that they refuse."""
+    """Shorten a server's text to one line, and hide the API key, which some servers quote."""
     for value in server.headers.values():
-        if len(key := value.removeprefix("Bearer ")) >= MIN_KEY_CHARS:
+        key = value.removeprefix("Bearer ")
+        if len(key) >= MIN_KEY_CHARS:
             text = text.replace(key, "[key]")
     return clean(" ".join(text.split())[:SHOWN_CHARS])
 
 
 def _error_message(body: bytes) -> str:
     try:
-        found = msgspec.json.decode(body)
+        content = msgspec.json.decode(body)
     except DECODE_ERRORS:
         return body.decode(errors="replace")
     for key in ("error", "message", "detail"):
-        if isinstance(found, dict) and key in found:
-            found = found[key]
-    return found if isinstance(found, str) else body.decode(errors="replace")
+        if isinstance(content, dict) and key in content:
+            content = content[key]
+    return content if isinstance(content, str) else body.decode(errors="replace")
 
 
 async def stream_chat(
@@ -176,12 +181,12 @@ async def stream_chat(
 
 
 async def list_models(server: ChatServer) -> list[ListedModel]:
-    """Raises `RequestFailed`. It has no deadline."""
+    """Fetch the server's list of models, without a deadline. Raises `RequestFailed`."""
     return (await get(server, "models", _ModelList)).data
 
 
 async def get(server: ChatServer, route: str, kind: type[DecodedT]) -> DecodedT:
-    """Raises `RequestFailed`. It has no deadline."""
+    """GET a route and decode its JSON as `kind`, without a deadline. Raises `RequestFailed`."""
     async with _request(server, route, b"") as response:
         return _decode(server, await response.read(), kind)
 
@@ -203,33 +208,37 @@ class _Exchange:
 
     async def send(self, request: h11.Request, body: bytes) -> h11.Response:
         parts = (request, h11.Data(data=body), h11.EndOfMessage())
-        with _while_connected():
+        with _translate_connection_errors():
             await self._stream.send_all(b"".join(self._http.send(part) or b"" for part in parts))
-        while not isinstance(event := await self._event(), h11.Response):
-            continue
-        return event
+        while True:
+            event = await self._next_event()
+            if isinstance(event, h11.Response):
+                return event
 
     async def receive(self) -> bytes:
-        """The next part of the response's body; empty at its end."""
-        event = await self._event()
+        """Return the next part of the response's body, or nothing at its end."""
+        event = await self._next_event()
         return bytes(event.data) if isinstance(event, h11.Data) else b""
 
     async def read(self) -> bytes:
-        """The response's body, cut after about `MAX_BYTES`."""
+        """Read the response's body, but stop after about `MAX_BYTES`."""
         body = bytearray()
-        while len(body) < MAX_BYTES and (data := await self.receive()):
+        while len(body) < MAX_BYTES:
+            data = await self.receive()
+            if not data:
+                break
             body += data
         return bytes(body)
 
-    async def _event(self) -> object:
-        with _while_connected():
+    async def _next_event(self) -> object:
+        with _translate_connection_errors():
             while (event := self._http.next_event()) is h11.NEED_DATA:
                 self._http.receive_data(bytes(await self._stream.receive_some()))
         return event
 
 
 @contextmanager
-def _while_connected() -> Iterator[None]:
+def _translate_connection_errors() -> Iterator[None]:
     try:
         yield
     except trio.BrokenResourceError as error:

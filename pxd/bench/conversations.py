@@ -57,14 +57,14 @@ class _Entry(msgspec.Struct):
 def read_conversations(
     file: Path, output_tokens: int | None, default_tokens: int
 ) -> list[BenchRequest]:
-    """One request for each conversation, without the assistant's last answer.
+    """Return one request for each conversation, without the assistant's last answer.
 
     An answer has exactly `output_tokens`. Without that, it ends by itself, at the latest after the
     entry's `max_tokens` or else `default_tokens`. Conversations in which only the assistant speaks
     are left out; ShareGPT has some. Raises `BadConversations`.
     """
     requests = []
-    for where, raw in _entries(file):
+    for where, raw in _read_entries(file):
         try:
             entry = msgspec.json.decode(raw, type=_Entry)
             entry = entry.body or entry
@@ -73,11 +73,11 @@ def read_conversations(
             raise BadConversations(f"{file}, {where}: {error}. {FORMATS}") from error
         while messages and messages[-1].get("role") == "assistant":
             messages.pop()
-        own = entry.max_completion_tokens or entry.max_tokens
+        entry_limit = entry.max_completion_tokens or entry.max_tokens
         if messages:
             request = BenchRequest(
                 messages=messages,
-                max_tokens=output_tokens or own or default_tokens,
+                max_tokens=output_tokens or entry_limit or default_tokens,
                 ignore_eos=output_tokens is not None,
                 fields={"tools": entry.tools} if entry.tools else {},
             )
@@ -87,7 +87,8 @@ def read_conversations(
     return requests
 
 
-def _entries(file: Path) -> list[tuple[str, bytes | msgspec.Raw]]:
+def _read_entries(file: Path) -> list[tuple[str, bytes | msgspec.Raw]]:
+    """Return each entry's location for errors and its JSON, from JSON lines or a JSON list."""
     try:
         with file.open("rb") as opened:
             data = opened.read(MAX_FILE_BYTES + 1).removeprefix(b"\xef\xbb\xbf")
@@ -106,8 +107,11 @@ def _entries(file: Path) -> list[tuple[str, bytes | msgspec.Raw]]:
 
 
 def replay(requests: Sequence[BenchRequest]) -> Iterator[BenchRequest]:
-    """The requests in order, again and again. Those of one pass may share cached prefixes, as they
-    would in use; a pass gets nothing from earlier ones."""
+    """Yield the requests in order, endlessly.
+
+    Requests of one pass may share cached prefixes, as they would in real use. Each pass has its own
+    cache salt, so that it gains nothing from earlier passes.
+    """
     while True:
         salt = secrets.token_hex(16)
-        yield from (msgspec.structs.replace(each, cache_salt=salt) for each in requests)
+        yield from (msgspec.structs.replace(request, cache_salt=salt) for request in requests)

@@ -20,9 +20,9 @@ AFTER_FAILURE_S = 0.25
 class LoadPattern(msgspec.Struct, frozen=True, kw_only=True):
     """When requests are sent.
 
-    With `streams`, so many run at all times (a closed loop). With `rate`, they arrive as a Poisson
-    process of so many per second, however many still run (an open loop). None is sent beyond
-    `requests` or after `duration_s`; those that run then are awaited.
+    With `streams`, that many requests run at all times (a closed loop). With `rate`, that many
+    arrive per second as a Poisson process, however many still run (an open loop). Sending stops
+    after `requests` requests or `duration_s` seconds, and the running ones may then finish.
     """
 
     streams: int | None = None
@@ -62,7 +62,7 @@ class _LoadGenerator:
         self._requests = requests
         self._run = run
         self._pattern = run.pattern
-        self._until = time.monotonic() + (run.pattern.duration_s or float("inf"))
+        self._deadline = time.monotonic() + (run.pattern.duration_s or float("inf"))
 
     async def run(self, on_progress: Callable[[LoadRun], None]) -> None:
         async def report() -> None:
@@ -74,21 +74,22 @@ class _LoadGenerator:
             reporting.start_soon(report)
             async with trio.open_nursery() as nursery:
                 if self._pattern.rate:
-                    await self._arrivals(self._pattern.rate, nursery)
+                    await self._send_at_rate(self._pattern.rate, nursery)
                 else:
                     for request in islice(self._requests, self._pattern.streams or 1):
-                        nursery.start_soon(self._stream, request)
+                        nursery.start_soon(self._run_stream, request)
             reporting.cancel_scope.cancel()
 
-    async def _stream(self, request: BenchRequest | None) -> None:
+    async def _run_stream(self, request: BenchRequest | None) -> None:
         while request:
             if not await self._send(request):
                 await trio.sleep(AFTER_FAILURE_S)
-            request = next(self._requests, None) if time.monotonic() < self._until else None
+            request = next(self._requests, None) if time.monotonic() < self._deadline else None
 
-    async def _arrivals(self, rate: float, nursery: trio.Nursery) -> None:
+    async def _send_at_rate(self, rate: float, nursery: trio.Nursery) -> None:
         # Every run has the same arrivals, so that servers can be compared.
-        rng, due = random.Random(0), time.monotonic()
+        rng = random.Random(0)
+        due = time.monotonic()
         for request in self._requests:
             await trio.sleep(max(0.0, due - time.monotonic()))
             if len(nursery.child_tasks) < MAX_RUNNING:
@@ -100,10 +101,11 @@ class _LoadGenerator:
                 timing.error = RequestFailed("not sent", f"{MAX_RUNNING} were running")
             # Counted from when this one was due, so that delays here do not lower the rate.
             due += rng.expovariate(rate)
-            if due >= self._until:
+            if due >= self._deadline:
                 return
 
     async def _send(self, request: BenchRequest) -> bool:
+        """Send a request and record its timing. Return whether it succeeded."""
         try:
             await send(self._server, request, self._record(request), self._pattern.timeout_s)
         except RequestFailed:

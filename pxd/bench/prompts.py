@@ -16,9 +16,9 @@ WORDS = (  # noqa: SIM905
 ).split()
 """Each is one token in common tokenizers, and in the demo model's."""
 TASK = ". Tell me a long story."
-"""It keeps a model writing where the server does not know `ignore_eos`."""
+"""Ends each prompt, to keep the model writing if the server does not know `ignore_eos`."""
 TAIL_TOKENS = 12
-"""About so much of a prompt's overhead comes after its words: `TASK`, and the template's end."""
+"""About this many tokens follow a prompt's words: `TASK`, and the end of the chat template."""
 
 
 class PromptSizer(msgspec.Struct, frozen=True):
@@ -29,13 +29,15 @@ class PromptSizer(msgspec.Struct, frozen=True):
     tokens_per_word: float = 1.0
 
     def words(self, tokens: int) -> int:
-        """How many words make a prompt of `tokens`; at least one."""
+        """Return how many words make a prompt of `tokens`; at least one."""
         return max(1, round((tokens - self.overhead) / self.tokens_per_word))
 
 
 def random_words(count: int, rng: random.Random) -> list[str]:
-    """All `WORDS` in a new order, again and again, so that equal counts have about equal tokens
-    with any tokenizer."""
+    """Return `count` words from repeated shuffles of `WORDS`.
+
+    All words are about equally frequent, so equal counts have about equal tokens in any tokenizer.
+    """
     words: list[str] = []
     while len(words) < count:
         words += rng.sample(WORDS, len(WORDS))
@@ -55,15 +57,18 @@ def random_requests(
     prefix_tokens: int = 0,
     seed: int | str | None = None,
 ) -> Iterator[BenchRequest]:
-    """Endless requests with random prompts of `prompt_tokens`, the chat template's included.
+    """Yield requests endlessly, with random prompts of `prompt_tokens` including the template.
 
     They begin with about `prefix_tokens` equal tokens, which the server may cache. Without a `seed`
     each call gives other prompts, so that no server has seen them.
     """
-    rng, count = random.Random(seed), sizer.words(prompt_tokens)
-    shared = min(count, sizer.words(prefix_tokens + TAIL_TOKENS)) if prefix_tokens else 0
-    prefix = random_words(shared, rng)
+    rng = random.Random(seed)
+    num_words = sizer.words(prompt_tokens)
+    num_shared_words = (
+        min(num_words, sizer.words(prefix_tokens + TAIL_TOKENS)) if prefix_tokens else 0
+    )
+    prefix = random_words(num_shared_words, rng)
     salt = secrets.token_hex(16) if prefix_tokens else ""
     while True:
-        text = prompt_text(prefix + random_words(count - shared, rng))
+        text = prompt_text(prefix + random_words(num_words - num_shared_words, rng))
         yield BenchRequest(messages=user_message(text), max_tokens=output_tokens, cache_salt=salt)

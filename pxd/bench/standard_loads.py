@@ -32,9 +32,9 @@ SIZES = (
 LONG_PROMPTS = (30_000, 16_000, 8000, 4000, 2000, 1000, 500, 250)
 LONG_OUTPUT_TOKENS = 16
 DURATION_S = 15.0
-"""Of each load, and at most of one of its requests."""
+"""How long each load sends requests. Sizes are chosen so that no request should take longer."""
 TOO_LONG = (400, 413, 422)
-"""How servers refuse a prompt beyond their context."""
+"""The HTTP statuses with which servers refuse a prompt beyond their context."""
 
 
 def prefill_s(sample: RequestTiming, tokens: int) -> float:
@@ -44,7 +44,7 @@ def prefill_s(sample: RequestTiming, tokens: int) -> float:
 
 
 def fitting_size(sample: RequestTiming) -> LoadSize:
-    """The largest size of which one request for each stream fits into `DURATION_S`."""
+    """Return the largest size at which one request for each stream fits into `DURATION_S`."""
     for size in SIZES:
         # On a CPU, a step for all streams takes a few times as long as a step for one.
         decode_s = size.output_tokens * (sample.tpot_s or 0.0) * size.streams**0.5
@@ -54,9 +54,9 @@ def fitting_size(sample: RequestTiming) -> LoadSize:
 
 
 def long_prompts(sample: RequestTiming) -> list[int]:
-    """The lengths that take at most `DURATION_S`, longest first; attention makes them slower than
-    `sample` suggests."""
-    return [each for each in LONG_PROMPTS if 1.5 * prefill_s(sample, each) <= DURATION_S]
+    """Return the prompt lengths whose prefill takes at most `DURATION_S`, longest first."""
+    # Attention makes long prompts slower than `sample` suggests.
+    return [length for length in LONG_PROMPTS if 1.5 * prefill_s(sample, length) <= DURATION_S]
 
 
 def run_standard_loads(
@@ -74,17 +74,19 @@ def run_standard_loads(
     size = fitting_size(warm.sample)
     sample = warm.sample
     for streams in (1, size.streams):
-        done = run(LoadSize(size.prompt_tokens, size.output_tokens, streams))
-        result = summarize(done, prompt_tokens=size.prompt_tokens)
+        load_run = run(LoadSize(size.prompt_tokens, size.output_tokens, streams))
+        result = summarize(load_run, prompt_tokens=size.prompt_tokens)
         yield result
-        if done.interrupted or not result.completed:
+        if load_run.interrupted or not result.completed:
             return
         if streams == 1:
-            sample = next(each for each in reversed(done.timings) if each.state == "completed")
+            sample = next(
+                timing for timing in reversed(load_run.timings) if timing.state == "completed"
+            )
     for tokens in long_prompts(sample):
         if tokens <= size.prompt_tokens:
             return
-        done = run(LoadSize(tokens, LONG_OUTPUT_TOKENS, 1), requests=1)
-        if done.interrupted or done.timings[0].status not in TOO_LONG:
-            yield summarize(done, prompt_tokens=tokens)
+        load_run = run(LoadSize(tokens, LONG_OUTPUT_TOKENS, 1), requests=1)
+        if load_run.interrupted or load_run.timings[0].status not in TOO_LONG:
+            yield summarize(load_run, prompt_tokens=tokens)
             return

@@ -20,7 +20,7 @@ from pxd.bench.chat_stream import (
 TIMEOUT_S = 600.0
 MAX_NAME = 4096
 CHUNKS_PER_TOKEN = 16
-"""A stream with more chunks for each token that was asked for is taken to be endless."""
+"""A stream with more chunks than this per requested token is taken to be endless."""
 
 
 class BenchRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +86,9 @@ class RequestTiming(msgspec.Struct, kw_only=True):
         """Time to first token, connecting included; None if no output showed when that was."""
         if self.chunks:
             return self.chunks[0] - self.sent
-        return self.finished - self.sent if self.finished and self.output_tokens == 1 else None
+        if self.finished and self.output_tokens == 1:
+            return self.finished - self.sent
+        return None
 
     @property
     def tpot_s(self) -> float | None:
@@ -99,22 +101,22 @@ class RequestTiming(msgspec.Struct, kw_only=True):
         return (max(self.finished, self.chunks[-1]) - self.chunks[0]) / (self.output_tokens - 1)
 
     def add(self, chunk: ChatChunk, now: float) -> None:
-        """Raises `RequestFailed` if the stream is far longer than was asked for."""
+        """Record a chunk. Raises `RequestFailed` if the stream is far longer than requested."""
         self.model = self.model or (chunk.model or "")[:MAX_NAME]
         # Some servers send a usage that is empty or all zeros.
-        if (usage := chunk.usage) and (usage.prompt_tokens or usage.completion_tokens):
-            self.prompt_tokens, self.completion_tokens = (
-                usage.prompt_tokens,
-                usage.completion_tokens,
-            )
+        usage = chunk.usage
+        if usage and (usage.prompt_tokens or usage.completion_tokens):
+            self.prompt_tokens = usage.prompt_tokens
+            self.completion_tokens = usage.completion_tokens
             details = usage.prompt_tokens_details
             self.cached_tokens = details.cached_tokens if details else None
-        for choice in (chunk.choices or ())[:1]:
-            delta = choice.delta
-            if delta.has_output:
+        if chunk.choices:
+            choice = chunk.choices[0]
+            if choice.delta.has_output:
                 self.chunks.append(now)
             if choice.finish_reason:
-                self.finish_reason, self.finished = choice.finish_reason[:32], now
+                self.finish_reason = choice.finish_reason[:32]
+                self.finished = now
         if len(self.chunks) > CHUNKS_PER_TOKEN * self.max_tokens:
             raise RequestFailed("the server does not stop at max_tokens")
 
@@ -142,7 +144,8 @@ async def send(
         _check_complete(timing)
         timing.state = "completed"
     except RequestFailed as error:
-        timing.state, timing.error = "failed", error
+        timing.state = "failed"
+        timing.error = error
         timing.status = error.status if isinstance(error, ErrorResponse) else 0
         raise
     finally:

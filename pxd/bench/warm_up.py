@@ -46,19 +46,21 @@ async def warm_up(server: ChatServer, timeout_s: float = TIMEOUT_S) -> WarmServe
     if short.prompt_tokens and sample.prompt_tokens and sample.prompt_tokens > short.prompt_tokens:
         # Under one token for a word is not plausible, and would make prompts huge.
         per_word = max(1.0, (sample.prompt_tokens - short.prompt_tokens) / len(WORDS))
-        sizer = PromptSizer(max(0.0, short.prompt_tokens - FEW_WORDS * per_word), per_word)
+        overhead = max(0.0, short.prompt_tokens - FEW_WORDS * per_word)
+        sizer = PromptSizer(overhead=overhead, tokens_per_word=per_word)
     return WarmServer(server, sizer, sample)
 
 
-def _request(words: int, max_tokens: int) -> BenchRequest:
-    text = prompt_text(random_words(words, random.Random()))
+def _request(num_words: int, max_tokens: int) -> BenchRequest:
+    text = prompt_text(random_words(num_words, random.Random()))
     return BenchRequest(messages=user_message(text), max_tokens=max_tokens)
 
 
 async def _first_request(server: ChatServer, timeout_s: float) -> tuple[ChatServer, RequestTiming]:
-    """Some servers refuse fields that they do not know, and some insist on a model.
+    """Find settings that the server accepts. Return them, and the timing of the request.
 
-    The list of models comes last, because mlx_lm.server lists all that it could load.
+    Some servers refuse fields that they do not know, and some insist on a model. Their list of
+    models is the last resort, because mlx_lm.server lists all that it could load.
     """
     try:
         return await _with_or_without_extensions(server, timeout_s)
@@ -68,7 +70,7 @@ async def _first_request(server: ChatServer, timeout_s: float) -> tuple[ChatServ
         models: list[str] = []
         try:
             with trio.move_on_after(timeout_s):
-                models = [each.id for each in await list_models(server)]
+                models = [model.id for model in await list_models(server)]
         except RequestFailed:
             raise refusal from None
         if not models:

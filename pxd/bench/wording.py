@@ -1,4 +1,4 @@
-"""Puts a load's figures into words and table cells."""
+"""Puts a load's metrics into words and table cells."""
 
 from collections.abc import Iterator
 
@@ -18,7 +18,7 @@ def format_pattern(streams: int | None, per_s: float | None) -> str:
 
 
 def title(result: LoadResult) -> str:
-    """What was measured, with the mean lengths that really occurred."""
+    """Say what was measured, with the mean lengths that really occurred."""
     parts = [format_pattern(result.streams, result.rate)]
     if result.mean_prompt_tokens is not None:
         parts.append(f"prompts of {result.mean_prompt_tokens:,.0f} tokens")
@@ -28,7 +28,7 @@ def title(result: LoadResult) -> str:
 
 
 def summary(result: LoadResult) -> Iterator[str]:
-    """Lines on the throughput of all requests together, and on the speed of each."""
+    """Yield lines on the throughput of all requests together, and on the speed of each."""
     if not (result.completed or result.output_tokens):
         return
     parts = [f"{rate(result.output_tokens_per_s)} output tokens/s"]
@@ -41,14 +41,14 @@ def summary(result: LoadResult) -> Iterator[str]:
 
 
 def latency_rows(result: LoadResult) -> list[tuple[str, ...]]:
-    """The rows below `HEADERS`, for the latencies that have samples."""
-    named = {
+    """Return the table rows below `HEADERS`, for the latencies that have samples."""
+    latencies = {
         "TTFT": result.ttft_ms,
         "ITL": result.itl_ms,
         "TPOT": result.tpot_ms,
         "end to end": result.e2e_ms,
     }
-    return [(name, *_cells(stats)) for name, stats in named.items() if stats]
+    return [(name, *_cells(stats)) for name, stats in latencies.items() if stats]
 
 
 def _cells(stats: LatencyStats) -> Iterator[str]:
