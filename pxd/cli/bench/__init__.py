@@ -1,0 +1,1 @@
+"""The `pxd bench` command: its options and its output. `pxd.bench` generates the load."""

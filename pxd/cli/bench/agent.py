@@ -24,7 +24,7 @@ NAMES = {"first": "first prompt", "read": "reading", "tool": "tool call", "edit"
 
 
 def print_session(server: ChatServer, options: BenchOptions) -> int:
-    """Returns the exit code. Raises `CommandError`."""
+    """Replay a session, print its times, and return the exit code. Raises `CommandError`."""
     results: list[TurnResult] = []
 
     async def replay() -> None:
@@ -32,8 +32,9 @@ def print_session(server: ChatServer, options: BenchOptions) -> int:
         show(f"turn 1 of {len(turns)}: {NAMES['first']}")
         async for result in replay_session(warm, turns, options.timeout):
             results.append(result)
-            if (done := len(results)) < len(turns):
-                show(f"turn {done + 1} of {len(turns)}: {NAMES[turns[done].kind]}")
+            num_done = len(results)
+            if num_done < len(turns):
+                show(f"turn {num_done + 1} of {len(turns)}: {NAMES[turns[num_done].kind]}")
 
     with progress.shown() as show:
         warm = wait_until_warm(server, options, show)
@@ -52,13 +53,15 @@ def print_session(server: ChatServer, options: BenchOptions) -> int:
             ) from error
         except KeyboardInterrupt:
             if results:
-                _print(server.url, warm.model, context, results, options, ["it was interrupted"])
+                _print_results(
+                    server.url, warm.model, context, results, options, ["it was interrupted"]
+                )
             raise
-    _print(server.url, warm.model, context, results, options, [])
+    _print_results(server.url, warm.model, context, results, options, [])
     return 0
 
 
-def _print(
+def _print_results(
     url: str,
     model: str,
     context: int,
@@ -66,32 +69,47 @@ def _print(
     options: BenchOptions,
     notes: list[str],
 ) -> None:
-    medians, total = median_seconds(results), sum(each.seconds for each in results)
+    medians = median_seconds(results)
+    total_s = sum(result.seconds for result in results)
     notes += session_notes(results)
     if options.as_json:
-        about = {"url": url, "model": model, "context": context, "notes": notes}
-        print_json(about | {"median_s": medians, "total_s": total, "turns": results})
+        metadata = {"url": url, "model": model, "context": context, "notes": notes}
+        print_json(metadata | {"median_s": medians, "total_s": total_s, "turns": results})
         return
-    turns = [[each for each in results if each.kind == kind] for kind in medians]
-    sizes = [f"median of {len(of)}, writing {of[0].planned_output_tokens} tokens" for of in turns]
-    first, last = (f"{n:,} tokens" if (n := results[i].prompt_tokens) else "" for i in (0, -1))
     output.show(
         Text(f"{model or 'The model'} at {url}: an agent's session in a context of {context:,}"),
         "",
         table(
             Column("turn", [*(NAMES[kind] for kind in medians), "total"]),
-            Column("time", [short_time(each) for each in (*medians.values(), total)], right=True),
-            Column("", [first, *sizes[1:], last and f"{last} in the last prompt"]),
+            Column(
+                "time",
+                [short_time(seconds) for seconds in (*medians.values(), total_s)],
+                right=True,
+            ),
+            Column("", _describe_sizes(results, list(medians))),
         ),
         *(Text(note, AMBER) for note in notes),
     )
 
 
+def _describe_sizes(results: Sequence[TurnResult], kinds: Sequence[str]) -> list[str]:
+    """Return a table cell for the first prompt, for each further kind, and for the total."""
+    first_tokens = results[0].prompt_tokens
+    cells = [f"{first_tokens:,} tokens" if first_tokens else ""]
+    for kind in kinds[1:]:
+        turns = [result for result in results if result.kind == kind]
+        cells.append(f"median of {len(turns)}, writing {turns[0].planned_output_tokens} tokens")
+    last_tokens = results[-1].prompt_tokens
+    cells.append(f"{last_tokens:,} tokens in the last prompt" if last_tokens else "")
+    return cells
+
+
 def session_notes(results: Sequence[TurnResult]) -> Iterator[str]:
-    """What makes a session's times less telling."""
-    if short := sum(each.output_tokens < each.planned_output_tokens for each in results):
-        yield f"{plural(short, 'answer')} ended early; times are scaled to the full length"
-    if rewritten := sum(each.kind == "edit" and each.copied < 0.3 for each in results):
-        yield f"in {plural(rewritten, 'editing turn')}, the model did not write out the function"
-    if missed := sum(each.cached_tokens == 0 for each in results[1:]):
-        yield f"{plural(missed, 'turn')} got nothing from the prefix cache"
+    """Yield the caveats that apply to a session's times."""
+    if num_short := sum(result.output_tokens < result.planned_output_tokens for result in results):
+        yield f"{plural(num_short, 'answer')} ended early; times are scaled to the full length"
+    if num_uncopied := sum(result.kind == "edit" and result.copied < 0.3 for result in results):
+        turns = plural(num_uncopied, "editing turn")
+        yield f"in {turns}, the model did not write out the function"
+    if num_cache_misses := sum(result.cached_tokens == 0 for result in results[1:]):
+        yield f"{plural(num_cache_misses, 'turn')} got nothing from the prefix cache"

@@ -36,9 +36,9 @@ def _positive(value: float | None) -> float | None:
     return value
 
 
-def _count(text: str, *aliases: str, most: int = MAX_CONTEXT) -> typer.models.OptionInfo:
+def _count(text: str, *aliases: str, maximum: int = MAX_CONTEXT) -> typer.models.OptionInfo:
     option: typer.models.OptionInfo = typer.Option(
-        *aliases, metavar="N", min=1, max=most, help=text
+        *aliases, metavar="N", min=1, max=maximum, help=text
     )
     return option
 
@@ -49,7 +49,7 @@ def _number(metavar: str, text: str) -> typer.models.OptionInfo:
 
 
 def bench(
-    streams: Annotated[int | None, _count("Concurrent requests. Default: 1.", most=1024)] = None,
+    streams: Annotated[int | None, _count("Concurrent requests. Default: 1.", maximum=1024)] = None,
     rate: Annotated[
         float | None, _number("R", "Requests per second (Poisson arrivals), instead of --streams.")
     ] = None,

@@ -24,11 +24,12 @@ def measure(
     warm: WarmServer, options: BenchOptions, conversations: Sequence[BenchRequest]
 ) -> Iterator[LoadResult]:
     """Yield each load's result, while no progress is on the screen."""
+    # The lambdas look `show` up when they are called, since each load gets a new progress line.
     show: progress.Show
     if options.names_a_load:
-        loads = _named_load(warm, options, conversations, lambda text: show(text))
+        loads = _run_custom_load(warm, options, conversations, lambda text: show(text))
     else:
-        loads = run_standard_loads(warm, options.timeout, lambda run: show(_progress(run)))
+        loads = run_standard_loads(warm, options.timeout, lambda run: show(_format_progress(run)))
     while True:
         with progress.shown() as show:
             result = next(loads, None)
@@ -37,53 +38,60 @@ def measure(
         yield result
 
 
-def _named_load(
+def _run_custom_load(
     warm: WarmServer,
     options: BenchOptions,
     conversations: Sequence[BenchRequest],
     show: progress.Show,
 ) -> Iterator[LoadResult]:
-    count, duration = options.requests, options.duration
-    if not (count or duration):
-        count, duration = (len(conversations), None) if conversations else (None, DURATION_S)
+    """Run the one load that the options describe, and yield its result."""
+    num_requests = options.requests
+    duration = options.duration
+    if not (num_requests or duration):
+        if conversations:
+            num_requests = len(conversations)
+        else:
+            duration = DURATION_S
     pattern = LoadPattern(
-        streams=None if options.rate else options.streams or 1,
+        streams=None if options.rate else (options.streams or 1),
         rate=options.rate,
-        requests=count,
+        requests=num_requests,
         duration_s=duration,
         timeout_s=options.timeout,
     )
     if conversations:
         run = run_load(
-            warm.server, replay(conversations), pattern, lambda run: show(_progress(run))
+            warm.server, replay(conversations), pattern, lambda run: show(_format_progress(run))
         )
         yield summarize(run)
         return
-    tokens = options.prompt_tokens or PROMPT_TOKENS
+    prompt_tokens = options.prompt_tokens or PROMPT_TOKENS
     requests = random_requests(
         warm.sizer,
-        tokens,
+        prompt_tokens,
         options.output_tokens or OUTPUT_TOKENS,
         prefix_tokens=options.prefix_tokens or 0,
     )
     if options.prefix_tokens:
         # Two, because a server may keep a recurrent state only where it has seen prompts diverge.
-        first = (msgspec.structs.replace(each, max_tokens=1) for each in requests)
+        short_requests = (msgspec.structs.replace(request, max_tokens=1) for request in requests)
         priming = LoadPattern(streams=1, requests=2, timeout_s=options.timeout)
-        if run_load(warm.server, first, priming, lambda _: show("caching the prefix")).interrupted:
+        run = run_load(warm.server, short_requests, priming, lambda _: show("caching the prefix"))
+        if run.interrupted:
             raise KeyboardInterrupt
-    run = run_load(warm.server, requests, pattern, lambda run: show(_progress(run)))
-    yield summarize(run, prompt_tokens=tokens, prefix_tokens=options.prefix_tokens or 0)
+    run = run_load(warm.server, requests, pattern, lambda run: show(_format_progress(run)))
+    yield summarize(run, prompt_tokens=prompt_tokens, prefix_tokens=options.prefix_tokens or 0)
 
 
-def _progress(run: LoadRun) -> str:
-    pattern, states = run.pattern, Counter(each.state for each in run.timings)
-    passed = time.monotonic() - run.timings[0].sent if run.timings else 0.0
+def _format_progress(run: LoadRun) -> str:
+    pattern = run.pattern
+    states = Counter(timing.state for timing in run.timings)
+    elapsed_s = time.monotonic() - run.timings[0].sent if run.timings else 0.0
     of_all = f" of {pattern.requests}" if pattern.requests else ""
     failed = f", {states['failed']} failed" if states["failed"] else ""
-    sending = pattern.duration_s and passed < pattern.duration_s and pattern.requests != 1
-    of_duration = f" of {pattern.duration_s:g}" if sending else ""
+    is_sending = pattern.duration_s and elapsed_s < pattern.duration_s and pattern.requests != 1
+    of_duration = f" of {pattern.duration_s:g}" if is_sending else ""
     return (
         f"{wording.format_pattern(pattern.streams, pattern.rate)}: {states['completed']}{of_all} "
-        f"completed, {states['running']} running{failed}, {passed:.0f}{of_duration} s"
+        f"completed, {states['running']} running{failed}, {elapsed_s:.0f}{of_duration} s"
     )

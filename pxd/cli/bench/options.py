@@ -5,10 +5,12 @@ from pathlib import Path
 
 from pxd.cli.options import UsageError
 
-PROMPT_TOKENS, OUTPUT_TOKENS = 512, 128
+PROMPT_TOKENS = 512
+OUTPUT_TOKENS = 128
 CONVERSATION_OUTPUT_TOKENS = 256
 DURATION_S = 30.0
-MIN_SESSION_CONTEXT, MAX_SESSION_CONTEXT = 2048, 65_536
+MIN_SESSION_CONTEXT = 2048
+MAX_SESSION_CONTEXT = 65_536
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +56,12 @@ class BenchOptions:
 
     @property
     def names_a_load(self) -> bool:
-        """If not, the standard loads are meant."""
-        when = (self.streams, self.rate, self.requests, self.duration)
-        what = (self.prompt_tokens, self.output_tokens, self.prefix_tokens, self.conversations)
-        return any((*when, *what))
+        """Whether any option describes a custom load, which replaces the standard loads."""
+        timing_options = (self.streams, self.rate, self.requests, self.duration)
+        content_options = (
+            self.prompt_tokens,
+            self.output_tokens,
+            self.prefix_tokens,
+            self.conversations,
+        )
+        return any((*timing_options, *content_options))

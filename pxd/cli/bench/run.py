@@ -23,10 +23,10 @@ from pxd.views.tables import AMBER, GREY, RED, Column, table
 
 
 def run_bench(options: BenchOptions) -> int:
-    """Returns the exit code. Raises `CommandError`."""
+    """Run the benchmark, and return the exit code. Raises `CommandError`."""
     open_files.raise_limit()
     try:
-        conversations = _conversations(options)
+        conversations = _load_conversations(options)
         server = find_server(options)
         if options.agent:
             return print_session(server, options)
@@ -48,7 +48,7 @@ def _print_loads(
         for result in measure(warm, options, conversations):
             results.append(result)
             if not options.as_json:
-                output.show("", *_screen(result))
+                output.show("", *_render_result(result))
     finally:
         if options.as_json:
             print_json({"url": server.url, "model": warm.model, "loads": results})
@@ -56,10 +56,10 @@ def _print_loads(
             output.show("", Text(wording.LEGEND, GREY))
     if any(result.interrupted for result in results):
         return INTERRUPTED
-    return int(any(result.failed for result in results))
+    return 1 if any(result.failed for result in results) else 0
 
 
-def _conversations(options: BenchOptions) -> list[BenchRequest]:
+def _load_conversations(options: BenchOptions) -> list[BenchRequest]:
     if options.conversations is None:
         return []
     try:
@@ -70,12 +70,15 @@ def _conversations(options: BenchOptions) -> list[BenchRequest]:
         raise UsageError(str(error)) from error
 
 
-def _screen(result: LoadResult) -> Iterator[RenderableType]:
+def _render_result(result: LoadResult) -> Iterator[RenderableType]:
     yield Text(wording.title(result), "bold")
     body: list[RenderableType] = [Text(line) for line in wording.summary(result)]
     if rows := wording.latency_rows(result):
-        cells = zip(wording.HEADERS, zip(*rows, strict=True), strict=True)
-        columns = (Column(header, column, right=bool(header)) for header, column in cells)
+        cells_by_column = zip(*rows, strict=True)
+        columns = (
+            Column(header, cells, right=bool(header))
+            for header, cells in zip(wording.HEADERS, cells_by_column, strict=True)
+        )
         body.append(table(*columns))
     body += [Text(note, AMBER) for note in result.notes]
     if result.failed:
