@@ -184,11 +184,8 @@ class LlamaRunner:
         """Whether llama.cpp would run the row in one graph with others, and in their order."""
         if not self._context.model.is_recurrent:
             return True
-        # Without attention, it batches only consecutive sequences. Ports need a single graph.
-        ports = self._context.ports
-        if self._context.paged_kv == 0 and (ports.input or ports.output):
-            return False
-        return row.count == 1
+        has_attention = self._context.paged_kv != 0  # Else it batches only consecutive sequences.
+        return has_attention and row.count == 1
 
     def to_wire(self, hidden_states: Floats) -> tuple[Tensor, Buffer]:
         return Tensor("f32", hidden_states.shape), hidden_states.data.cast("B")
