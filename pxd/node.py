@@ -164,6 +164,7 @@ class Node:
             executors.describe,
             converter,
             self.access.set_revision,
+            lambda name, values: self.model_settings.store(name, values),
             nursery,
         )
         specs, tokenizers = self._model_manager.specs, self._model_manager.tokenizers
@@ -183,7 +184,9 @@ class Node:
             SelfTest(cluster, self.data_plane, tokenizers).run,
             partial(self._model_manager.scrub, self.data_plane.stages.files_damaged),
         )
-        self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
+        self.model_settings: SettingsManager = SettingsManager(
+            cluster, self.access, self._model_manager
+        )
         served_models = ServedModels(
             cluster, self._model_manager, settings.model, self.model_settings.store
         )
@@ -447,11 +450,11 @@ class Node:
     async def doctor(self) -> DoctorReport:
         return await self._doctor.examine()
 
-    async def time_links(self) -> None:
-        await self._link_prober.all_reduces.refresh()
-
     def planning(self) -> Planning | None:
-        return planning(self.cluster.plan, self.cluster.members)
+        inputs = planning(self.cluster.plan, self.cluster.members)
+        settings = self.cluster.model_settings
+        names = [name for name in settings.models if settings.of(name).kv_bits == 8]
+        return inputs and msgspec.structs.replace(inputs, kv_8_bit=names)
 
     async def recommendations(self) -> list[Recommendation]:
         return await trio.to_thread.run_sync(recommend, dict(self.cluster.members))

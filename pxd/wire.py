@@ -194,7 +194,7 @@ class LinkSpec(msgspec.Struct, frozen=True):
     """For MLX's ring, the previous and the next rank, each with a further socket."""
 
 
-Preference = Literal["throughput", "latency"]
+MAX_REPLICAS = 1024
 
 
 class ToolSupport(msgspec.Struct, frozen=True):
@@ -213,8 +213,8 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
     kv_bits: KvBits = 16
     vision: Literal["auto", "on", "off"] = "auto"
     """Whether to load the vision encoder; `auto` leaves it out if memory is short."""
-    prefer: Preference = "throughput"
-    """Whether to plan for the max tokens/s of all requests together, or of a single one."""
+    replicas: Annotated[int, msgspec.Meta(ge=0, le=MAX_REPLICAS)] = 0
+    """Its pipelines: 0 for as many as its load needs, `MAX_REPLICAS` for all that fit."""
 
     def variant(self, own_context: int) -> ModelVariant:
         """The variant for a text model. For others, the plan decides on `ModelVariant.vision`."""

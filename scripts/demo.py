@@ -112,7 +112,7 @@ def progress_line(status: dict[str, Any]) -> str:
 
 
 def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any]]:
-    """Wait until every node says that the model is served, and that all three hold layers.
+    """Wait until every node says that the model is served, and that the third stands by.
 
     Returns their statuses, in order.
     """
@@ -131,13 +131,10 @@ def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any
 
 
 def is_split(status: dict[str, Any]) -> bool:
-    ready = [
-        node
-        for node in status["nodes"]
-        if node["stages"] and all(stage["state"] == "ready" for stage in node["stages"])
-    ]
     is_serving = any(model["state"] == "serving" for model in status["models"])
-    return is_serving and len(ready) == len(NAMES)
+    return (
+        is_serving and len(status["nodes"]) == len(NAMES) and bool(status["models"][0]["standby"])
+    )
 
 
 def announce(text: str) -> None:

@@ -11,125 +11,70 @@ from pxd import docs
 from pxd.cli.main import app
 from pxd.cli.options import help_row
 from pxd.cluster.member_list import Member
-from pxd.cluster.records import Device, NodeRecord, PeerLink
-from pxd.planning.machines import find_machine
+from pxd.cluster.records import NodeRecord
+from pxd.control.imagined_nodes import imagined_node
+from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
-from pxd.views.status_types import Recommendation
+from pxd.views.formats import rough
 
-GIB, MIB = 1 << 30, 1 << 20
-MEASURED = 0.9
-"""The share of a data sheet's figures that a node is assumed to measure."""
 COMMON_OPTIONS = {"node", "data_dir", "as_json", "help", "help_all"}
 """The reference explains these once."""
 
-Machine = tuple[Device, ...]
-CPU = Device(
-    kind="cpu",
-    memory=64 * GIB,
-    offer=48 * GIB,
-    tflops=0.8,
-    bandwidth=55.0,
-    executors=("llama.cpp", "torch"),
-    overhead=400 * MIB,
-    gguf_overhead=72 * MIB,
-)
 
-
-def _gpu(name: str, kind: str, executors: tuple[str, ...]) -> Device:
-    spec = find_machine(name)
-    memory = int(spec.memory_gib * GIB)
-    return Device(
-        kind=kind,
-        gpu=0,
-        memory=memory,
-        offer=memory - 900 * MIB,
-        tflops=MEASURED * spec.tflops,
-        bandwidth=MEASURED * spec.bandwidth,
-        executors=executors,
-        overhead=450 * MIB,
-        gguf_overhead=400 * MIB,
-    )
-
-
-def mac(name: str) -> Machine:
-    gpu = _gpu(name, "metal", ("llama.cpp", "mlx"))
-    # macOS lets the GPU use about this much.
-    offer = int(0.74 * gpu.memory)
-    return (replace(gpu, offer=offer, overhead=300 * MIB, gguf_overhead=150 * MIB),)
-
-
-def nvidia(name: str, cards: int = 1) -> Machine:
-    gpu = _gpu(name, "cuda", ("llama.cpp", "sglang", "torch"))
-    return (*(replace(gpu, gpu=index) for index in range(cards)), CPU)
-
-
-def amd(name: str) -> Machine:
-    return _gpu(name, "vulkan", ("llama.cpp",)), CPU
-
-
-def spark() -> Machine:
-    gpu, _ = nvidia("dgx-spark")
-    return (replace(gpu, offer=90 * GIB, integrated=True, overhead=1500 * MIB),)
+def node(machine: str, cards: int = 1) -> NodeRecord:
+    return imagined_node("node", find_machine(machine), cards, ram_gib=64)
 
 
 class Setup(NamedTuple):
     title: str
-    machines: tuple[Machine, ...]
+    machines: tuple[NodeRecord, ...]
 
 
 SETUPS = (
-    Setup("No GPU, 16 GB", ((replace(CPU, memory=16 * GIB, offer=12 * GIB),),)),
-    Setup("No GPU, 64 GB", ((CPU,),)),
-    Setup("Mac M4, 16 GB", (mac("m4-16"),)),
-    Setup("Mac M4 Pro, 24 GB", (mac("m4-pro-24"),)),
-    Setup("Mac M4 Pro, 48 GB", (mac("m4-pro-48"),)),
-    Setup("Mac M4 Max, 128 GB", (mac("m4-max-128"),)),
-    Setup("Mac M3 Ultra, 512 GB", (mac("m3-ultra-512"),)),
-    Setup("RTX 4060, 8 GB", (nvidia("rtx-4060"),)),
-    Setup("RTX 3060, 12 GB", (nvidia("rtx-3060-12"),)),
-    Setup("RTX 5070 Ti, 16 GB", (nvidia("rtx-5070-ti"),)),
-    Setup("RTX 4090, 24 GB", (nvidia("rtx-4090"),)),
-    Setup("RTX 5090, 32 GB", (nvidia("rtx-5090"),)),
-    Setup("Radeon RX 7900 XTX, 24 GB", (amd("rx-7900-xtx"),)),
-    Setup("DGX Spark, 128 GB", (spark(),)),
-    Setup("Two RTX 3090 in one PC", (nvidia("rtx-3090", 2),)),
-    Setup("Two Macs: M4 16 GB + M4 24 GB", (mac("m4-16"), mac("m4-24"))),
-    Setup("Two Macs: M4 Pro, 24 GB each", (mac("m4-pro-24"),) * 2),
-    Setup("Three Macs: M4, 16 GB each", (mac("m4-16"),) * 3),
-    Setup("Two Macs: M4 Max, 128 GB each", (mac("m4-max-128"),) * 2),
-    Setup("RTX 4090 + Mac M4 Pro 24 GB", (nvidia("rtx-4090"), mac("m4-pro-24"))),
-    Setup("RTX 4090 + Mac M4 Max 64 GB", (nvidia("rtx-4090"), mac("m4-max-64"))),
+    Setup("No GPU, 16 GB", (imagined_node("node", replace(CPU, memory_gib=16)),)),
+    Setup("No GPU, 64 GB", (node("cpu"),)),
+    Setup("Mac M4, 16 GB", (node("m4-16"),)),
+    Setup("Mac M4 Pro, 24 GB", (node("m4-pro-24"),)),
+    Setup("Mac M4 Pro, 48 GB", (node("m4-pro-48"),)),
+    Setup("Mac M4 Max, 128 GB", (node("m4-max-128"),)),
+    Setup("Mac M3 Ultra, 512 GB", (node("m3-ultra-512"),)),
+    Setup("RTX 4060, 8 GB", (node("rtx-4060"),)),
+    Setup("RTX 3060, 12 GB", (node("rtx-3060-12"),)),
+    Setup("RTX 5070 Ti, 16 GB", (node("rtx-5070-ti"),)),
+    Setup("RTX 4090, 24 GB", (node("rtx-4090"),)),
+    Setup("RTX 5090, 32 GB", (node("rtx-5090"),)),
+    Setup("Radeon RX 7900 XTX, 24 GB", (node("rx-7900-xtx"),)),
+    Setup("DGX Spark, 128 GB", (node("dgx-spark"),)),
+    Setup("Two RTX 3090 in one PC", (node("rtx-3090", 2),)),
+    Setup("Two Macs: M4 16 GB + M4 24 GB", (node("m4-16"), node("m4-24"))),
+    Setup("Two Macs: M4 Pro, 24 GB each", (node("m4-pro-24"),) * 2),
+    Setup("Three Macs: M4, 16 GB each", (node("m4-16"),) * 3),
+    Setup("Two Macs: M4 Max, 128 GB each", (node("m4-max-128"),) * 2),
+    Setup("RTX 4090 + Mac M4 Pro 24 GB", (node("rtx-4090"), node("m4-pro-24"))),
+    Setup("RTX 4090 + Mac M4 Max 64 GB", (node("rtx-4090"), node("m4-max-64"))),
 )
 
 
 def hardware_row(setup: Setup) -> str:
-    names = [f"node{index}" for index in range(len(setup.machines))]
-    members = {}
-    for name, devices in zip(names, setup.machines, strict=True):
-        ethernet = tuple(PeerLink(peer, 0.0005, 0.11) for peer in names if peer != name)
-        record = NodeRecord(id=name, name=name, devices=devices, links=ethernet)
-        members[name] = Member(record, "alive", 0.0, 0)
+    members = {
+        str(index): Member(replace(record, id=str(index)), "alive", 0.0, 0)
+        for index, record in enumerate(setup.machines)
+    }
     first, *others = (each for each in recommend(members) if not (each.encoder or each.missing))
     cells = (
         setup.title,
         f"`{first.name}`",
-        f"{first.size / 1e9:.0f} GB, {_format(first)}",
-        f"{first.context >> 10}k",
+        f"{first.size / 1e9:.0f} GB, {first.quantization}",
+        f"{first.context >> 10}k" + (", 8-bit KV" if first.kv_bits == 8 else ""),
+        f"{rough(first.prompt_tokens_per_s)} / {rough(first.tokens_per_s)}",
         ", ".join(f"`{each.name}` ({each.context >> 10}k)" for each in others[:2]),
     )
     return f"| {' | '.join(cells)} |"
 
 
-def _format(model: Recommendation) -> str:
-    _, is_gguf, quantization = model.repository.partition(":")
-    if is_gguf:
-        return f"GGUF {quantization.removeprefix('UD-').partition('_')[0]}"
-    return "MLX" if model.repository.startswith("mlx-community/") else "safetensors"
-
-
 def hardware_table() -> str:
-    head = "| Machines | First choice | Download | Context | Also fits |\n" + "| --- " * 5 + "|"
-    return "\n".join((head, *map(hardware_row, SETUPS)))
+    head = "| Machines | First choice | Download | Context | Tokens/s in / out | Also fits |"
+    return "\n".join((head, "| --- " * 6 + "|", *map(hardware_row, SETUPS)))
 
 
 def command_reference() -> str:

@@ -27,7 +27,7 @@ import psutil
 import typer
 from msgspec.structs import replace
 
-from pxd.planning.fallbacks import holds_model
+from pxd.planning.context import holds_model
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning
 from scripts.benchmarks.errors import BenchError

@@ -60,7 +60,6 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         RuledRoute("/cluster/status", status.status, RENDER),
         RuledRoute("/cluster/events", status.events, RENDER),
         RuledRoute("/cluster/planning", status.planning, RENDER),
-        RuledRoute("/cluster/time-links", status.time_links, RENDER, "POST"),
         *control_routes(daemon, sign_in),
     ]
     below_v1 = {route.path.split("/")[2] for route in routes if route.path.startswith("/v1/")}

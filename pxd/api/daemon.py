@@ -58,9 +58,6 @@ class Daemon(Protocol):
     async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""
 
-    async def time_links(self) -> None:
-        """Have the nodes time all-reduces with each other, for a few seconds at most."""
-
     def planning(self) -> Planning | None:
         """The inputs that a plan made now would have; None while the cluster is being formed."""
 

@@ -6,7 +6,6 @@ from starlette.responses import Response
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, SERVER, ApiError, json_response
-from pxd.api.request_body import read_json_body
 from pxd.views.status_text import model_sentence_with_reason
 
 RETRY_AFTER_S = 5
@@ -47,13 +46,6 @@ class StatusRoutes:
 
     async def events(self, _: Request) -> Response:
         return json_response({"events": self._daemon.events.current()}, headers=NOT_STORED)
-
-    async def time_links(self, request: Request) -> Response:
-        """As `planning`, after the nodes have timed all-reduces. It is a POST of JSON, since any
-        web page can send a GET."""
-        await read_json_body(request)
-        await self._daemon.time_links()
-        return await self.planning(request)
 
     async def planning(self, _: Request) -> Response:
         """The current inputs of a plan, for `pxd plan`."""

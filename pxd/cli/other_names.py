@@ -38,7 +38,7 @@ _OPTION_HINTS = {
     **{
         f"{command} {flag}": f"it is a setting of the model: `pxd set MODEL {flag}`"
         for command in ("run", "pull", "pin", "start", "launch")
-        for flag in ("--context", "--kv-bits", "--prefer", "--vision", "--no-vision")
+        for flag in ("--context", "--kv-bits", "--replicas", "--vision", "--no-vision")
     },
     **dict.fromkeys(
         ("pin --quantize", "pin --adapter"), "use it with `pxd pull`, then pin the copy"

@@ -4,10 +4,9 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from msgspec.structs import replace
 
 from pxd.cli.http_client import Client
-from pxd.cli.models.options import Context, Prefer, WithVision, context_tokens
+from pxd.cli.models.options import Context, WithVision, context_tokens
 from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, with_examples
 from pxd.cli.output import screen_width, show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
@@ -18,20 +17,20 @@ MAX_WHAT_IF = 8
 
 HELP = with_examples(
     "Show how a model would be split across machines, how much memory is missing if it does not "
-    "fit, and what one more machine would change. Nothing is loaded or moved. Speeds are measured "
-    "for the running cluster, and theoretical for a cluster file.\n\n"
+    "fit, and what one more machine would change. Nothing is loaded or moved. Speeds are "
+    "estimates for one coding agent's session.\n\n"
     "\b\nA cluster file lists machines by name, or by the specs of one GPU:\n"
-    '  {"nodes": [{"id": "a", "machine": "rtx-4090"},\n'
+    '  {"nodes": [{"id": "a", "machine": "rtx-4090", "ram_gib": 64},\n'
     '             {"id": "b", "num_gpus": 1, "tflops_fp16": 165,\n'
     '              "memory_gib": 24, "memory_bandwidth_gbps": 1008}]}\n\n'
-    'All of their memory is assumed to be free. "count": 3 repeats a node. Optional top-level keys '
+    'Each offers the memory that an idle node would. "ram_gib" adds a PC\'s RAM; alone, it is a PC '
+    'without a GPU. "count": 3 repeats a node. Optional top-level keys '
     'are "rtt_ms" and "bandwidth_gbps", such as {"a": {"b": 1.25}}, and "water_fill_only", a list '
     "of ids that must form one pipeline in that order. gbps means gigabytes per second.\n\n"
     "Exit code: 0 if the model fits, 1 if it does not or the node is unreachable, 2 for invalid "
     "input.",
     ("pxd plan", "the running cluster"),
     ("pxd plan --what-if rtx-4090", "with one more machine"),
-    ("pxd plan --prefer latency", "with tensor parallelism"),
     ("pxd plan --model Qwen/Qwen3-32B --cluster home.json", "machines listed in a file"),
     ("pxd plan --machines", "list the known machines"),
 )
@@ -52,13 +51,12 @@ def plan(
     strategy: Annotated[
         Strategy,
         typer.Option(
-            help="How to divide nodes into pipelines. auto is best, and trades up to 15% of "
-            "throughput for a second pipeline that survives a node failure."
+            help="auto plans as a running cluster does. greedy and dp divide all nodes into "
+            "pipelines, by fixed memory ratios."
         ),
     ] = "auto",
     context: Context = None,
     vision: WithVision = None,
-    prefer: Prefer = None,
     param_ratio: Annotated[
         float | None,
         typer.Option(
@@ -94,17 +92,17 @@ def plan(
     from pxd.views.plan_report import make_report, to_json
 
     wanted, tokens = _wanted(what_if or []), context_tokens(context or "auto")
+    by_ratios = strategy != "auto" or param_ratio is not None or kv_ratio is not None
     if cluster is not None:
-        query = query_from_file(cluster, model)
+        query = query_from_file(cluster, model, by_ratios=by_ratios)
     else:
         query = query_from_daemon(Client(node, data_dir), model)
-    if strategy == "auto" and not query.order and param_ratio is None and kv_ratio is None:
-        query = replace(in_bytes(query, tokens), prefer=prefer or query.prefer)
-    elif not tokens and prefer != "latency":
-        query = replace(with_shares(query, param_ratio, kv_ratio), prefer="throughput")
+    if not (by_ratios or query.order):
+        query = in_bytes(query, tokens)
+    elif not tokens:
+        query = with_shares(query, param_ratio, kv_ratio)
     else:
-        option = "--context" if tokens else "--prefer latency"
-        raise UsageError(f"{option} needs --strategy auto, without ratios or water_fill_only")
+        raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
     report = make_report(with_vision_choice(query, vision), strategy, wanted)
     if as_json:
         print_json(to_json(report))

@@ -10,12 +10,15 @@ import msgspec
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import called
+from pxd.cluster.records import NodeRecord
+from pxd.control.imagined_nodes import imagined_node
+from pxd.control.inputs import inputs_for, offer_labels
+from pxd.models.catalogue import entry_called
 from pxd.models.errors import ModelError
-from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, decode_json, parse_cluster
-from pxd.planning.context import settings_for
-from pxd.planning.fallbacks import holds_model, with_fallbacks
-from pxd.planning.model import CLASSIC_RATIOS, ModelCost, offer_id
-from pxd.planning.result import PlanInputs
+from pxd.models.file_choice import choose_files, with_kv_bits
+from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster
+from pxd.planning.context import holds_model, settings_for
+from pxd.planning.model import CLASSIC_RATIOS, ModelCost
 from pxd.serving.status.view import Planning
 from pxd.views.causes import NO_ENCODER, explain
 from pxd.views.formats import gib, unique_names
@@ -23,31 +26,67 @@ from pxd.views.plan_report import PlanQuery
 from pxd.wire import MAX_DEVICES
 
 
-def query_from_file(path: Path, model: str | None) -> PlanQuery:
-    """Raises `UsageError`."""
+def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQuery:
+    """A plan `by_ratios` counts all memory of a node's GPUs as one. Raises `UsageError`."""
     if model is None:
         raise UsageError("--cluster needs --model")
     try:
         cluster = parse_cluster(_read(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
-    cost, with_vision = _model(model, all_mlx=cluster.all_mlx)
-    inputs = PlanInputs(
-        model=cost, offers=cluster.offers, settings=settings_for(cost), links=cluster.links
+    replace = msgspec.structs.replace
+    if by_ratios or cluster.order:
+        query = _query(model, [], all_mlx=cluster.all_mlx)
+        inputs = replace(query.inputs, offers=cluster.offers, links=cluster.links)
+    else:
+        query = _query(model, _imagined_nodes(cluster), all_mlx=cluster.all_mlx)
+        inputs = replace(query.inputs, links=cluster.links)
+    return replace(query, inputs=inputs, machines=cluster.machines, order=cluster.order)
+
+
+def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
+    """Raises `UsageError`."""
+    gpus = [node.num_gpus for node in cluster.nodes.values()]
+    if max(gpus) >= MAX_DEVICES or sum(gpus) > MAX_NODES:
+        raise UsageError(
+            f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
+            "dp treats each node's GPUs as one"
+        )
+    nodes = [imagined_node(name, *node) for name, node in cluster.nodes.items()]
+    ambiguous = [node.id for node in nodes if "#" in node.id]
+    if ambiguous and any(len(node.devices) > 1 for node in nodes):
+        raise UsageError(f"{ambiguous[0]!r}: ids cannot contain # when a node has several devices")
+    return nodes
+
+
+def _query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
+    """For a short name, this takes the files that `pxd pull` would."""
+    entry = entry_called(model)
+    if entry is None:
+        cost, with_vision = _model(model, all_mlx=all_mlx)
+        query = PlanQuery(model, inputs_for(model, cost, nodes), labels=offer_labels(nodes))
+        return _with_other(query, with_vision)
+    choice = choose_files(entry, nodes)
+    repository = choice.repository
+    query = PlanQuery(
+        model,
+        inputs_for(model, entry.cost(repository), filter(repository.runs_on, nodes)),
+        labels=offer_labels(nodes),
+        files=repository.id,
+        other_cost=entry.cost_with_vision(repository),
     )
-    query = PlanQuery(model, inputs, {}, cluster.machines, cluster.order, gpus=cluster.gpus)
-    return _with_other(query, with_vision)
+    return _with_8_bit_kv(query) if choice.kv_bits == 8 else query
 
 
 def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     """Raises `CommandError`."""
-    live = client.get("/cluster/time-links", Planning, {})
+    live = client.get("/cluster/planning", Planning)
     names = unique_names(live.names)
     if model is None and not live.model:
         raise UsageError(
             "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
         )
-    if model is None:
+    if model is None or (live.model and model == live.model):
         spec, why = live.spec, live.why_no_images
         other = spec.cost if live.inputs.model.vision else spec.cost_with_vision
         return PlanQuery(
@@ -59,19 +98,21 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
             other_cost=None if why and why.code == "vision-not-fetched" else other,
             why_no_images=explain(why, live.model, {}) if spec.has_vision_encoder else "",
             vision=live.options.vision,
-            prefer=live.options.prefer,
+            kv_bits=live.options.kv_bits,
+            replicas=live.options.replicas or 1,
         )
-    # A node's measured speed depends on the model that it ran.
-    offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)
     sources = {each.name: each.source or each.name for each in client.status().stored}
     known = None if os.path.exists(model) else called(model, sources)
-    cost, with_vision = _model(sources[known] if known else model, all_mlx=False)
-    inputs = msgspec.structs.replace(
-        live.inputs, model=cost, offers=offers, settings=settings_for(cost)
-    )
-    return _with_other(
-        PlanQuery(model, inputs, names, labels=live.labels, measured={}), with_vision
-    )
+    query = _query(sources[known] if known else model, live.nodes)
+    if known in live.kv_8_bit and query.kv_bits == 16:
+        query = _with_8_bit_kv(query)
+    return msgspec.structs.replace(query, model=model, names=names, measured={})
+
+
+def _with_8_bit_kv(query: PlanQuery) -> PlanQuery:
+    inputs = msgspec.structs.replace(query.inputs, model=with_kv_bits(query.inputs.model, 8))
+    other = query.other_cost and with_kv_bits(query.other_cost, 8)
+    return msgspec.structs.replace(query, inputs=inputs, other_cost=other, kv_bits=8)
 
 
 def _with_other(query: PlanQuery, with_vision: ModelCost | str) -> PlanQuery:
@@ -92,9 +133,7 @@ def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
     if wanted is None and query.vision != "auto":
         wanted = query.vision == "on"
     inputs = replace(query.inputs, model=text)
-    fits = [
-        holds_model(with_fallbacks(replace(inputs, model=cost))) for cost in (with_vision, text)
-    ]
+    fits = [holds_model(replace(inputs, model=cost)) for cost in (with_vision, text)]
     if wanted or (wanted is None and fits != [False, True]):
         return replace(
             query, inputs=replace(inputs, model=with_vision), other_cost=text, why_no_images=""
@@ -115,34 +154,7 @@ def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
         settings = settings_for(cost, context)
     inputs = msgspec.structs.replace(query.inputs, model=cost, settings=settings)
     other = query.other_cost and with_windows_as_state(query.other_cost)
-    return _by_gpu(msgspec.structs.replace(query, inputs=inputs, other_cost=other))
-
-
-def _by_gpu(query: PlanQuery) -> PlanQuery:
-    """Make an offer of each GPU of a cluster file, as a live node does. Raises `UsageError`."""
-    if max(query.gpus.values(), default=0) >= MAX_DEVICES or sum(query.gpus.values()) > MAX_NODES:
-        raise UsageError(
-            f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
-            "dp treats each node's GPUs as one"
-        )
-    offers, labels = [], dict(query.labels)
-    for whole in query.inputs.offers:
-        if (gpus := query.gpus.get(whole.id, 1)) == 1:
-            offers.append(whole)
-            continue
-        one = msgspec.structs.replace(
-            whole,
-            memory=whole.memory // gpus,
-            tflops=whole.tflops / gpus,
-            bandwidth=whole.bandwidth / gpus,
-        )
-        for gpu in range(gpus):
-            offers.append(msgspec.structs.replace(one, id=offer_id(whole.id, gpu), device=gpu))
-            labels[offers[-1].id] = f"gpu:{gpu}"
-        if "#" in whole.id or any(offer_id(whole.id, gpu) in query.gpus for gpu in range(1, gpus)):
-            raise UsageError(f"{whole.id!r}: ids cannot contain # when a node has several GPUs")
-    inputs = msgspec.structs.replace(query.inputs, offers=tuple(offers))
-    return msgspec.structs.replace(query, inputs=inputs, labels=labels)
+    return msgspec.structs.replace(query, inputs=inputs, other_cost=other)
 
 
 def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> PlanQuery:
@@ -170,7 +182,7 @@ def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     path = Path(name)
     try:
         cost, with_vision = (
-            _file_cost(path, all_mlx) if path.suffix == ".json" else _catalog_cost(name)
+            _file_cost(path, all_mlx) if path.suffix == ".json" else _stored_cost(name)
         )
     except (ValueError, ModelError) as error:
         raise UsageError(f"{name}: {error}") from error
@@ -179,15 +191,11 @@ def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     return cost, with_vision
 
 
-def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
-    from pxd.models.catalogue import entry_called
+def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
     from pxd.models.gguf.linked_directory import temporary_directory
     from pxd.models.hugging_face import fetch_metadata
     from pxd.models.read_cost import read_cost, read_cost_with_vision
 
-    if known := entry_called(name):
-        smallest = known.default_repository
-        return known.cost(smallest), known.cost_with_vision(smallest) or ""
     try:
         with ExitStack() as stack:
             if os.path.isfile(name):

@@ -19,12 +19,12 @@ from pxd.cluster.replicated import JOINED, UNTOUCHED, next_stamp
 from pxd.wire import (
     MAX_CONTEXT,
     MAX_COUNT,
+    MAX_REPLICAS,
     Count,
     Identifier,
     KvBits,
     ModelOptions,
     Name,
-    Preference,
 )
 
 MAX_SYSTEM_PROMPT = 100_000
@@ -52,6 +52,7 @@ _Window = Annotated[int, Meta(ge=-1, le=MAX_CONTEXT)]
 _Tokens = Annotated[int, Meta(ge=1, le=MAX_CONTEXT)]
 _Budget = Annotated[int, Meta(ge=0, le=MAX_CONTEXT)]
 _Context = Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)]
+_Replicas = Annotated[int, Meta(ge=1, lt=MAX_REPLICAS)]
 _Stop = Annotated[str, Meta(min_length=1, max_length=MAX_STOP_LENGTH)]
 _Stops = Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)]
 
@@ -101,7 +102,9 @@ class ModelSettings(
     vision: Annotated[
         Literal["on", "off"] | None, Setting("Vision encoder", "on if it has one and memory allows")
     ] = None
-    prefer: Annotated[Preference | None, Setting("Prefer", "throughput")] = None
+    replicas: Annotated[
+        _Replicas | Literal["all"] | None, Setting("Replicas", "as the load needs", "or all")
+    ] = None
 
     @property
     def options(self) -> ModelOptions:
@@ -110,7 +113,7 @@ class ModelSettings(
             context=self.context or 0,
             kv_bits=self.kv_bits or 16,
             vision=self.vision or "auto",
-            prefer=self.prefer or "throughput",
+            replicas=MAX_REPLICAS if self.replicas == "all" else self.replicas or 0,
         )
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support
 from pxd.cluster.model_spec import ModelSpec
-from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, NoGroup, Ratio
+from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, NoGroup
 from pxd.planning.groups import group_id
 from pxd.planning.model import EncoderTask, ModelCost, Placement, node_and_device, offer_id
 from pxd.planning.result import Basis
@@ -31,6 +31,7 @@ SPARE_PREFIX = "spare-"
 
 
 MAX_PENDING = 32
+MAX_SLOWDOWN = 1000.0
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -126,6 +127,8 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     stages: Annotated[tuple[StagePlan, ...], msgspec.Meta(min_length=1, max_length=1024)]
     """They cover all layers, in order. A stage may overlap the previous one, and then skips the
     layers that both hold."""
+    slowdown: Annotated[float, msgspec.Meta(ge=1, le=MAX_SLOWDOWN)] = 1.0
+    """How many times longer a session takes than on the model's fastest pipeline, by estimate."""
 
     @property
     def head(self) -> str:
@@ -151,14 +154,19 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return placement_of(self.stages)
 
 
+class Standby(msgspec.Struct, frozen=True, order=True):
+    """A node keeps layers [start, end) on its disk, to take over if another node is lost."""
+
+    node: Identifier
+    start: Count
+    end: Count
+
+
 class GroupingPlan(msgspec.Struct, frozen=True):
     """What was decided about TP groups: see `GroupingGoal` and `GroupingChoice`."""
 
     failures: Annotated[tuple[GroupFailure, ...], msgspec.Meta(max_length=MAX_FAILURES)] = ()
-    gain: Ratio = 0.0
     why_no_group: NoGroup | None = None
-    prompt_slowdown: Ratio = 0.0
-    """See `long_prompt_slowdown`."""
 
 
 class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,6 +184,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     pipelines: Annotated[tuple[PipelinePlan, ...], msgspec.Meta(max_length=1024)] = ()
     spares: Annotated[tuple[StagePlan, ...], msgspec.Meta(max_length=1024)] = ()
     """Loaded layers that no pipeline needs now, kept for when a node is lost or comes back."""
+    standby: Annotated[tuple[Standby, ...], msgspec.Meta(max_length=1024)] = ()
     state: Literal["planned", "waiting", "failed", "outgoing", "stopped"] = "planned"
     """`outgoing`: it is served until other models have replaced it. `stopped`: it takes no new
     requests. Both have only retiring pipelines."""
@@ -195,7 +204,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     why_no_images: Cause | None = None
     """None if it supports images, or if `spec` is not known."""
     grouping: GroupingPlan | None = None
-    """None unless it prefers latency, or a node has `--tp`."""
+    """None unless a node has `--tp`."""
 
     @property
     def layers(self) -> int:
@@ -233,6 +242,12 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     def all_pipelines(self) -> tuple[PipelinePlan, ...]:
         """All pipelines that requests may use, the retiring ones last."""
         return self.pipelines + self.retiring
+
+    @property
+    def shared_nodes(self) -> list[str]:
+        """The nodes that every one of its pipelines needs."""
+        nodes = [pipeline.nodes for pipeline in self.pipelines]
+        return sorted(frozenset.intersection(*nodes)) if nodes else []
 
 
 class Plan(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Nam
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Timestamp = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 """Seconds since the epoch, in a year that dates can have."""
+Tokens = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
 _Layer = Annotated[int, msgspec.Meta(ge=0, lt=MAX_LAYERS)]
 Address = Annotated[str, msgspec.Meta(min_length=1, max_length=512)]
 PerDevice = Annotated[tuple[tuple[DeviceIndex, Count], ...], msgspec.Meta(max_length=MAX_DEVICES)]
@@ -212,6 +213,10 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds for one decode step of one request on this stage while it is otherwise idle."""
     prefill_s: Measure = 0.0
     """Seconds per prompt token in a long prefill chunk on this stage while it is otherwise idle."""
+    decode_depth: Tokens = 0
+    prefill_depth: Tokens = 0
+    prefill_chunk: Tokens = 0
+    """The positions that those two kinds of step attended to, and the tokens of such a chunk."""
     token_s: Measure = 0.0
     """Stage 0: seconds per token of the whole pipeline for a single request, at a context of about
     `token_context` tokens."""
@@ -230,6 +235,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """How many times longer than usual its steps take now; 0 if they are normal."""
     untested: bool = False
     """Stage 0: the pipeline takes no requests, as it waits for its self-test or has failed it."""
+    testing: bool = False
+    """Stage 0: the self-test is running, so not all requests are from clients."""
     warning: Reason = ""
     """Stage 0: what the self-test found."""
 

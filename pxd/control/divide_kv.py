@@ -24,7 +24,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
 from pxd.engine.cache_sizes import MAX_RUNNING
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import BASE_CONTEXT, longest
+from pxd.planning.context import DEFAULT_CONTEXT, longest
 from pxd.planning.model import covers
 
 
@@ -56,7 +56,7 @@ def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPl
     caches = {
         pipeline.id: _Cache(
             [rank_sizes(model, sizes, stage) for stage in pipeline.stages],
-            whole_blocks(model.max_context or BASE_CONTEXT),
+            whole_blocks(model.max_context or DEFAULT_CONTEXT),
             is_preallocated=sizes.model.gguf,
         )
         for model in models

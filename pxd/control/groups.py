@@ -28,15 +28,13 @@ is also how long a backend is given up."""
 
 
 def grouping_goal(
-    wanted: ModelPlan, basis: Basis, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+    basis: Basis, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
 ) -> GroupingGoal | None:
-    """None unless the model prefers latency, or a node has `--tp`. `current` is the same variant in
-    the plan in force."""
-    is_latency = wanted.options.prefer == "latency"
-    if not is_latency and all(offer.ranks == 1 for offer in basis.inputs.offers):
+    """None unless a node has `--tp`. `current` is the same variant in the plan in force."""
+    if all(offer.ranks == 1 for offer in basis.inputs.offers):
         return None
     if current is None:
-        return GroupingGoal(prefers_latency=is_latency, live=True)
+        return GroupingGoal()
     waits, failures = _waits(basis, current, snapshot, timers), _failures(current, snapshot, timers)
     over_tls = [each.devices for each in failures if not each.expired]
     if waits == "busy":
@@ -44,8 +42,6 @@ def grouping_goal(
         stages = (stage for line in current.pipelines for stage in _groups(line))
         over_tls += [_devices(stage) for stage in stages if stage.collective == "tls"]
     return GroupingGoal(
-        prefers_latency=is_latency,
-        live=True,
         waits=waits,
         failures=failures,
         without_backends=frozenset().union(*over_tls),

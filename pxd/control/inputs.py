@@ -9,7 +9,7 @@ from pxd.cluster.executor_kinds import KINDS, executors_for, planned_executor
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import Reservations
 from pxd.cluster.plans import ModelPlan, StagePlan, spare_stages
-from pxd.cluster.records import Device, NodeRecord, StageReport
+from pxd.cluster.records import Device, NodeRecord, StageReport, device_labels
 from pxd.planning.context import settings_for
 from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
@@ -117,6 +117,12 @@ def beside(inputs: PlanInputs, reservations: Reservations) -> PlanInputs:
     return msgspec.structs.replace(inputs, offers=tuple(offers))
 
 
+def without_machine(inputs: PlanInputs, machine: str) -> PlanInputs:
+    """Return the inputs after the loss of a machine."""
+    offers = tuple(offer for offer in inputs.offers if offer.node != machine)
+    return msgspec.structs.replace(inputs, offers=offers, groups=())
+
+
 def offers_key(inputs: PlanInputs) -> Key:
     """Return a key of the nodes, their memory and speed. While it stays the same, no plan from
     scratch is needed. The speed of a slow node is left out, since it keeps changing."""
@@ -175,6 +181,16 @@ def present_nodes(members: Members) -> Iterator[NodeRecord]:
             yield record
 
 
+def offer_labels(records: Iterable[NodeRecord]) -> dict[str, str]:
+    """The labels of the devices of nodes that have several, by the ids of their offers."""
+    return {
+        offer_id(record.id, index): label
+        for record in records
+        for index, label in enumerate(device_labels(record.devices))
+        if len(record.devices) > 1
+    }
+
+
 def _devices_for(record: NodeRecord, cost: ModelCost) -> list[int]:
     devices = [index for index, each in enumerate(record.devices) if each.runs(cost.gguf)]
     # The CPU beside a GPU lacks the preferred executor, which may alone run the model.
@@ -229,7 +245,15 @@ def stage_overhead(device: Device, cost: ModelCost) -> int:
 
 def _measured(report: StageReport, slow: float) -> MeasuredSpeed:
     start = min(report.start + report.skipped, report.end)
-    return MeasuredSpeed(start, report.end, report.decode_s * slow, report.prefill_s * slow)
+    return MeasuredSpeed(
+        start,
+        report.end,
+        report.decode_s * slow,
+        report.prefill_s * slow,
+        report.decode_depth,
+        report.prefill_depth,
+        report.prefill_chunk,
+    )
 
 
 def timed_all_reduce_s(stage: StagePlan, members: Members) -> float:

@@ -8,23 +8,24 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import StageReport
 from pxd.control.inputs import lacks_device, offers_key, placements_before, surviving_stages
 from pxd.control.snapshot import FullReplan, Memory, Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.capacity import max_copies
 from pxd.planning.result import Basis, PlanInputs, Spare
+from pxd.wire import MAX_REPLICAS
 
 IDLE_S = 30.0
 """How long a model must have had no request to be moved. An agent pauses to run a tool, and would
 lose its prefix cache."""
 AWAY_S = 30.0
 """How long a node may be away before a plan from scratch leaves it out."""
-SECOND_S, SECOND_AGAIN_S = 30.0, 600.0
-"""When to look for a second pipeline if there is memory for two. The first try comes early, as
-measurements right after a change may be far from normal. Later ones are rare, since they can take
-seconds of computing."""
-QUEUE_S = 5.0
-"""How long requests must queue for a model on demand to get another pipeline."""
+CROWDED_S = 5.0
+"""How long a model's pipelines must be crowded for it to get another one."""
+CROWDED_REQUESTS = 4
+"""So many requests on each pipeline slow each other markedly on any device."""
+CROWDED_SLOWDOWN = 1.5
+"""Fewer do, if their tokens were measured to take so many times as long as one request's."""
 
 
 def basis_for(
@@ -37,17 +38,22 @@ def basis_for(
 ) -> Basis:
     """What the planner starts from. `current` is the same variant in the plan in force."""
     name, is_pinned = wanted.name, wanted.name in snapshot.choice.names
-    limit = None if is_pinned else _max_pipelines(current, snapshot, timers)
+    limit, load = _wanted_pipelines(wanted, current, snapshot, timers)
+    on_disk = _machines_with_files(wanted, current, snapshot)
     if current is None:
-        _note_full_replan(name, inputs, snapshot, memory, timers.now + SECOND_S)
+        _note_full_replan(name, inputs, snapshot, memory)
         previous = () if is_pinned else memory.placements.get(name, ())
-        return Basis(inputs=inputs, previous=previous, rebalance=True, max_pipelines=limit)
+        return Basis(
+            inputs=inputs, previous=previous, rebalance=True, max_pipelines=limit, on_disk=on_disk
+        )
     basis = Basis(
         inputs=inputs,
         previous=placements_before(current),
         spares=tuple(Spare(stage.offer, stage.start, stage.end) for stage in current.spares),
         loaded=surviving_stages(inputs, current, snapshot.members),
         max_pipelines=limit,
+        load=load,
+        on_disk=on_disk,
     )
     is_asked = wanted.options != current.options
     return _with_full_replan(basis, current, snapshot, memory, timers, is_asked=is_asked)
@@ -62,15 +68,62 @@ def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
     return not use.busy and timers.is_past(use.used_at + IDLE_S)
 
 
-def _max_pipelines(current: ModelPlan | None, snapshot: Snapshot, timers: Timers) -> int:
-    """A model on demand gets one more only while requests queue at all that it has. Once it is
-    idle, it keeps one."""
+def _wanted_pipelines(
+    wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+) -> tuple[int | None, int]:
+    """Return `Basis.max_pipelines` and `Basis.load`.
+
+    Without `--replicas`, a model gets one more pipeline while those that it has are crowded. Once
+    it is idle, it keeps one.
+    """
+    if replicas := wanted.options.replicas:
+        return (None if replicas == MAX_REPLICAS else replicas), 0
     if current is None or not current.pipelines or is_idle(current.name, snapshot, timers):
-        return 1
-    members, lines = snapshot.members, current.pipelines
-    heads = [head_report(line, members) for line in lines]
-    queues = snapshot.use(current.name).running and all(head and head.queued for head in heads)
-    return len(lines) + bool(queues and timers.has_lasted(("queue", current.name), QUEUE_S))
+        return 1, 0
+    count = len(current.pipelines)
+    load = _crowding_load(current, snapshot)
+    if load and timers.has_lasted(("crowded", current.name, count), CROWDED_S):
+        return count + 1, load
+    return count, 0
+
+
+def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
+    """The mean requests per pipeline if they queue or slow each other markedly, else 0."""
+    members = snapshot.members
+    heads = [head for line in model.pipelines if (head := head_report(line, members))]
+    if not snapshot.use(model.name).running or len(heads) < len(model.pipelines):
+        return 0
+    if any(head.testing for head in heads):
+        return 0
+    loads = [
+        dict(members[line.head].record.loads).get(line.stages[0].device, 0)
+        for line in model.pipelines
+    ]
+    mean = sum(loads) // len(loads)
+    if mean >= CROWDED_REQUESTS or all(map(_is_crowded, heads, loads)):
+        return max(mean, 2)  # A record may show a queue before it shows the load.
+    return 0
+
+
+def _is_crowded(head: StageReport, requests: int) -> bool:
+    if head.queued or not head.token_s or head.concurrent_requests < 2:
+        return head.queued
+    per_request = (head.concurrent_token_s / head.token_s - 1) / (head.concurrent_requests - 1)
+    return requests > 1 and 1 + per_request * (requests - 1) >= CROWDED_SLOWDOWN
+
+
+def _machines_with_files(
+    wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot
+) -> tuple[str, ...]:
+    machines = {
+        node
+        for node, member in snapshot.members.items()
+        for held in member.record.models
+        if held.whole and (held.name, held.fingerprint) == (wanted.name, wanted.spec.files_digest)
+    }
+    if current is not None:
+        machines |= {standby.node for standby in current.standby}
+    return tuple(sorted(machines & snapshot.members.keys()))
 
 
 def _with_full_replan(
@@ -83,21 +136,23 @@ def _with_full_replan(
     is_asked: bool,
 ) -> Basis:
     """Plan from scratch once for each set of nodes and speeds, when another model has left and
-    none takes its place, and when that `is_asked` for by new options.
+    none takes its place, when further pipelines end, and when new options ask for it.
 
     A new leader takes over from its predecessor's plan what was tried.
     """
-    name, inputs, now = current.name, basis.inputs, timers.now
+    name = current.name
+    inputs = basis.inputs
     key, others = offers_key(inputs), _others(name, snapshot)
     last = memory.full_replans.get(name)
     if last is None:
         tried = offers_key(current.basis.inputs) if current.basis else frozenset()
-        last = FullReplan(tried, others, now + SECOND_S)
+        last = FullReplan(tried, others)
     last = memory.full_replans[name] = replace(last, others=max(last.others, others))
     there = {offer.id for offer in inputs.offers}
     is_away = any(offer not in there for offer, *_ in last.key)
     may_return = is_away and not timers.has_lasted(("away", name), AWAY_S)
     if lacks_device(inputs, basis.previous):
+        memory.full_replans[name] = replace(last, was_mended=True)
         return basis
     if not is_asked:
         # Stages that load would be dropped for others that are not loaded either.
@@ -105,22 +160,16 @@ def _with_full_replan(
         if loads or may_return or (current.pipelines and not is_idle(name, snapshot, timers)):
             return basis
     is_swap = any(use.waiting for other, use in snapshot.uses.items() if other != name)
-    if is_asked or key != last.key or (others < last.others and not is_swap):
-        _note_full_replan(name, inputs, snapshot, memory, now + SECOND_S)
+    load_has_ended = not current.options.replicas and len(current.pipelines) > 1
+    nodes_changed = last.was_mended or key != last.key
+    if is_asked or load_has_ended or nodes_changed or (others < last.others and not is_swap):
+        _note_full_replan(name, inputs, snapshot, memory)
         return replace(basis, rebalance=True)
-    is_alone = len(current.pipelines) == 1 and basis.max_pipelines is None
-    has_room = is_alone and max_copies(inputs.offers, inputs.model, inputs.settings) > 1
-    if has_room and timers.is_past(last.again):
-        _note_full_replan(name, inputs, snapshot, memory, now + SECOND_AGAIN_S)
-        timers.is_past(now + SECOND_AGAIN_S)
-        return replace(basis, second=True)
     return basis
 
 
-def _note_full_replan(
-    name: str, inputs: PlanInputs, snapshot: Snapshot, memory: Memory, again: float
-) -> None:
-    memory.full_replans[name] = FullReplan(offers_key(inputs), _others(name, snapshot), again)
+def _note_full_replan(name: str, inputs: PlanInputs, snapshot: Snapshot, memory: Memory) -> None:
+    memory.full_replans[name] = FullReplan(offers_key(inputs), _others(name, snapshot))
 
 
 def _others(name: str, snapshot: Snapshot) -> int:

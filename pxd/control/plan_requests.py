@@ -54,14 +54,17 @@ def _variants(
     before = same and current
     first = same or plans[0]
     basis = basis_for(first, _inputs(first, snapshot), before, snapshot, memory, timers)
-    goal = grouping_goal(first, basis, before, snapshot, timers)
+    goal = grouping_goal(basis, before, snapshot, timers)
     return [
         PlanRequest(plan, basis, before, goal)
         if plan is first
         else PlanRequest(
             plan,
             Basis(
-                inputs=_inputs(plan, snapshot), rebalance=True, max_pipelines=basis.max_pipelines
+                inputs=_inputs(plan, snapshot),
+                rebalance=True,
+                max_pipelines=basis.max_pipelines,
+                on_disk=basis.on_disk,
             ),
             grouping=goal,
         )

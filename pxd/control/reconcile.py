@@ -20,6 +20,7 @@ from pxd.control.plan_requests import plan_requests
 from pxd.control.residency import Residents, choose_residents
 from pxd.control.rollout import end_unwanted, roll_out
 from pxd.control.snapshot import Decision, Memory, Snapshot, SpecQuery
+from pxd.control.standby import with_standby
 from pxd.control.timers import Timers
 from pxd.wire import MAX_REASON
 
@@ -61,6 +62,7 @@ def _plan(
         model.cause and model.cause.code == "unload" and not model.on_demand for model in models
     )
     models = roll_out(models, snapshot, timers, owner_waits=owner_waits)
+    models = with_standby(models, snapshot)
     _remember(memory, models, described)
     queries = frozenset(query for each in described.values() for query in each.queries)
     return _completed(models, residents.needs, snapshot), residents.pending, queries

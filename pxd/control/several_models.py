@@ -14,6 +14,7 @@ import msgspec
 from pxd.cluster.causes import MAX_NAMED, Cause
 from pxd.cluster.plan_memory import Reservations, all_reservations, with_min_kv
 from pxd.cluster.plans import (
+    MAX_SLOWDOWN,
     GroupingPlan,
     ModelPlan,
     PipelinePlan,
@@ -26,11 +27,9 @@ from pxd.control.inputs import beside
 from pxd.engine.blocks import whole_blocks
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import context_of_placement, longest, with_context
-from pxd.planning.fallbacks import holds_model, with_fallbacks
-from pxd.planning.grouping.choose import choose_groups
+from pxd.planning.context import free_context, holds_model, longest, target_context, with_context
 from pxd.planning.grouping.goal import GroupingGoal
-from pxd.planning.grouping.prompts import long_prompt_slowdown
+from pxd.planning.grouping.requested import choose_groups
 from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
@@ -38,6 +37,8 @@ from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import with_vision_saving
 
 MAX_CACHED_PLANS = 128
+NOTICEABLE_RATIO = 1.3
+"""Estimates of speed that differ by less count as equal."""
 
 
 class PlanRequest(msgspec.Struct, frozen=True):
@@ -50,7 +51,7 @@ class PlanRequest(msgspec.Struct, frozen=True):
     basis: Basis
     before: ModelPlan | None = None
     grouping: GroupingGoal | None = None
-    """None unless it prefers latency, or a node has `--tp`."""
+    """None unless a node has `--tp`."""
 
 
 def plan_beside(requests: Sequence[PlanRequest], reserved: Reservations) -> list[ModelPlan]:
@@ -97,9 +98,7 @@ def longest_context(request: PlanRequest, taken: Reservations) -> int:
     contexts, high = [0], request.basis.inputs.settings.max_kv_tokens
     if (kept := kept_pipelines(request, taken)) and kept.basis:
         inputs = kept.basis.inputs
-        # With experts on the host, a longer context would push more of them there.
-        high = inputs.settings.min_kv_tokens if any(o.host_memory for o in inputs.offers) else high
-        contexts += [context_of_placement(inputs, line.placement, high) for line in kept.pipelines]
+        contexts += [free_context(inputs, line.placement, high) for line in kept.pipelines]
     if not (kept and request.grouping):
         inputs = with_context(beside(request.basis.inputs, taken))
         contexts.append(inputs.settings.min_kv_tokens * holds_model(inputs))
@@ -114,7 +113,7 @@ def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
 
 
 def _fits_alone(request: PlanRequest) -> bool:
-    return holds_model(with_fallbacks(request.basis.inputs))
+    return holds_model(request.basis.inputs)
 
 
 def _with_common_context(
@@ -194,7 +193,7 @@ def _reserve(
 
 def _has_context(plan: ModelPlan, request: PlanRequest) -> bool:
     assert plan.basis is not None, "plans are made from a basis"
-    return plan.basis.inputs.settings.min_kv_tokens >= request.basis.inputs.settings.max_kv_tokens
+    return plan.basis.inputs.settings.min_kv_tokens >= target_context(request.basis.inputs.settings)
 
 
 def _with_first(plan: ModelPlan) -> ModelPlan:
@@ -242,9 +241,6 @@ def _planned_once(
         msgspec.structs.replace(request.basis, inputs=inputs, previous=previous), request.grouping
     )
     made = decide(basis)
-    if grouping is not None:
-        slowdown = long_prompt_slowdown(basis.inputs, made)
-        grouping = msgspec.structs.replace(grouping, prompt_slowdown=slowdown)
     plan = msgspec.structs.replace(request.model, basis=basis, grouping=grouping)
     if made.shortage is not None:
         shortage = with_vision_saving(made.shortage, basis.inputs, plan.spec.cost)
@@ -259,8 +255,7 @@ def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPl
     if goal is None:
         return with_kept_context(basis), None
     choice = choose_groups(basis, goal)
-    gain = round(min(choice.gain, 1e6), 2)
-    return choice.basis, GroupingPlan(goal.failures, gain, choice.why_no_group)
+    return choice.basis, GroupingPlan(goal.failures, choice.why_no_group)
 
 
 def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:
@@ -294,8 +289,19 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
         return msgspec.structs.replace(stage, host_layers=host_layers)
 
     pipelines = []
-    for allocation in made.pipelines:
+    slowdowns = {line.id: line.slowdown for line in before.pipelines} if before else {}
+    shortest = min(estimate.session_s for estimate in made.estimates)
+    for allocation, estimate in zip(made.pipelines, made.estimates, strict=True):
         stages = tuple(staged(*link) for link in allocation.placement)
-        pipelines.append(PipelinePlan(pipeline_id(plan.name, plan.variant_id, stages), stages))
+        id = pipeline_id(plan.name, plan.variant_id, stages)
+        slowdown = _steady(min(estimate.session_s / shortest, MAX_SLOWDOWN), slowdowns.get(id, 1.0))
+        pipelines.append(PipelinePlan(id, stages, slowdown))
     spares = tuple(staged(s.node, s.start, s.end) for s in made.spares if s.start < s.end)
     return msgspec.structs.replace(plan, pipelines=tuple(pipelines), spares=spares)
+
+
+def _steady(slowdown: float, published: float) -> float:
+    """Keep a published slowdown through the noise of measurements, as each change is a new plan."""
+    if max(slowdown / published, published / slowdown) < NOTICEABLE_RATIO:
+        return published
+    return round(slowdown, 1) if slowdown >= NOTICEABLE_RATIO else 1.0

@@ -60,8 +60,8 @@ class FullReplan(msgspec.Struct, frozen=True):
     key: Key
     others: int
     """The most other models that have been loaded at once since then."""
-    again: float
-    """When to look for a second pipeline."""
+    was_mended: bool = False
+    """Whether a pipeline has lost a node since then. What took over was chosen in a hurry."""
 
 
 @dataclass

@@ -57,7 +57,7 @@ def rdma(
     is_fast = any(int(gbits) >= THUNDERBOLT_5_GBITS for _, gbits in speeds)
     if not is_fast and any(is_free for is_free, _ in speeds):
         return [findings.ok("rdma", "RDMA needs Thunderbolt 5, which this Mac does not have")]
-    text = "RDMA is off; between Macs it speeds up `--prefer latency`"
+    text = "RDMA is off; between Macs it speeds up `--tp`"
     text += "" if is_fast else ", if they have Thunderbolt 5"
     remedy = "start in macOS Recovery, run `rdma_ctl enable` in Utilities > Terminal, and restart"
     version = tuple(map(int, re.findall(r"\d+", facts.macos)))

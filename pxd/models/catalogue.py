@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -17,25 +17,13 @@ from msgspec.structs import replace
 from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.model_names import called, nearest, others, without_affixes
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
-from pxd.control.inputs import inputs_for
 from pxd.models.read_cost import scaled_cost
 from pxd.models.vision import with_vision
-from pxd.planning.context import BASE_CONTEXT, MIN_CONTEXT
 from pxd.planning.cost.encoders import encoder_cost, max_positions
-from pxd.planning.fallbacks import USEFUL_CONTEXT, holds_model, with_fallbacks
-from pxd.planning.model import AGENT_CONTEXT, ExecutorRefusal, ModelCost
+from pxd.planning.model import ExecutorRefusal, ModelCost
 
-
-class _Fit(NamedTuple):
-    """A demand on memory. Only the last resort does without images, or has layers on the CPUs
-    beside GPUs."""
-
-    context: int
-    is_last: bool = False
-
-
-_AGENT, _AT_ALL = _Fit(AGENT_CONTEXT), _Fit(MIN_CONTEXT, is_last=True)
-
+NON_EXPERT_BITS = 8.5
+"""GGUF files of models with experts keep all other tensors in about so many bits."""
 _PER_LAYER = (
     *("layer_bytes", "kv_bytes_per_token", "layer_flops", "attention_flops"),
     *("windows", "state_bytes", "experts"),
@@ -84,6 +72,16 @@ class Repository(msgspec.Struct, frozen=True):
     def is_gguf(self) -> bool:
         return self.size > 0
 
+    @property
+    def label(self) -> str:
+        """Its format and quantization, such as GGUF Q4, MLX 4-bit or FP8."""
+        if self.is_gguf:
+            return "GGUF " + self.id.partition(":")[2].removeprefix("UD-").partition("_")[0]
+        if mlx := self.quantization.get("quantization"):
+            return f"MLX {mlx['bits']}-bit"
+        method = self.quantization.get("quantization_config", {}).get("quant_method", "")
+        return {"": "16-bit", "compressed-tensors": "quantized"}.get(method, str(method).upper())
+
     def runs_on(self, node: NodeRecord) -> bool:
         kinds = (LLAMA_CPP,) if self.is_gguf else self.executors
         return any(kind in kinds for each in node.devices for kind in each.executors)
@@ -113,7 +111,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
 
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
-            cost = scaled_cost(self.cost(self.repositories[0]), repository.size)
+            cost = _gguf_cost(self.cost(self.repositories[0]), repository.size)
             splits = cost.splits if self.splits_gguf else ()
             return replace(cost, gguf=True, splits=splits, expansion=1.0, refusals=(), shardings=())
         if repository.cost is None:
@@ -128,69 +126,38 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
         """None if it cannot see."""
         return with_vision(self.cost(repository), self.config)
 
-    def repository_for(self, nodes: Collection[NodeRecord]) -> Repository:
-        """Choose the files for `nodes`: those of their fast executor if these fit with an agent's
-        context, else GGUF, unless safetensors are all that can run or fit."""
-        if not nodes:
-            return self.default_repository
-        fast = {_fast_executor(node) for node in nodes}
-        for each in self.repositories:
-            if len(fast) == 1 and fast <= {*each.executors} and self._fits(each, nodes, _AGENT):
-                return each
-        options = (
-            # A longer context is worth three bits instead of four, but not two.
-            *((each, _Fit(BASE_CONTEXT)) for each in self.gguf[:2]),
-            *((each, fit) for fit in (_Fit(USEFUL_CONTEXT), _AT_ALL) for each in self.gguf),
-        )
-        gguf = next((each for each, fit in options if self._fits(each, nodes, fit)), None)
-        # Groups need safetensors, and a CPU with llama.cpp is slower than a GPU without it.
-        suits = any(node.devices[0].runs(True) and node.tensor_parallel == 1 for node in nodes)
-        if gguf and suits:
-            return gguf
-        other = self.safetensors_for(nodes)
-        if other.lacks_chat_template:
-            return gguf or self.gguf[-1]
-        if self._fits(other, nodes, _AT_ALL) or not self.gguf:
-            return other
-        return gguf or (self.gguf[-1] if any(map(self.gguf[-1].runs_on, nodes)) else other)
 
-    def safetensors_for(self, nodes: Collection[NodeRecord]) -> Repository:
-        """Choose the repository that most of `nodes` run, of those that fit their memory. If none
-        fits, choose the smallest that any of them runs."""
-
-        def rank(repository: Repository) -> tuple[int, int, bool]:
-            running = [node for node in nodes if repository.runs_on(node)]
-            fits = self._fits(repository, running, _AT_ALL)
-            fast = sum(_fast_executor(node) in repository.executors for node in running)
-            return len(running) * fits, fast * fits, bool(running)
-
-        best = max(self.repositories, key=rank)
-        # Executors that were never tried are most likely to read the makers' files.
-        return best if any(map(best.runs_on, nodes)) else self.repositories[-1]
-
-    def _fits(self, repository: Repository, nodes: Collection[NodeRecord], fit: _Fit) -> bool:
-        cost = (not fit.is_last and self.cost_with_vision(repository)) or self.cost(repository)
-        tokens = min(fit.context, cost.context) if not cost.encoder else 0
-        inputs = inputs_for(repository.id, cost, [*filter(repository.runs_on, nodes)], tokens)
-        eased = with_fallbacks(inputs)
-        on_cpus = any(offer.fallback_layers for offer in eased.offers)
-        return holds_model(eased) and (fit.is_last or not on_cpus)
-
-    def better_than(self, held: Repository, nodes: Collection[NodeRecord]) -> Repository | None:
-        """What would be chosen now, if that is another format or has more bits, or fits at last."""
-        best = self.repository_for(nodes)
-        if best == held or not self._fits(best, nodes, _AT_ALL):
-            return None
-        is_better = best.is_gguf != held.is_gguf or best.size > held.size
-        return best if is_better or not self._fits(held, nodes, _AT_ALL) else None
-
-
-def _fast_executor(node: NodeRecord) -> str:
-    """MLX on a Mac, or SGLang where it works; else empty."""
-    first = node.devices[0]
-    kind = "".join(first.executors_of(gguf=False)[:1])
-    is_fast = first.kind == "metal" if kind == "mlx" else kind == "sglang" and not node.downgrades
-    return kind if is_fast else ""
+def _gguf_cost(cost: ModelCost, size: int) -> ModelCost:
+    """Estimate the sizes in a GGUF file of `size` bytes, from the cost of the same model in
+    safetensors. llama.cpp's hidden states are in float32."""
+    cost = replace(cost, activation_bytes=4)
+    if not any(cost.experts):
+        return scaled_cost(cost, size)
+    others = []
+    for stored, flops, experts in zip(
+        cost.layer_bytes, cost.layer_flops, cost.experts, strict=True
+    ):
+        parameters = flops / 2  # the active ones
+        if experts is not None:
+            idle = stored * cost.expansion / 2 - parameters
+            parameters -= idle * experts.active / (experts.total - experts.active)
+        others.append(max(0, round(parameters * NON_EXPERT_BITS / 8)))
+    end = round(cost.lm_head_flops / 2 * NON_EXPERT_BITS / 8)
+    without_experts = replace(
+        cost, layer_bytes=tuple(others), embedding_bytes=end, lm_head_bytes=end
+    )
+    count = sum(experts.total for experts in cost.experts if experts)
+    bytes_each = (size - without_experts.total_bytes) // count
+    return replace(
+        without_experts,
+        layer_bytes=tuple(
+            other + (experts.total * bytes_each if experts else 0)
+            for other, experts in zip(others, cost.experts, strict=True)
+        ),
+        experts=tuple(
+            experts and replace(experts, bytes_each=bytes_each) for experts in cost.experts
+        ),
+    )
 
 
 @cache

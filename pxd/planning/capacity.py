@@ -21,7 +21,7 @@ from pxd.wire import Shard
 class Budget(msgspec.Struct, frozen=True, order=True):
     """The limits of one node: bytes of stored weights, bytes of KV, number of layers, and `total`
     bytes of both, in which weights count `expansion` times. The host takes `host` stored bytes of
-    routed experts besides.
+    routed experts besides. `is_fallback` marks the CPU beside a GPU.
 
     That of a group has the budget of each of its `ranks`, their `shares` and their `executor`."""
 
@@ -34,6 +34,7 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     ranks: tuple["Budget", ...] = ()
     shares: tuple[int, ...] = ()
     executor: str = ""
+    is_fallback: bool = False
 
     def kv_beside(self, weights: int) -> int:
         """The bytes for KV that so many bytes of stored weights leave; negative if they exceed the
@@ -47,16 +48,16 @@ def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Bud
     return Budget(
         weights=math.floor(memory * settings.weight_share / offer.expansion),
         kv=math.floor(memory * settings.kv_share),
-        layers=min(limit, offer.fallback_layers) if offer.fallback else limit,
+        layers=limit,
         total=memory,
         expansion=offer.expansion,
-        host=offer.host_memory,
+        is_fallback=offer.fallback,
     )
 
 
 def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> Budget:
-    """`budgets` are those of the offers. Ranks leave no experts to their hosts."""
-    ranks = tuple(msgspec.structs.replace(budgets[offer], host=0) for offer, _ in group.ranks)
+    """`budgets` are those of the offers."""
+    ranks = tuple(budgets[offer] for offer, _ in group.ranks)
     return Budget(
         weights=sum(each.weights for each in ranks),
         kv=sum(each.kv for each in ranks),
@@ -81,7 +82,40 @@ def budgets_of(inputs: PlanInputs) -> dict[str, Budget]:
         budgets[group.id] = group_budget(group, budgets, offers[members[0]].executor)
         for offer in members:
             del budgets[offer]
-    return budgets
+    return budgets | _with_expert_offloading(inputs, budgets)
+
+
+def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -> dict[str, Budget]:
+    """Return new budgets for the GPUs that can keep routed experts in RAM, and for their hosts.
+
+    A GPU gets RAM for the experts of as many layers as it could run (llama.cpp's `--n-cpu-moe`).
+    The rest of the RAM remains for a stage on the CPU.
+    """
+    model = inputs.model
+    gpus: dict[str, list[str]] = {}
+    for offer in inputs.offers:
+        if offer.host and offer.id in budgets:
+            gpus.setdefault(offer.host, []).append(offer.id)
+    if not gpus or not any(model.experts):
+        return {}
+    sizes = StageSizes(model, inputs.settings.min_kv_tokens)
+    experts = sizes.experts(0, model.layers)
+    stays_on_gpu = max(1, sum(model.layer_bytes) - experts + sizes.min_kv(0, model.layers))
+    changed = {}
+    for host in (offer for offer in inputs.offers if offer.id in gpus and offer.id in budgets):
+        # The host also holds the GPU's checkpoints.
+        overhead = host.overhead + sum(model.state_bytes)
+        free = (host.memory - host.taken - host.reserved) // len(gpus[host.id]) - overhead
+        taken = host.taken
+        for gpu in gpus[host.id]:
+            useful = min(experts, experts * budgets[gpu].total // stays_on_gpu)
+            lent = min(useful, int(free / host.expansion))
+            if lent > 0:
+                changed[gpu] = msgspec.structs.replace(budgets[gpu], host=lent)
+                taken += math.ceil(lent * host.expansion) + overhead
+        rest = msgspec.structs.replace(host, taken=taken)
+        changed[host.id] = budget_of(rest, model, inputs.settings)
+    return changed
 
 
 def fixed_bytes(offer: NodeOffer, settings: PlanSettings) -> int:
@@ -95,7 +129,7 @@ def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSett
     size = max(1, model.total_bytes)
     layers = max(1, model.layers)
     return min(
-        sum(budget.weights + budget.host for budget in budgets) // size,
+        sum(budget.weights for budget in budgets) // size,
         sum(budget.layers for budget in budgets) // layers,
     )
 
@@ -119,14 +153,13 @@ class StageSizes:
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
         nothing = (0,) * model.layers
-        experts = [each.total * each.bytes_each if each else 0 for each in model.experts]
         self._weights, self._kv, self._state, self._experts = (
             tuple(accumulate(values, initial=0))
             for values in (
                 model.layer_bytes,
                 model.kv_bytes_per_token,
                 model.state_bytes or nothing,
-                map(min, experts or nothing, model.layer_bytes),
+                model.expert_bytes,
             )
         )
         # A stage without attention has blocks, too. No larger stage may count for less than it.

@@ -3,17 +3,17 @@
 `{"nodes": [...], "rtt_ms": {"a": {"b": 1.0}}, "bandwidth_gbps": {"a": {"b": 1.25}},
 "water_fill_only": ["a", "b"]}`. The specifications of a node are those of one of its GPUs; every
 gbps is GB/s (1e9 bytes). A node gives its specifications, or names a machine of the catalogue, or
-both.
+both. `ram_gib` is the RAM of a PC; a node with nothing else is a PC without a GPU.
 """
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 
 from pxd.planning.links import Link
-from pxd.planning.machines import MachineSpec, find_machine
+from pxd.planning.machines import CPU, MachineSpec, find_machine
 from pxd.planning.model import NodeOffer
 
 MAX_BYTES = 1 << 20
@@ -29,11 +29,17 @@ _Positive = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
 _Table = dict[str, dict[str, float]]
 
 
+class NodeSpec(NamedTuple):
+    machine: MachineSpec
+    num_gpus: int
+    ram_gib: float
+
+
 class ClusterSpec(msgspec.Struct, frozen=True):
     """The content of the file. `machines` tells people what each node is.
 
     `order` is empty, or the nodes that must form one pipeline. `all_mlx` is whether every node is
-    of the device "mlx". Each offer adds up the node's `gpus`.
+    of the device "mlx". Each offer adds up all memory of a node's GPUs, for plans by ratios.
     """
 
     offers: tuple[NodeOffer, ...]
@@ -41,7 +47,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     machines: Mapping[str, str]
     order: tuple[str, ...]
     all_mlx: bool
-    gpus: Mapping[str, int]
+    nodes: Mapping[str, NodeSpec]
 
 
 class _Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -52,6 +58,7 @@ class _Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_NODES)] | None = None
     tflops_fp16: _Positive | None = None
     memory_gib: _Positive | None = None
+    ram_gib: _Positive | None = None
     memory_gb: _Positive | None = None
     memory_bandwidth_gbps: _Positive | None = None
 
@@ -78,6 +85,7 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
         raise ValueError(f"nodes: there are more than {MAX_NODES}")
     offers: dict[str, NodeOffer] = {}
     machines: dict[str, str] = {}
+    nodes: dict[str, NodeSpec] = {}
     devices = set()
     for index, node in enumerate(file.nodes):
         where = f"nodes[{index}] ({node.id!r})"
@@ -87,6 +95,7 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
             if name in offers:
                 raise ValueError(f"{where}: there is another node {name!r}")
             offers[name] = machine.offer(name, node.num_gpus)
+            nodes[name] = NodeSpec(machine, node.num_gpus, node.ram_gib or 0.0)
             machines[name] = f"{node.num_gpus}x " * (node.num_gpus > 1) + machine.name
     return ClusterSpec(
         offers=tuple(offers.values()),
@@ -94,7 +103,7 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
         machines=machines,
         order=_order(file.water_fill_only, offers),
         all_mlx=devices == {"mlx"},
-        gpus={name: node.num_gpus for node in file.nodes for name in node.ids},
+        nodes=nodes,
     )
 
 
@@ -110,6 +119,10 @@ def _machine(node: _Node, where: str) -> MachineSpec:
             known = find_machine(node.machine)
         except ValueError as error:
             raise ValueError(f"{where}: {error}") from error
+    elif node.device == "cpu" or (node.ram_gib and not (node.memory_gib or node.memory_gb)):
+        known = CPU
+    if known == CPU and node.ram_gib:
+        known = msgspec.structs.replace(CPU, memory_gib=node.ram_gib)
     values = {
         "tflops_fp16": node.tflops_fp16 or known.tflops,
         "memory_gib": node.memory_gib or node.memory_gb or known.memory_gib,
@@ -123,7 +136,7 @@ def _machine(node: _Node, where: str) -> MachineSpec:
     name = f"{known.name}, changed" if known.name else f"{device} {memory:g} GiB".strip()
     if (tflops, memory, bandwidth) == (known.tflops, known.memory_gib, known.bandwidth):
         name = known.name
-    return MachineSpec(name, device, tflops, memory, bandwidth, known.source)
+    return MachineSpec(name, device, tflops, memory, bandwidth, known.source, known.integrated)
 
 
 def _links(file: _File, nodes: Mapping[str, NodeOffer]) -> Iterator[Link]:

@@ -4,7 +4,10 @@ Such a node holds exactly its range, on as many of its devices as that takes. Th
 the model: other nodes hold none of it. A group counts as a device of its rank 0's node.
 """
 
+import math
 from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, budgets_of
 from pxd.planning.groups import devices_of
@@ -35,19 +38,32 @@ def stages_on(
     devices: Sequence[str], start: int, end: int, sizes: StageSizes, budgets: Mapping[str, Budget]
 ) -> Placement:
     """Layers [start, end) on as few of a node's `devices` as hold them, evenly if that fits; empty
-    if they do not fit."""
+    if they do not fit. The node's RAM takes experts, and then layers, only if the GPUs are full."""
     if not {start, end} <= {*sizes.cuts}:
         return ()
     first, last = sizes.cuts.index(start), sizes.cuts.index(end)
-    for count in range(1, len(devices) + 1):
-        for max_pieces in (-(-(last - first) // count), last - first):
-            stages, at = [], first
-            for device in devices[:count]:
-                before, at = at, min(sizes.reach(budgets[device], at), at + max_pieces, last)
-                stages += [(device, sizes.cuts[before], sizes.cuts[at])] * (at > before)
-            if at == last:
-                return tuple(stages)
-    return ()
+    with_ram = {device: budgets[device] for device in devices}
+    gpus = [device for device in devices if not budgets[device].is_fallback]
+    for count in range(1, len(gpus) + 1):
+        without_ram = {device: replace(budgets[device], host=0) for device in gpus[:count]}
+        for max_pieces in (math.ceil((last - first) / count), last - first):
+            if stages := _fill(without_ram, sizes, first, last, max_pieces):
+                return stages
+    return _fill(with_ram, sizes, first, last, last - first)
+
+
+def _fill(
+    budgets: Mapping[str, Budget], sizes: StageSizes, first: int, last: int, max_pieces: int
+) -> Placement:
+    """Fill devices in turn from the cut `first` on; empty if they do not get to the cut `last`."""
+    stages = []
+    start = first
+    for device, budget in budgets.items():
+        end = min(sizes.reach(budget, start), start + max_pieces, last)
+        if end > start:
+            stages.append((device, sizes.cuts[start], sizes.cuts[end]))
+        start = end
+    return tuple(stages) if start == last else ()
 
 
 def fixed_placements(

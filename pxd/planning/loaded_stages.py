@@ -26,7 +26,7 @@ def join_loaded(problem: Problem, loaded: Iterable[Stage]) -> list[Placement]:
 
 def _best_placement(problem: Problem, stages: list[Stage]) -> Placement:
     """A beam search from the first layer to the last; empty if the stages leave a gap."""
-    sums, overheads = problem.decode(1)
+    sums, overheads, _ = problem.decode(1)
     # By the layer at which they end: seconds per token, skipped layers, and the stages.
     partial: defaultdict[int, list[tuple[float, int, Placement]]] = defaultdict(list)
     partial[0].append((0.0, 0, ()))

@@ -28,7 +28,7 @@ class MachineSpec(msgspec.Struct, frozen=True):
     """`tflops` in TFLOP/s, `memory_gib` in GiB, `bandwidth` in GB/s; `source`: where they come
     from.
 
-    `device` is "cuda", "rocm" or "mlx".
+    `device` is "cuda", "rocm", "mlx" or "cpu". An `integrated` GPU of a PC shares its RAM.
     """
 
     name: str
@@ -37,9 +37,10 @@ class MachineSpec(msgspec.Struct, frozen=True):
     memory_gib: float
     bandwidth: float
     source: str
+    integrated: bool = False
 
     def offer(self, node: str, num_gpus: int = 1) -> NodeOffer:
-        """The offer of a node with so many of these: all of their memory."""
+        """All memory of so many of these as one offer, for plans by ratios."""
         return NodeOffer(
             id=node,
             memory=math.floor(num_gpus * self.memory_gib * _GIB),
@@ -120,6 +121,7 @@ _CARDS: tuple[tuple[str, float, float, float, str], ...] = (
 
 _APPLE = "Apple newsroom; GPU TFLOP/s as published"
 _APPLE_CORES = "Apple specifications; {} GPU cores x 256 FLOP x {} GHz"
+_APPLE_M5 = "Apple specifications; four times the compute of the M4 generation, as announced"
 _HALO = "AMD Ryzen AI Max specifications; 40 CU x 512 FLOP x 2.9 GHz"
 
 _UNIFIED: tuple[tuple[str, float, float, tuple[int, ...], str], ...] = (
@@ -141,14 +143,28 @@ _UNIFIED: tuple[tuple[str, float, float, tuple[int, ...], str], ...] = (
     ("m4-pro", 8.1, 273, (24, 48, 64), _APPLE_CORES.format(20, "1.58")),
     ("m4-max", 12.9, 410, (36,), _APPLE_CORES.format(32, "1.58")),
     ("m4-max", 16.2, 546, (48, 64, 128), _APPLE_CORES.format(40, "1.58")),
+    ("m5", 15.2, 153, (16, 24, 32), _APPLE_M5),
+    ("m5-pro", 32.4, 307, (24, 48, 64), _APPLE_M5),
+    ("m5-max", 64.8, 614, (48, 64, 128), _APPLE_M5),
     ("ryzen-ai-max-395", 59.4, 256, (64, 96, 128), _HALO),
 )
 
 
 _DEVICES = {"NVIDIA": "cuda", "AMD": "rocm", "Apple": "mlx"}
 
-MACHINES = tuple(
-    MachineSpec(name, _DEVICES[source.split()[0]], tflops, memory, bandwidth, source)
+_INTEGRATED = ("dgx-spark", "jetson", "ryzen")
+
+CPU = MachineSpec("cpu", "cpu", 0.8, 64, 55, "A typical desktop processor with two memory channels")
+_GPUS = tuple(
+    MachineSpec(
+        name,
+        _DEVICES[source.split()[0]],
+        tflops,
+        memory,
+        bandwidth,
+        source,
+        name.startswith(_INTEGRATED),
+    )
     for name, tflops, memory, bandwidth, source in (
         *_CARDS,
         *(
@@ -158,6 +174,7 @@ MACHINES = tuple(
         ),
     )
 )
+MACHINES = (*_GPUS, CPU)
 
 
 def _key(name: str) -> str:

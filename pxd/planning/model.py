@@ -34,13 +34,17 @@ class MeasuredSpeed(msgspec.Struct, frozen=True, order=True):
     """Measured speed of a node at layers [start, end) of the model, in seconds.
 
     `decode_s` is one decode step of one request, `prefill_s` one prompt token within a long chunk;
-    0 means not measured. Both are for the stage alone, from a step's arrival to its result.
+    0 means not measured. Both are for the stage alone, from a step's arrival to its result. The
+    depths are the positions that those steps attended to, and `chunk` is the size of that chunk.
     """
 
     start: Layer
     end: Layer
     decode_s: Seconds = 0.0
     prefill_s: Seconds = 0.0
+    decode_depth: Size = 0
+    prefill_depth: Size = 0
+    chunk: Size = 0
 
 
 class NodeOffer(msgspec.Struct, frozen=True):
@@ -53,9 +57,8 @@ class NodeOffer(msgspec.Struct, frozen=True):
     take `expansion` times their stored bytes on it. With `skips_layers`, its stage may overlap the
     previous one.
 
-    A `fallback` is the CPU beside a GPU, and gets at most `fallback_layers`. `host` names the one
-    that could hold this offer's routed experts, and `host_memory` is how many stored bytes of them
-    it may get. `fallbacks.with_fallbacks` decides these.
+    A `fallback` is the CPU beside a GPU. `host` names the one whose RAM can hold this offer's
+    routed experts.
 
     With `fixed_layers`, the offers of its node hold exactly these layers [start, end) together. See
     `fixed_layers.py`.
@@ -77,9 +80,7 @@ class NodeOffer(msgspec.Struct, frozen=True):
     reserved: Size = 0
     overhead: Size = 0
     fallback: bool = False
-    fallback_layers: Size = 0
     host: NodeId | None = None
-    host_memory: Size = 0
     device: Annotated[int, msgspec.Meta(ge=0, le=99)] = 0
     fixed_layers: tuple[Layer, Layer] | None = None
     kind: Annotated[str, msgspec.Meta(max_length=32)] = ""
@@ -179,8 +180,8 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     What speed depends on is optional, one entry per layer where it is not empty: `layer_flops`
     per token (two per active weight), `attention_flops` per token and attended position,
     `windows` in positions (0: attends to all), `state_bytes` of a request whatever its length, and
-    `experts` (None: the layer is dense). `lm_head_flops` is per token; `compute_scale` is how much
-    faster the model's dtype multiplies than fp16. `hidden_size` and `activation_bytes` are
+    `experts` (None: the layer is dense). `lm_head_flops` is per token.
+    `hidden_size` and `activation_bytes` are
     what a position takes on the wire. `expansion` is how many times their bytes weights take
     dequantised, on nodes that cannot compute with quantised ones.
     """
@@ -197,7 +198,6 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     state_bytes: PerLayer = ()
     experts: Annotated[tuple[Experts | None, ...], msgspec.Meta(max_length=4096)] = ()
     lm_head_flops: Size = 0
-    compute_scale: Annotated[float, msgspec.Meta(ge=0.001, le=1000)] = 1.0
     hidden_size: Size = 0
     activation_bytes: Annotated[int, msgspec.Meta(ge=1, le=16)] = 2
     context: Size = 0
@@ -225,6 +225,14 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def layers(self) -> int:
         return len(self.layer_bytes)
+
+    @property
+    def expert_bytes(self) -> list[int]:
+        """The bytes of each layer's routed experts."""
+        return [
+            min(size, experts.total * experts.bytes_each) if experts else 0
+            for size, experts in zip_longest(self.layer_bytes, self.experts[: self.layers])
+        ]
 
     @property
     def is_consistent(self) -> bool:

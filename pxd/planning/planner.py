@@ -1,12 +1,11 @@
-"""Plans a whole cluster: how many pipelines, which nodes in which order, with which layers.
+"""Divides nodes into pipelines for throughput. `replan.py` takes further pipelines from here.
 
 `auto` maximises the sum over pipelines of their peak tokens/s, where a pipeline slower than the
 workload's latency bound counts for less; but it takes two pipelines or more rather than one where
 that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
 nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
 points for a local search. The classic allocators' own plans are always among the candidates, so
-`auto` is never worse than they, but for what a second pipeline may cost, and for the speed of one
-request that `context.without_slow_stages` keeps.
+`auto` is never worse than they, but for what a second pipeline may cost.
 """
 
 from collections.abc import Sequence
@@ -20,10 +19,11 @@ from pxd.planning.auto.local_search import LocalSearch, regions
 from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
 from pxd.planning.auto.redundancy import is_redundant, preferred, value_of
-from pxd.planning.context import with_context, without_slow_stages
+from pxd.planning.context import with_context
 from pxd.planning.fixed_layers import fixed_placements, has_fixed
 from pxd.planning.model import Allocation, Placement, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
+from pxd.planning.session import SessionTimer
 from pxd.planning.shortage import find_shortage
 from pxd.planning.spares import stand_by
 from pxd.planning.strategies.dynamic import dynamic
@@ -47,8 +47,8 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
     problem = Problem(with_context(inputs))
     if has_fixed(inputs):
         return plan_fixed(problem)
-    nodes, auto = range(len(problem.nodes)), strategy == "auto"
-    cuts = divide(problem, nodes) if auto else allocate(problem, nodes, strategy)
+    nodes = [node for node in range(len(problem.nodes)) if node not in problem.fallbacks]
+    cuts = divide(problem, nodes) if strategy == "auto" else allocate(problem, nodes, strategy)
     return describe_plan(problem, cuts)
 
 
@@ -81,35 +81,13 @@ def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     return describe_plan(problem, cuts)
 
 
-def divide(problem: Problem, nodes: Sequence[int], *, redundant: bool = True) -> list[Cut]:
-    """The pipelines of `auto` over some nodes of the problem, best first.
-
-    Without `redundant` a second pipeline is worth no more than the tokens/s that it adds.
-    """
+def divide(problem: Problem, nodes: Sequence[int], wanted: int = 1) -> list[Cut]:
+    """The pipelines of `auto` over some nodes of the problem, best first. Getting the `wanted`
+    number of them comes before their throughput."""
     candidates = _candidates(problem, nodes)
-    best = preferred(candidates) if redundant else max(candidates, key=value_of)
-    cuts = _best_first(
-        _without_slow_stages(problem, nodes, best or _only_placement(problem, nodes))
-    )
-    # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
-    return cuts[:1] if problem.model.encoder else cuts
-
-
-def divide_in_several(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
-    """The best two or more pipelines over some nodes among `divide`'s candidates, whatever they
-    cost; empty if there are none."""
-    several = filter(is_redundant, _candidates(problem, nodes))
-    best = max(several, key=value_of, default=[])
-    return _best_first(_without_slow_stages(problem, nodes, best))
-
-
-def _without_slow_stages(problem: Problem, nodes: Sequence[int], cuts: list[Cut]) -> list[Cut]:
-    """The nodes that pipelines are faster without are divided again."""
-    faster = [without_slow_stages(problem, cut) for cut in cuts]
-    if faster == cuts:
-        return cuts
-    used = {node for cut in faster for node in cut.order}
-    return faster + divide(problem, [node for node in nodes if node not in used], redundant=False)
+    count = min(wanted, max(map(len, candidates)))
+    best = preferred([cuts for cuts in candidates if len(cuts) >= count])
+    return _best_first(best or _only_placement(problem, nodes))
 
 
 def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[Cut]]:
@@ -164,9 +142,10 @@ def describe_plan(
     used = {problem.nodes[node] for cut in cuts for node in cut.order}
     used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
     left = [offer.id for offer in offers if offer.id not in used]
+    timer = SessionTimer(problem)
     return ClusterPlan(
         pipelines=tuple(pipelines),
-        estimates=tuple(estimate(problem, cut) for cut in cuts),
+        estimates=tuple(estimate(problem, timer, cut) for cut in cuts),
         spares=stand_by(problem, cuts, left, held or {}),
         objective=value_of(cuts),
         context=sizes.min_kv_tokens if cuts else 0,

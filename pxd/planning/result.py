@@ -15,13 +15,14 @@ from pxd.planning.model import (
     Placement,
     PlanSettings,
     Shortage,
+    Size,
 )
 
 Strategy = Literal["auto", "greedy", "dp"]
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """The requests a plan is made for: `prompt` and `output` in tokens.
+    """The requests by which throughput is estimated: `prompt` and `output` in tokens.
 
     A pipeline never runs more than `max_requests` at once. `token_limit_s` is the latency bound: a
     pipeline whose time per token for one request is above it counts for less.
@@ -47,11 +48,14 @@ class StageEstimate(msgspec.Struct, frozen=True):
 class PipelineEstimate(msgspec.Struct, frozen=True):
     """The expected speed of one pipeline.
 
-    `ttft_s` is the time to the first token of the workload's prompt and `token_s` the time per
-    token after that, both for one request alone; `tokens_per_s` is the peak with `requests` at
-    once. `bottleneck` is the index of the stage that bounds the peak.
+    `session_s` is an agent's session alone on it (`session.py`), `ttft_s` the session's first
+    prompt of `prompt_tokens`, and `token_s` its mean time per output token. `bottleneck` is the
+    index of the stage that takes most of that time. `tokens_per_s` is the peak throughput, with
+    `requests` of the workload at once.
     """
 
+    session_s: float
+    prompt_tokens: int
     ttft_s: float
     token_s: float
     tokens_per_s: float
@@ -76,8 +80,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Node-disjoint pipelines, one estimate for each, and the nodes left over.
 
     `objective` is the sum of the pipelines' peak tokens/s, with those that break the latency bound
-    counted for less: what `auto` maximises, but for a share that it gives up rather than have one
-    pipeline alone. Each pipeline holds `context` tokens. Without pipelines `shortage` says why.
+    counted for less: what `planner.divide` maximises.
+    Each pipeline holds `context` tokens. Without pipelines `shortage` says why.
     """
 
     pipelines: tuple[Allocation, ...] = ()
@@ -86,6 +90,11 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     objective: float = 0.0
     context: int = 0
     shortage: Shortage | None = None
+
+    @property
+    def fastest(self) -> PipelineEstimate | None:
+        """The estimate of the pipeline that a single conversation gets."""
+        return min(self.estimates, key=lambda estimate: estimate.session_s, default=None)
 
 
 class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,10 +113,8 @@ class Basis(msgspec.Struct, frozen=True, kw_only=True):
     """All that a plan follows from: its inputs, what was there before, and what may change.
 
     `previous` are the pipelines before and `spares` the ranges that other nodes hold ready; with
-    `rebalance` a plan from scratch is taken if it gains enough, and with `second` one that has a
-    second pipeline if that costs little. `loaded` is given after the loss of a node: the stages
-    that are ready. Those that cover the model become pipelines as they are. With `max_pipelines`,
-    the nodes that so many pipelines do not need stay empty.
+    `rebalance` a plan from scratch is taken if it gains enough. `loaded` is given after the loss of
+    a node: the stages that are ready. Those that cover the model become pipelines as they are.
     """
 
     inputs: PlanInputs
@@ -115,5 +122,9 @@ class Basis(msgspec.Struct, frozen=True, kw_only=True):
     spares: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=1024)] = ()
     loaded: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=4096)] = ()
     rebalance: bool = False
-    second: bool = False
     max_pipelines: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
+    """How many pipelines are wanted. None asks for all that fit, and for spares on other nodes."""
+    load: Size = 0
+    """The requests on each pipeline, if they are the reason why another one is wanted."""
+    on_disk: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=1024)] = ()
+    """The machines that have the model's files, or fetch them to stand by."""

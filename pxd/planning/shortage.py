@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.capacity import StageSizes, budgets_of, fixed_bytes
-from pxd.planning.context import MIN_CONTEXT, max_context
-from pxd.planning.fallbacks import holds_model, with_fallbacks
+from pxd.planning.context import MIN_CONTEXT, holds_model, max_context
 from pxd.planning.fixed_layers import fixed_holders, has_fixed, stages_on
 from pxd.planning.model import MAX_RANGES, ModelCost, NodeOffer, PlanSettings, Shortage
 from pxd.planning.result import PlanInputs
@@ -30,7 +29,7 @@ def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) 
     """Add what it would do to leave the vision encoder out, so that the model costs `text`."""
     if inputs.model.vision is None:
         return shortage
-    fits = holds_model(with_fallbacks(replace(inputs, model=text)))
+    fits = holds_model(replace(inputs, model=text))
     helps = fits or shortage.code in ("memory", "division")
     is_limited = _allowed_layers(inputs) < text.layers
     saved = inputs.model.vision_bytes if helps and not is_limited else 0

@@ -32,7 +32,9 @@ def stand_by(
         able = [
             index
             for index, (*_, start, end) in enumerate(stages)
-            if budget is not None and problem.sizes.fits(budget, start, end)
+            if budget is not None
+            and not budget.is_fallback
+            and problem.sizes.fits(budget, start, end)
         ]
         if not able or problem.model.encoder:
             spares.append(Spare(node, 0, 0))

@@ -11,7 +11,7 @@ from pxd.control.allocated_context import context_limit
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.cluster import Cluster
-from pxd.serving.context_price import context_price
+from pxd.serving.context_price import could_hold
 from pxd.views.shortage import in_gib
 
 log = logging.getLogger("pxd.serving.context")
@@ -81,10 +81,13 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     if any(tokens == context_limit(model, line) for line in model.pipelines):
         why = f"llama.cpp reserves RAM for all of its context, so the default is {tokens:,} tokens."
         return f"{why} `{use} N` allows up to {model.max_context:,}."
+    if tokens >= AGENT_CONTEXT and not model.options.context:
+        why = f"The context is {tokens:,} tokens{was}; more may cost speed or need more memory."
+        return f"{why} `{use} N` asks for up to {model.max_context:,}."
     # A context within a quarter of what memory allows counts as limited by that.
-    price = context_price(model, plan, members, min(model.max_context, tokens * 5 // 4), tokens)
-    if price and price.costs_speed and not model.options.context:
-        why = f"More than {tokens:,} tokens of context would make it slower{was}."
+    longer = min(model.max_context, tokens * 5 // 4)
+    if not model.options.context and could_hold(model, plan, members, longer):
+        why = f"More than {tokens:,} tokens of context may make it slower{was}."
         return f"{why}{agents} `{use} N` allows up to {model.max_context:,}."
     models = plan.models if plan else ()
     others = [m.name for m in models if m.name != model.name and m.pipelines and not m.on_demand]

@@ -33,7 +33,7 @@ def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
     read = sum(cost.layer_bytes[layers]) - idle + (report.end == cost.layers) * cost.lm_head_bytes
     if read < MIN_BYTES or report.shard is not None:
         return device
-    flops = sum(cost.layer_flops[layers]) / cost.compute_scale
+    flops = sum(cost.layer_flops[layers])
     bandwidth = min(read / report.decode_s / 1e9, 1e6) if report.decode_s else 0.0
     tflops = min(flops / report.prefill_s / 1e12, 1e6) if report.prefill_s else 0.0
     if bandwidth > MIN_RISE * device.bandwidth:

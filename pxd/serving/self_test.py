@@ -119,7 +119,9 @@ class SelfTest:
                 return  # The cause of a warning may be gone, on any of the nodes.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._let_clients_in, key)
+            self._stages.publish_testing(key, is_running=True)
             result = await self._run_test(key)
+            self._stages.publish_testing(key, is_running=False)
             nursery.cancel_scope.cancel()
         if result is not None and result != earlier:
             await self._results.put(conditions, result)

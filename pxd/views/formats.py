@@ -96,6 +96,20 @@ def rate(value: float) -> str:
     return f"{value:.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"
 
 
+def rough(value: float) -> str:
+    """Format an estimate with two significant digits."""
+    return f"{float(f'{value:.2g}'):,.10g}"
+
+
+def rough_time(span: float) -> str:
+    """Format an estimated duration with two significant digits."""
+    if span < 1:
+        return f"{rough(span * 1000)} ms"
+    if span < 90:
+        return f"{rough(span)} s"
+    return f"{rough(span / 60)} min" if span < 90 * 60 else f"{rough(span / 3600)} h"
+
+
 def short_time(seconds: float) -> str:
     ms = seconds * 1000
     if ms >= 1000:

@@ -55,18 +55,6 @@ def format_all_reduce(seconds: float) -> str:
     return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else short_time(seconds)
 
 
-def gain_notes(gain: float | None, slowdown: float | None) -> list[str]:
-    """What a group gains for one answer and loses for long prompts, as far as that is known."""
-    notes = []
-    if gain:
-        notes.append(f"a single request is {gain:.1f} times as fast as without a group (estimated)")
-    if slowdown:
-        notes.append(
-            f"long prompts take {slowdown:.1f} times as long as without a group (estimated)"
-        )
-    return notes
-
-
 def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
     """A clause in which "it" is the model or its group. `names` are those of nodes, by id."""
     if why is None:
@@ -78,40 +66,12 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
             return "waiting for all machines to load their layers"
         case "busy":
             return "it will form after 30 seconds without requests"
-        case "untimed":
-            return "link latency is being measured"
-        case "encoder":
-            return "encoders are not sharded"
-        case "fixed-layers":
-            return "with `--layers`, only `--tp` forms groups"
         case "unsharded":
             return why.detail or "it has one KV head"
-        case "one-device":
-            return "it needs a second machine or GPU"
-        case "on-host":
-            return "part of the model is offloaded to the CPU"
-        case "unlike":
-            return "no two devices with room for it have the same kind, engine and software"
         case "indirect":
             return f"{nodes} cannot reach each other directly"
         case "wireless":
             return f"{nodes} are connected over Wi-Fi; a group needs a cable"
-        case "slow":
-            return f"{nodes} is slower than usual right now"
-        case "context":
-            return "it fits only with a shorter context; set one with `--context`"
-        case "memory":
-            return "the machines' memory cannot hold their shards"
-        case "max-layers":
-            return "the machines' memory or `--max-layers` cannot hold their shards"
-        case "gain":
-            return (
-                f"with all-reduces of {why.all_reduce_s * 1e3:.2g} ms it would "
-                f"{'be slower' if why.gain < 1 else 'gain too little'} "
-                f"(estimated: {why.gain:.1f} times as fast)"
-            )
-        case "prompts":
-            return "prompts would take too long over this link; a group needs a faster cable"
         case "failed":
             return f"the last attempt failed: {why.detail}"
         case "tp-heads":
@@ -135,7 +95,7 @@ def no_group_note(why: str, *, has_group: bool) -> str:
 
 
 def group_notes(model: ModelView, place: Place) -> list[str]:
-    """Lines on its groups and their gain, or on why it has none though people want one."""
+    """Lines on its groups, or on why it has none though people want one."""
     notes = [
         format_group(
             [(place(rank.node, rank.device), rank.share) for rank in stage.ranks],
@@ -146,8 +106,6 @@ def group_notes(model: ModelView, place: Place) -> list[str]:
         for stage in placement
         if stage.ranks
     ]
-    if notes:
-        notes += gain_notes(model.group_gain, model.group_prompt_slowdown)
     if model.why_no_group and model.pipelines:
         notes.append(no_group_note(model.why_no_group, has_group=bool(notes)))
     return notes

@@ -5,9 +5,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from pxd.control.imagined_nodes import imagined_node
+from pxd.control.inputs import inputs_for
+from pxd.planning.fastest import MACHINE_GAIN
 from pxd.planning.links import Link
 from pxd.planning.machines import MachineSpec
-from pxd.planning.model import NodeOffer, offer_id
+from pxd.planning.model import AGENT_CONTEXT, NodeOffer, offer_id
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.views.formats import GIB
 
@@ -25,18 +28,12 @@ class WhatIfCandidate(msgspec.Struct, frozen=True):
     like: str | None
     """An existing node that it equals, if there is one."""
     fits: bool
-    tokens_per_s: float
-    gain: float
-    """The change in tokens/s. It may be negative where one pipeline becomes several."""
+    helps: bool
+    """Whether it makes the model fit, adds to an agent's context, or shortens the session."""
+    context: int
+    session_s: float | None
     missing_gib: float | None
     """How much memory is still missing if the model does not fit even then."""
-    pipelines: int
-
-    @property
-    def percent(self) -> int:
-        """The gain in percent; 0 if nothing is served without it."""
-        before = self.tokens_per_s - self.gain
-        return round(100 * self.gain / before) if before else 0
 
 
 class WhatIfResult(msgspec.Struct, frozen=True):
@@ -46,33 +43,21 @@ class WhatIfResult(msgspec.Struct, frozen=True):
     """Why there are no candidates."""
 
 
-def tokens_per_s(plan: ClusterPlan) -> float:
-    """The peak throughput of all pipelines together."""
-    return sum(estimate.tokens_per_s for estimate in plan.estimates)
-
-
-def single_tokens_per_s(plan: ClusterPlan) -> float:
-    """The speed of one request on the fastest pipeline."""
-    return max((1 / max(estimate.token_s, 1e-9) for estimate in plan.estimates), default=0.0)
-
-
 def one_more(
     inputs: PlanInputs,
     machines: Mapping[str, str],
     plan: ClusterPlan,
     planner: Planner,
     wanted: Sequence[MachineSpec],
-    speed: Callable[[ClusterPlan], float] = tokens_per_s,
 ) -> WhatIfResult:
     """Plan again with one more machine of each existing kind, and of each kind in `wanted`.
 
     A machine of an existing kind gets the links of the node it equals. Others have no measured
     links.
-    `machines` names the kind of each node. `speed` is what counts of a plan, in tokens/s.
+    `machines` names the kind of each node.
     """
-    if len(inputs.offers) > MAX_NODES:
+    if len({offer.node for offer in inputs.offers}) > MAX_NODES:
         return WhatIfResult([], f"only computed for up to {MAX_NODES} nodes")
-    now = speed(plan)
     candidates = []
     for label, like, larger in _larger(inputs, machines, wanted):
         then = planner(larger)
@@ -82,14 +67,30 @@ def one_more(
                 machine=label,
                 like=like,
                 fits=shortage is None,
-                tokens_per_s=speed(then),
-                gain=speed(then) - now,
+                helps=_helps(plan, then),
+                context=then.context,
+                session_s=then.fastest.session_s if then.fastest else None,
                 missing_gib=None if shortage is None else shortage.missing_bytes / GIB,
-                pipelines=len(then.pipelines),
             )
         )
-    candidates.sort(key=lambda each: (-each.tokens_per_s, each.missing_gib or 0, each.machine))
-    return WhatIfResult(candidates)
+    return WhatIfResult(sorted(candidates, key=_rank))
+
+
+def adds_context(before: int, after: int) -> bool:
+    """Whether a plan with a context of `after` has more of what an agent needs."""
+    return before < min(after, AGENT_CONTEXT)
+
+
+def _helps(now: ClusterPlan, then: ClusterPlan) -> bool:
+    if now.fastest is None or then.fastest is None:
+        return then.fastest is not None
+    is_faster = then.fastest.session_s * MACHINE_GAIN < now.fastest.session_s
+    return is_faster or adds_context(now.context, then.context)
+
+
+def _rank(candidate: WhatIfCandidate) -> tuple[float, int, float, str]:
+    context = min(candidate.context, AGENT_CONTEXT)
+    return candidate.missing_gib or 0, -context, candidate.session_s or 0, candidate.machine
 
 
 def _larger(
@@ -103,11 +104,12 @@ def _larger(
         larger = _with(inputs, _renamed(offers, added), _links_like(inputs.links, node, added))
         yield label if labels[label] == 1 else "", node, larger
     for machine in wanted:
-        offer = machine.offer(_fresh_id(inputs, machine.name))
-        # It would be set up like others of its kind, and so could form a group with them.
-        like = next((each for each in inputs.offers if each.kind == offer.kind), offer)
-        offer = msgspec.structs.replace(offer, executor=like.executor, software=like.software)
-        yield machine.name, None, _with(inputs, [offer])
+        added = _fresh_id(inputs, machine.name)
+        if inputs.settings.has_ratios:
+            offers = [machine.offer(added)]
+        else:
+            offers = [*inputs_for("", inputs.model, [imagined_node(added, machine)]).offers]
+        yield machine.name, None, _with(inputs, offers)
 
 
 def _kinds(offers: Sequence[NodeOffer]) -> list[list[NodeOffer]]:

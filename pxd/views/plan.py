@@ -5,14 +5,14 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.planning.grouping.latency import FORM_GAIN
+from pxd.planning.groups import devices_of
 from pxd.planning.model import Allocation
 from pxd.planning.result import PipelineEstimate, Spare
+from pxd.planning.session import TURNS
 from pxd.units import layer_range
-from pxd.views.faster_cable import CableGain
-from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rate, short_time
-from pxd.views.groups import explain_no_group, format_group, gain_notes, no_group_note
-from pxd.views.one_more_machine import WhatIfCandidate, tokens_per_s
+from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rough, rough_time
+from pxd.views.groups import explain_no_group, format_group, no_group_note
+from pxd.views.one_more_machine import WhatIfCandidate, adds_context
 from pxd.views.plan_report import (
     PlanReport,
     capacity,
@@ -21,27 +21,20 @@ from pxd.views.plan_report import (
     group_called,
 )
 from pxd.views.shortage import explain_shortage
-from pxd.views.speeds import THEORETICAL, format_speed
+from pxd.views.speeds import ESTIMATED, format_speed
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _INDENT = 2
-_GAINS = "These gains are estimates"
-_ASSUMED = "Not every family can be sharded; check `pxd status` once the model is loaded."
 
 
 class PlanView:
-    """Draws the report in the width it is given. No meaning depends on colour alone.
-
-    Of a live cluster it shows only the speeds that were measured.
-    """
+    """Draws the report in the width it is given. No meaning depends on colour alone."""
 
     def __init__(self, report: PlanReport) -> None:
         self._report = report
         self._query = report.query
         self._inputs = report.query.inputs
         self._plan = report.plan
-        self._is_live = report.query.measured is not None
-        self._is_for_latency = report.query.prefer == "latency"
         self._memory = {offer.id: offer.memory for offer in self._inputs.offers}
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
@@ -52,13 +45,12 @@ class PlanView:
             (clean(self._query.model), "bold"),
             f"  {plural(model.layers, 'layer')}, {gib(model.total_bytes)} of weights",
         )
-        ratios = f"weights {shares.weight_share:.0%} and KV {shares.kv_share:.0%} of memory, "
-        goal = "for latency" if self._is_for_latency else f"strategy {self._report.strategy}"
-        yield Text(
-            f"{goal}, {ratios if shares.has_ratios else ''}prompts of "
-            f"{self._inputs.workload.prompt} tokens",
-            GREY,
-        )
+        if shares.has_ratios:
+            ratios = f"weights {shares.weight_share:.0%} and KV {shares.kv_share:.0%} of memory"
+            yield Text(f"strategy {self._report.strategy}, {ratios}", GREY)
+        if self._query.files:
+            kv = ", with an 8-bit KV cache" if self._query.kv_bits == 8 else ""
+            yield Text(f"files: {clean(self._query.files)}{kv}", GREY)
         if model.vision:
             weights, working = gib(model.vision.weight_bytes), gib(model.vision.working_bytes)
             yield Text(
@@ -75,16 +67,16 @@ class PlanView:
             )
         yield Text()
         if plan.shortage is None:
-            peak = "" if self._is_live else f", {rate(tokens_per_s(plan))} tokens/s at most"
             context = (
                 "" if shares.has_ratios else f", context of {context_of(self._report):,} tokens"
             )
-            yield Text(f"{plural(len(plan.pipelines), 'pipeline')}{peak}{context}", GREEN)
+            yield Text(f"{plural(len(plan.pipelines), 'pipeline')}{context}", GREEN)
             for number, pipeline in enumerate(plan.pipelines):
                 yield from self._pipeline(number, pipeline, plan.estimates[number], width)
             if plan.spares:
                 rows = [(self._name(each.node), _standby(each)) for each in plan.spares]
                 yield from _section("spare", rows)
+            yield from self._unused()
             yield from self._running()
             yield from self._grouping()
         else:
@@ -94,13 +86,25 @@ class PlanView:
             yield Padding.indent(self._holdings(width), _INDENT)
         more = self._report.one_more
         rows = [(self._added(each), self._change(each)) for each in more.candidates]
-        title = "one more machine" + ", for a single request" * self._is_for_latency
-        yield from _section(title, rows or [(more.skipped or "", "")])
-        if not self._is_live:
-            yield from (Text(), Text(THEORETICAL, AMBER))
-        elif rows and plan.shortage is None:
-            many = "" if self._is_for_latency else ", for concurrent requests"
-            yield Padding.indent(Text(f"{_GAINS}{many}.", AMBER), _INDENT)
+        yield from _section("one more machine", rows or [(more.skipped or "", "")])
+        yield Text()
+        offers = self._inputs.offers
+        has_cards = any(offer.kind in ("cuda", "rocm") and not offer.reserved for offer in offers)
+        lacks_ram = has_cards and not any(offer.fallback for offer in offers)
+        if lacks_ram and self._query.measured is None and not shares.has_ratios:
+            yield Text('A PC\'s RAM counts only if its node has "ram_gib".', AMBER)
+        if plan.fastest:
+            prompt = f"a prompt of {plan.fastest.prompt_tokens:,} tokens"
+            yield Text(f"A session is a coding agent's: {prompt}, then {TURNS} turns.", GREY)
+        yield Text(ESTIMATED, GREY)
+
+    def _unused(self) -> RenderResult:
+        used = {spare.node for spare in self._plan.spares}
+        used.update(*(devices_of(pipeline.placement) for pipeline in self._plan.pipelines))
+        machines = {offer.node for offer in self._inputs.offers}
+        machines -= {offer.node for offer in self._inputs.offers if offer.id in used}
+        if names := sorted(clean(self._query.names.get(node, node)) for node in machines):
+            yield Text(f"\nnot needed for one conversation: {listed(names, 8)}")
 
     def _running(self) -> RenderResult:
         """The cluster's pipelines that the plan lacks: they move only for a clear gain."""
@@ -112,47 +116,26 @@ class PlanView:
                 yield from _section("running now", [(line, "") for line in lines])
 
     def _grouping(self) -> RenderResult:
-        """What groups gain, or would gain over other links."""
-        choice, cables = self._report.grouping, self._report.cables
-        notes = []
-        if choice:
-            slowdown, has_group = self._report.prompt_slowdown, bool(choice.basis.inputs.groups)
-            notes = gain_notes(choice.gain, slowdown)
-            if why := explain_no_group(choice.why_no_group, self._query.names):
-                notes.append(no_group_note(why, has_group=has_group))
-        is_apart = len({offer.node for offer in self._inputs.offers}) > 1
-        if is_apart and cables is not None and not any(each.cable for each in cables):
-            notes.append(
-                "a faster cable would gain little or nothing for a single request (estimated)"
-            )
-        yield from map(Text, ["", *notes] if notes else ())
-        if cables:
-            option = "" if self._is_for_latency else " (--prefer latency)"
-            title = f"single-request speed with a group{option} vs. without, estimated"
-            yield from _section(title, list(map(self._cable, cables)))
-        is_assumed = dict(self._inputs.model.shardings).keys() == {""}
-        if is_assumed and (cables or (choice and choice.gain)):
-            yield Text(_ASSUMED, GREY)
-
-    def _cable(self, gain: CableGain) -> tuple[str, str]:
-        text = f"{gain.gain:.1f} times as fast"
-        if gain.ranks:
-            text += f", on {listed(map(self._name, gain.ranks), 4)}"
-        elif gain.gain >= FORM_GAIN:
-            text += ", but prompts would take too long"
-        return gain.cable or "these links", text
+        """Why `--tp` forms no group."""
+        choice = self._report.grouping
+        if choice and (why := explain_no_group(choice.why_no_group, self._query.names)):
+            yield Text("\n" + no_group_note(why, has_group=bool(choice.basis.inputs.groups)))
 
     def _speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Words for the pipeline's heading, and lines to follow it."""
-        if self._query.measured is not None:
-            speed = self._query.measured.get(pipeline.placement)
-            if self._query.measured and pipeline.placement not in self._query.measured:
-                return ["differs from what is running"]
-            return ["measured:", *format_speed(speed)] if speed else ["speed not measured yet"]
-        peak = f"{rate(estimate.tokens_per_s)} tokens/s with {plural(estimate.requests, 'request')}"
-        alone = f"{rate(1 / max(estimate.token_s, 1e-9))} tokens/s"
-        first = f"first token after {short_time(estimate.ttft_s)}"
-        return [f"{peak} at once", f"one request alone: {alone}, {first}"]
+        reads = rough(estimate.prompt_tokens / estimate.ttft_s)
+        writes = rough(1 / estimate.token_s)
+        lines = [
+            f"estimated: {rough_time(estimate.session_s)} for a session",
+            f"reads {reads} and writes {writes} tokens/s; first token after "
+            + rough_time(estimate.ttft_s),
+        ]
+        running = self._query.measured or {}
+        if speed := running.get(pipeline.placement):
+            lines += [f"measured: {text}" for text in format_speed(speed)]
+        elif running and pipeline.placement not in running:
+            lines.append("differs from what is running")
+        return lines
 
     def _pipeline(
         self, number: int, pipeline: Allocation, estimate: PipelineEstimate, width: int
@@ -190,15 +173,11 @@ class PlanView:
             ),
             Column("layers", bars),
             Column("memory", taken, rank=2, right=True),
+            Column("token", [rough_time(time.decode_s) for time in times], right=True),
+            Column("prompt", [rough_time(time.prefill_s) for time in times], rank=4, right=True),
+            Column("hop", [rough_time(time.hop_s) for time in times], rank=6, right=True),
+            Column("", notes, rank=3, style=AMBER),
         ]
-        if not self._is_live:
-            prompt = [short_time(each.prefill_s) for each in times]
-            columns += [
-                Column("token", [short_time(each.decode_s) for each in times], right=True),
-                Column("prompt", prompt, rank=4, right=True),
-                Column("hop", [short_time(each.hop_s) for each in times], rank=3, right=True),
-                Column("", notes, rank=1, style=AMBER),
-            ]
         if any(machines):
             columns.insert(1, Column("machine", machines, rank=5, style=GREY))
         yield Padding.indent(table(*columns, width=width), _INDENT)
@@ -209,7 +188,7 @@ class PlanView:
                 yield Padding.indent(Text(text, GREY), _INDENT)
             if stage.host_layers:
                 experts = f"the experts of {plural(stage.host_layers, 'layer')}"
-                note = f"{self._name(stage.node)} offloads {experts} to the CPU"
+                note = f"{self._name(stage.node)} keeps {experts} in RAM"
                 yield Padding.indent(Text(note, GREY), _INDENT)
 
     def _holdings(self, width: int) -> Table:
@@ -237,18 +216,17 @@ class PlanView:
 
     def _change(self, candidate: WhatIfCandidate) -> str:
         """Say what one more machine would change."""
-        if candidate.missing_gib is not None:
-            return f"still {gib(candidate.missing_gib * GIB)} missing"
-        speed = f"{rate(candidate.tokens_per_s)} tokens/s"
-        if self._plan.shortage is not None:
-            return "fits" if self._is_live else f"fits, {speed}"
-        percent = candidate.percent
-        change = f"{percent:+d}%" if percent else "no more than now"
-        if percent >= 200:
-            change = f"{1 + percent / 100:.0f} times as fast"
-        if candidate.pipelines > 1 == len(self._plan.pipelines):
-            change += f", {candidate.pipelines} pipelines"
-        return change if self._is_live else f"{speed} ({change})"
+        if candidate.session_s is None:
+            return f"not enough: still {gib((candidate.missing_gib or 0) * GIB)} missing"
+        now = self._plan.fastest
+        session = f"{rough_time(candidate.session_s)} for a session"
+        if not candidate.helps:
+            return "would not help one conversation"
+        if now is None:
+            return f"helps: it fits; {session}"
+        if adds_context(self._plan.context, candidate.context):
+            return f"helps: context of {candidate.context:,} tokens; {session}"
+        return f"helps: {session}, {1 - candidate.session_s / now.session_s:.0%} less"
 
 
 def _bar_width(width: int) -> int:

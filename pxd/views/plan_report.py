@@ -8,31 +8,23 @@ import msgspec
 
 from pxd.engine.blocks import blocks_for
 from pxd.planning.capacity import budget_of, layer_capacity
-from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.grouping.choose import choose_groups
-from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal
-from pxd.planning.grouping.prompts import long_prompt_slowdown
-from pxd.planning.grouping.requested import asks_for_groups
+from pxd.planning.forecast import forecast
+from pxd.planning.grouping.goal import GroupingChoice
 from pxd.planning.groups import Group, ranks_of
 from pxd.planning.machines import MachineSpec
 from pxd.planning.model import Allocation, ModelCost, NodeOffer, Placement, node_and_device
 from pxd.planning.planner import plan_cluster, plan_placement
-from pxd.planning.replan import decide
-from pxd.planning.result import Basis, ClusterPlan, PipelineEstimate, PlanInputs, Strategy
+from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import with_vision_saving
 from pxd.views.causes import NO_ENCODER
-from pxd.views.faster_cable import CableGain, cable_gains
 from pxd.views.formats import GIB
 from pxd.views.groups import explain_no_group
 from pxd.views.one_more_machine import (
-    MAX_NODES,
     WhatIfResult,
     one_more,
-    single_tokens_per_s,
-    tokens_per_s,
 )
 from pxd.views.shortage import explain_shortage
-from pxd.views.speeds import THEORETICAL
+from pxd.views.speeds import ESTIMATED
 from pxd.views.status_types import SpeedMetrics
 
 
@@ -47,8 +39,9 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """The nodes that must form one pipeline in this order; empty for no such demand."""
     labels: Mapping[str, str] = {}
     """The labels of the devices of nodes that have several, by their offers' ids."""
-    gpus: Mapping[str, int] = {}
-    """How many GPUs each offer of a cluster file adds up."""
+    files: str = ""
+    kv_bits: int = 16
+    """For a short name, the files and the KV cache that it has or that `pxd pull` would choose."""
     measured: Mapping[Placement, SpeedMetrics | None] | None = None
     """The running pipelines, with their speeds if known. None for the machines of a file."""
     other_cost: ModelCost | None = None
@@ -56,7 +49,7 @@ class PlanQuery(msgspec.Struct, frozen=True):
     vision: str = "auto"
     """The cost with the vision encoder, or without if `inputs` have it; why a model that has one
     is planned without; and the model's setting."""
-    prefer: str = "throughput"
+    replicas: int = 1
 
     def place(self, offer: str) -> dict[str, str]:
         """The offer's `node` and, if that has several, its `device`. For a group, of rank 0."""
@@ -73,11 +66,7 @@ class PlanReport(msgspec.Struct, frozen=True):
     strategy: str
     """`water_fill_only` if the cluster file gives the order of the nodes."""
     grouping: GroupingChoice | None = None
-    """None unless it prefers latency, or a node has `--tp`."""
-    cables: list[CableGain] | None = None
-    """None if other links were not tried."""
-    prompt_slowdown: float = 0.0
-    """See `long_prompt_slowdown`."""
+    """None in a plan by ratios."""
 
 
 def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
@@ -86,30 +75,20 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
         more = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
         chosen = _in_order(query.inputs, query.order)
         return PlanReport(query, chosen, more, "water_fill_only")
-    is_latency, has_ratios = query.prefer == "latency", query.inputs.settings.has_ratios
-    goal = GroupingGoal(prefers_latency=is_latency)
-    has_groups = is_latency or (asks_for_groups(query.inputs) and not has_ratios)
+    grouping = None
+    if query.inputs.settings.has_ratios:
+        plan = plan_cluster(query.inputs, strategy)
+    else:
+        plan, grouping = forecast(query.inputs, query.replicas)
 
     def planner(inputs: PlanInputs) -> ClusterPlan:
-        if has_groups:
-            return decide(choose_groups(Basis(inputs=inputs), goal).basis)
-        return plan_cluster(inputs, strategy)
+        return forecast(inputs, query.replicas).plan if grouping else plan_cluster(inputs, strategy)
 
-    found = planner(query.inputs)
-    text = query.other_cost
-    if found.shortage and text:
-        shortage = with_vision_saving(found.shortage, query.inputs, text)
-        found = msgspec.structs.replace(found, shortage=shortage)
-    speed = single_tokens_per_s if is_latency else tokens_per_s
-    more = one_more(query.inputs, query.machines, found, planner, wanted, speed)
-    grouping = choose_groups(Basis(inputs=query.inputs), goal) if has_groups else None
-    cables = None
-    is_free = not (has_ratios or has_fixed(query.inputs))
-    if is_free and not found.shortage and len(query.inputs.offers) <= MAX_NODES:
-        # With groups, the plan itself shows what the present links gain.
-        cables = [each for each in cable_gains(query.inputs, goal) if each.cable or not has_groups]
-    slowdown = long_prompt_slowdown(grouping.basis.inputs, found) if grouping else 0.0
-    return PlanReport(query, found, more, strategy, grouping, cables, slowdown)
+    if plan.shortage and query.other_cost:
+        shortage = with_vision_saving(plan.shortage, query.inputs, query.other_cost)
+        plan = msgspec.structs.replace(plan, shortage=shortage)
+    more = one_more(query.inputs, query.machines, plan, planner, wanted)
+    return PlanReport(query, plan, more, strategy, grouping)
 
 
 def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
@@ -160,6 +139,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     return {
         "model": {
             "name": report.query.model,
+            "files": report.query.files or None,
             "layers": inputs.model.layers,
             "weight_gib": inputs.model.total_bytes / GIB,
             "vision": vision
@@ -171,7 +151,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         },
         "settings": {
             "strategy": report.strategy,
-            "prefer": report.query.prefer,
+            "kv_bits": report.query.kv_bits,
             "param_ratio": inputs.settings.weight_share if by_ratios else None,
             "kv_ratio": inputs.settings.kv_share if by_ratios else None,
             "prompt_tokens": inputs.workload.prompt,
@@ -193,18 +173,16 @@ def to_json(report: PlanReport) -> dict[str, Any]:
             for spare in plan.spares
         ],
         "measured": [(report.query.measured or {}).get(each.placement) for each in plan.pipelines],
-        "note": f"About `predicted` and `one_more`: {THEORETICAL}",
+        "note": f"About `predicted` and `one_more`: {ESTIMATED}",
         "predicted": {
-            "tokens_per_s": tokens_per_s(plan),
+            "session_s": plan.fastest and plan.fastest.session_s,
+            "tokens_per_s": sum(estimate.tokens_per_s for estimate in plan.estimates),
             "objective": plan.objective,
             "pipelines": list(map(partial(_metrics, report.query), plan.pipelines, plan.estimates)),
         },
         "nodes": [_node(offer, report.query, used.get(offer.id, 0)) for offer in inputs.offers],
         "one_more": report.one_more,
-        "group_gain": (grouping and grouping.gain) or None,
-        "group_prompt_slowdown": report.prompt_slowdown or None,
         "why_no_group": explain_no_group(grouping.why_no_group if grouping else None, names),
-        "cables": report.cables or [],
         "missing_gib": plan.shortage and plan.shortage.missing_bytes / GIB,
         "reason": plan.shortage and explain_shortage(plan.shortage, names),
     }
@@ -227,8 +205,10 @@ def _group(report: PlanReport, name: str) -> dict[str, Any]:
 
 
 def _metrics(query: PlanQuery, pipeline: Allocation, estimate: PipelineEstimate) -> dict[str, Any]:
-    """`tokens_per_s` is the rate with `requests` at once."""
+    """Times are those of one session. `tokens_per_s` is the rate with `requests` at once."""
     return {
+        "session_s": estimate.session_s,
+        "prompt_tokens": estimate.prompt_tokens,
         "ttft_ms": estimate.ttft_s * 1e3,
         "token_ms": estimate.token_s * 1e3,
         "tokens_per_s": estimate.tokens_per_s,
@@ -237,6 +217,7 @@ def _metrics(query: PlanQuery, pipeline: Allocation, estimate: PipelineEstimate)
         "stages": [
             {
                 **query.place(stage.node),
+                "host_layers": stage.host_layers,
                 "decode_ms": times.decode_s * 1e3,
                 "prefill_ms": times.prefill_s * 1e3,
                 "hop_ms": times.hop_s * 1e3,

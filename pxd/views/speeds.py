@@ -4,10 +4,7 @@ from pxd.views.formats import rate, short_time, three_digits
 from pxd.views.status_types import SpeedMetrics
 
 NOT_MEASURED = "speed not measured yet; run `pxd bench`"
-THEORETICAL = (
-    "These speeds are upper bounds from the machines' specifications, not measurements. Real "
-    "speeds can be several times lower."
-)
+ESTIMATED = "Estimates are often a quarter off, and sometimes by a factor of two."
 
 
 def device_speed(tflops: float, bandwidth_gbs: float) -> str:

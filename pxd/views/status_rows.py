@@ -85,6 +85,7 @@ class StatusRows(StatusText):
         notes = [
             *map(Note, group_notes(model, self.place)),
             Note(self.spares(model)),
+            *map(Note, self.resilience(model)),
             Note(_speculation(model.speculation) if model.speculation else ""),
             Note(clean(reason), "reason"),
             Note(clean(model.context_note), "warning" if model.context_warning else "info"),

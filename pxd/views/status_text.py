@@ -23,6 +23,10 @@ Health = Literal["ok", "busy", "error"]
 
 MAX_CLAUSES = 3
 NODE_STATES = {"alive": "online", "suspect": "no response", "dead": "offline", "left": "stopped"}
+_LACKING = {
+    "memory": "the other machines cannot hold the model",
+    "files": "the other machines lack some of the model's files",
+}
 _USES = {"embedding": "embeddings", "rerank": "reranking"}
 MODEL_STATES: dict[ModelState, str] = {
     "serving": "loaded",
@@ -140,6 +144,21 @@ class StatusText:
             for each in model.spares
         ]
         return f"spare: {listed(held, 8)}" if held else ""
+
+    def resilience(self, model: ModelView) -> list[str]:
+        """Lines on the machines that stand by for a model, and on those that it could not lose."""
+        lines = []
+        for standby in model.standby:
+            state = "on disk" if standby.on_disk else "not on disk yet"
+            layers = layer_range(standby.start, standby.end)
+            lines.append(f"standby: {self.name(standby.node)}, {layers} {state}")
+        if len(self._status.nodes) == 1 or model.state != "serving":
+            return lines
+        for lacking, reason in _LACKING.items():
+            names = [self.name(node.node) for node in model.cannot_lose if node.lacking == lacking]
+            if names:
+                lines.append(f"cannot lose {' or '.join(sorted(names))}: {reason}")
+        return lines
 
     def problems(self) -> list[tuple[str, str]]:
         """List (node, what is wrong with it), the more serious first."""

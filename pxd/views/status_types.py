@@ -174,6 +174,22 @@ class SpareView(msgspec.Struct, frozen=True, kw_only=True):
     device: int = 0
 
 
+class StandbyView(msgspec.Struct, frozen=True):
+    """A node that is to keep layers [start, end) on its disk in case another node is lost."""
+
+    node: str
+    start: int
+    end: int
+    on_disk: bool
+
+
+class EssentialNode(msgspec.Struct, frozen=True):
+    """A node that a model could not lose, and what the others would lack."""
+
+    node: str
+    lacking: Literal["memory", "files"]
+
+
 class ContextPrice(msgspec.Struct, frozen=True):
     """How many times longer a token and a prompt would take with a longer context, by estimate; or
     the memory that is missing for it."""
@@ -214,6 +230,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     metrics: list[PipelineMetrics] = []
     kv: list[KvView] = []
     spares: list[SpareView] = []
+    standby: list[StandbyView] = []
+    cannot_lose: list[EssentialNode] = []
     retiring: list[list[PipelineStageView]] = []
     warning: str = ""
     speculation: SpeculationView | None = None
@@ -243,14 +261,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes that its vision encoder takes on each first stage, with its working memory."""
     lacks: list[str] = []
     """Sentences on which nodes cannot run it and why, and on what it is served without."""
-    group_gain: float | None = None
-    """How many times faster one answer is estimated to be than without a group."""
-    group_prompt_slowdown: float | None = None
-    """How many times longer a long prompt takes with its group, by estimate, if noticeably so."""
     why_no_group: str = ""
     """Empty if nobody wants a group. If it has one, why some devices with `--tp` are in none."""
-    group_pending: bool = False
-    """Whether `why_no_group` will pass in a moment."""
     on_demand: bool = False
     """Whether requests have had it loaded, so that it is unloaded when idle. Else it is pinned."""
     keep_alive: float | None = None
@@ -451,16 +463,20 @@ class Recommendation(msgspec.Struct, frozen=True):
     memory: int
     """How many bytes its weights and the KV cache for an agent's context take."""
     tokens_per_s: float
-    """The most that memory bandwidth allows for one request; 0 if it does not fit. Real speeds can
-    be several times lower."""
+    """The estimated speed of writing in an agent's session; 0 if it does not fit."""
     missing: int
     """How many bytes of memory are missing; 0 if it fits."""
     context: int = 0
     """The tokens that a request could have; 0 if it does not fit."""
+    prompt_tokens_per_s: float = 0.0
+    session_s: float = 0.0
+    """Estimates for the first prompt of that session, and for all of it."""
+    quantization: str = ""
+    kv_bits: int = 16
     needs_cpu: bool = False
-    """Whether some layers or their experts fit on no GPU, which makes long prompts slow."""
+    """Whether some layers or their experts fit on no GPU."""
     slow: bool = False
-    """Whether even `tokens_per_s` is below the speed of reading."""
+    """Whether an agent's session would take too long to be bearable."""
     measured_tokens_per_s: float = 0.0
     """For one request alone, if the cluster serves it now; else 0."""
     encoder: EncoderTask = ""

@@ -1,8 +1,7 @@
 """Tensor parallelism with real models: one stream on two nodes with a core each, against one node.
 
 `--tp 2` forms the group whether or not it pays. Two cores of one machine share its memory bus, so
-the group can gain no more than two separate nodes that answer at once. Afterwards two nodes with
-`--prefer latency` show what pxd chooses by itself, while the delay changes beneath them.
+the group can gain no more than two separate nodes that answer at once.
 """
 
 import tempfile
@@ -13,13 +12,11 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
-from statistics import median
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import typer
 
 from pxd.cluster.plans import SPARE_PREFIX
-from pxd.control.moves import IDLE_S
 from scripts.benchmarks import report
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.delay import Switch, switch
@@ -30,17 +27,10 @@ from scripts.benchmarks.speculation import TEXTS, WARM_UP
 OPTIONS = ("--executor", "torch", "--devices", "cpu")
 POLL_S = 2.0
 """Rarely, as the nodes compute on the same cores."""
-CALM_S, LIMIT_S = IDLE_S + 10, 600.0
-"""A plan that has stayed so long counts as chosen; and how long to wait for that."""
+LIMIT_S = 600.0
+"""How long to wait for a cluster to serve."""
 
 Stages = list[dict[str, Any]]
-
-
-class Speeds(NamedTuple):
-    """Tokens/s in each round: of one node, and of the group by its delay in ms."""
-
-    alone: list[float]
-    grouped: dict[float, list[float]]
 
 
 def groups(
@@ -48,13 +38,12 @@ def groups(
     links: Annotated[
         str, typer.Option(metavar="MS,…", help="Added delays of one way; '' for none.")
     ] = "0.1,0.5,2",
-    choice: Annotated[bool, typer.Option(help="Find out what pxd chooses at each delay.")] = True,
     tokens: Annotated[int, typer.Option(min=4, max=200, help="Of each answer.")] = 32,
     rounds: Annotated[int, typer.Option(min=1, help="Of each comparison.")] = 4,
 ) -> None:
     """Measure a group of two nodes with a core each against one such node, for each model.
 
-    It prints the speed of one stream after its first token, and what `--prefer latency` chooses.
+    It prints the speed of one stream after its first token.
     """
     try:
         delays = [float(each) for each in links.split(",") if each]
@@ -68,9 +57,7 @@ def groups(
             try:
                 with switch(Path(name)) as delayed:
                     run = _Run(Path(name), model.resolve(), delayed, tokens, texts)
-                    speeds = run.compare(delays)
-                    if choice and delays:
-                        run.show_choices(speeds)
+                    run.compare(delays)
             except (BenchError, CannotRun) as error:
                 raise SystemExit(str(error)) from error
 
@@ -82,11 +69,12 @@ class _Run:
         self._root, self._model, self._links = root, model, links
         self._tokens, self._texts = tokens, texts
 
-    def compare(self, delays: Sequence[float]) -> Speeds:
+    def compare(self, delays: Sequence[float]) -> None:
         say("    loading")
         with self._cluster("one", 1, _are_ready) as one:
             self._on_loopback(one)
-            return self._with_delays(one, delays) if delays else Speeds([], {})
+            if delays:
+                self._with_delays(one, delays)
 
     def _on_loopback(self, one: Cluster) -> None:
         """Not through the switch, whose thread takes its time from the ranks' cores."""
@@ -103,7 +91,7 @@ class _Run:
             )
             _check_grouped(group)
 
-    def _with_delays(self, one: Cluster, delays: Sequence[float]) -> Speeds:
+    def _with_delays(self, one: Cluster, delays: Sequence[float]) -> None:
         say("    loading, with delays")
         self._links.delay_s = 0.0
         with self._cluster("delayed", 2, _are_grouped, "--tp", "2", links=self._links) as group:
@@ -112,40 +100,14 @@ class _Run:
                 *(partial(self._rate, group, delay_ms=delay) for delay in delays),
             )
             _check_grouped(group)
-        speeds = Speeds(alone, dict(zip(delays, grouped, strict=True)))
-        for delay, rates in speeds.grouped.items():
+        for delay, rates in zip(delays, grouped, strict=True):
             _print(_row(f"group with {delay:g} ms vs one node", rates, alone))
-        return speeds
 
     def _in_turns(self, *measures: Callable[[str], float]) -> list[list[float]]:
         """The tokens/s of each for every text, after a round to warm up."""
         say("    measuring")
         rounds = [[measure(text) for measure in measures] for text in (WARM_UP, *self._texts)]
         return [list(rates) for rates in zip(*rounds[1:], strict=True)]
-
-    def show_choices(self, speeds: Speeds) -> None:
-        say("    loading, to see what pxd chooses")
-        self._links.delay_s = next(iter(speeds.grouped)) / 1e3
-        with self._cluster("choice", 2, _are_ready, links=self._links) as served:
-            served.nodes[0].command("set", str(self._model), "--prefer", "latency")
-            for delay, rates in speeds.grouped.items():
-                began = time.monotonic()
-                is_grouped, rate = self._chosen(served, delay)
-                grouped, alone = median(rates), median(speeds.alone)
-                share = (grouped if is_grouped else alone) / max(grouped, alone)
-                print(
-                    f"  with {delay:g} ms pxd chose {'the' if is_grouped else 'no'} group: "
-                    f"{share:.0%} of the better one above ({report.number(rate)} tokens/s now, "
-                    f"after {time.monotonic() - began:.0f} s)",
-                    flush=True,
-                )
-
-    def _chosen(self, served: Cluster, delay: float) -> tuple[bool, float]:
-        """Whether the plan that stays at this delay has a group, and its tokens/s."""
-        self._links.delay_s = delay / 1e3
-        served.nodes[0].command("plan")  # which has the link timed again
-        is_grouped = _are_grouped(_wait(served, _are_ready, CALM_S))
-        return is_grouped, self._rate(served, self._texts[0], delay)
 
     def _rate(self, served: Cluster, text: str, delay_ms: float = 0) -> float:
         self._links.delay_s = delay_ms / 1e3
@@ -174,15 +136,11 @@ class _Run:
 def _stages(served: Cluster) -> Stages:
     """The reports of all stages and ranks but spares."""
     return [
-        stage | {"node": node["id"]}
+        stage
         for node in served.nodes[0].status()["nodes"]
         for stage in node["stages"]
         if not stage["pipeline"].startswith(SPARE_PREFIX)
     ]
-
-
-def _layout(stages: Stages) -> set[tuple[str, str, str]]:
-    return {(stage["node"], stage["pipeline"], stage["state"]) for stage in stages}
 
 
 def _are_ready(stages: Stages) -> bool:
@@ -198,19 +156,14 @@ def _check_grouped(served: Cluster) -> None:
         raise BenchError("the group ended while it was measured")
 
 
-def _wait(served: Cluster, holds: Callable[[Stages], bool], calm_s: float = 0.0) -> Stages:
-    """Return the stages once they satisfy `holds`, and have stayed for `calm_s`."""
-    began = since = time.monotonic()
-    stages = _stages(served)
-    while not holds(stages) or time.monotonic() < since + calm_s:
+def _wait(served: Cluster, holds: Callable[[Stages], bool]) -> None:
+    """Wait until the stages satisfy `holds`."""
+    began = time.monotonic()
+    while not holds(_stages(served)):
         if time.monotonic() > began + LIMIT_S:
             raise BenchError(f"the cluster does not settle:\n{served.nodes[0].command('status')}")
         time.sleep(POLL_S)
-        before, stages = stages, _stages(served)
-        if not holds(before) or _layout(stages) != _layout(before):
-            since = time.monotonic()
     served.ask_head()
-    return stages
 
 
 def _row(what: str, ours: list[float], theirs: list[float]) -> report.Row:

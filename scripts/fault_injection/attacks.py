@@ -31,7 +31,6 @@ WRITE = (
     *("/v1/embeddings", "/api/embed", "/api/embeddings", "/api/chat", "/api/generate"),
     *("/v1/rerank", "/v1/reranking", "/v2/rerank"),
     *("/api/show", "/api/pull", "/page/markdown", "/page/agents", "/cluster/stop"),
-    "/cluster/time-links",
 )
 
 

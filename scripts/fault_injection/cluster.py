@@ -218,6 +218,13 @@ class Cluster:
             for node in others:
                 (node.env.data_dir / "hardware.json").write_bytes(hardware)
                 nursery.start_soon(node.start, ticket)
+        # Every node is to hold layers, so that a fault anywhere hits something.
+        await until(self._has_model, "the model is pinned", COMMAND_S)
+        await first.command("set", Path(self.served.name).name, "--replicas", "all", "--no-wait")
+
+    async def _has_model(self) -> bool:
+        status = await self.nodes[0].status()
+        return bool(status and status["models"])
 
     async def watch(self) -> None:
         """Record daemons that exit by themselves, and restart them."""

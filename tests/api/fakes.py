@@ -507,8 +507,6 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return self.examined
 
-    async def time_links(self) -> None: ...
-
     def planning(self) -> Planning | None:
         return self.plans
 
@@ -523,7 +521,16 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return [
             Recommendation(
-                "qwen3:8b", "mlx-community/Qwen3-8B-4bit", "reasoning", 5 << 30, 7 << 30, 12.34, 0
+                "qwen3:8b",
+                "mlx-community/Qwen3-8B-4bit",
+                "reasoning",
+                5 << 30,
+                7 << 30,
+                12.34,
+                0,
+                context=40_960,
+                prompt_tokens_per_s=1234.5,
+                quantization="MLX 4-bit",
             ),
             Recommendation(
                 "gpt-oss:120b", "openai/gpt-oss-120b", "code", 61 << 30, 81 << 30, 0.0, 60 << 30

@@ -58,6 +58,3 @@ def test_a_foreign_page_cannot_make_the_node_work() -> None:
             assert status(path, "cors", origin="app://editor") == 200
         assert status("/", "navigate", "document") == 200
         assert status("/", "navigate", "iframe") == 403
-        # Over plain HTTP to another machine, a browser names only the origin, and only of a POST.
-        url = f"{server.url}/cluster/time-links"
-        assert httpx.post(url, headers={"origin": "https://evil.example"}).status_code == 415

@@ -51,7 +51,6 @@ def test_only_status_planning_and_events_below_cluster_are_for_clients() -> None
     assert {path for path in paths if path.startswith("/cluster/")} == {
         "/cluster/status",
         "/cluster/planning",
-        "/cluster/time-links",
         "/cluster/events",
     }
 

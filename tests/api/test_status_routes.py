@@ -181,7 +181,7 @@ CONTROL_ROUTES = [
 
 
 def test_every_route_that_is_not_for_everybody_is_listed_here() -> None:
-    public = {"/cluster/status", "/cluster/planning", "/cluster/time-links", "/cluster/events"}
+    public = {"/cluster/status", "/cluster/planning", "/cluster/events"}
     paths = {route.path for route in create_app(FakeDaemon(), page_routes).routes}
     control = {path for path in paths - public if path.startswith("/cluster/")}
     assert control == {path for _, path in CONTROL_ROUTES}

@@ -292,7 +292,8 @@ def test_no_recommended_name_or_number_is_cut_at_80_columns(
     monkeypatch.setattr(FakeDaemon, "recommendations", recommendations)
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
     monkeypatch.setenv("COLUMNS", "80")
-    lines = Text.from_ansi(pxd("search").stdout).plain.splitlines()
+    assert pxd("search").stdout.count(" in, ") == 8
+    lines = Text.from_ansi(pxd("search", "--all").stdout).plain.splitlines()
     assert {each.name for each in found} <= {line.partition(" ")[0] for line in lines}
     assert not [line for line in lines if "…" in line[:-1] and "needs …" not in line]
     assert max(map(len, lines)) <= 80

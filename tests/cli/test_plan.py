@@ -150,7 +150,7 @@ def test_the_shape_of_the_report(plan: Plan) -> None:
     assert report["missing_gib"] is None
     assert report["settings"] == {
         "strategy": "auto",
-        "prefer": "throughput",
+        "kv_bits": 16,
         "param_ratio": 0.5,
         "kv_ratio": 0.3,
         "prompt_tokens": 1024,
@@ -188,14 +188,19 @@ def test_a_leftover_without_use_has_no_range(plan: Plan) -> None:
 def test_what_is_missing_and_what_would_fill_the_gap(plan: Plan) -> None:
     report = plan(12, ["rtx4090", "rtx4090"], "--what-if", "A100 80GB", "--what-if", "t4")
     assert report["pipelines"] == []
-    assert report["predicted"] == {"tokens_per_s": 0, "objective": 0, "pipelines": []}
+    assert report["predicted"] == {
+        "session_s": None,
+        "tokens_per_s": 0,
+        "objective": 0,
+        "pipelines": [],
+    }
     assert {leftover["node"] for leftover in report["leftovers"]} == {"a", "b"}
     assert "GiB short" in report["reason"]
     needed = (12 * 3211591680 + 2 * 1158266880) / 0.5 / 2**30
     assert report["missing_gib"] == pytest.approx(needed - 48)
     by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
     assert by_machine["a100-80"]["fits"]
-    assert by_machine["a100-80"]["gain"] == by_machine["a100-80"]["tokens_per_s"] > 0
+    assert by_machine["a100-80"]["helps"]
     assert not by_machine["t4"]["fits"]
     assert by_machine["t4"]["missing_gib"] == pytest.approx(needed - 48 - 16)
     assert not by_machine["cuda 24 GiB"]["fits"], "another like those that are there"
@@ -209,12 +214,10 @@ def test_one_more_of_each_kind(plan: Plan) -> None:
         "cuda 32 GiB": "b",
         "h200": None,
     }
-    rates = [each["tokens_per_s"] for each in candidates]
-    assert rates == sorted(rates, reverse=True)
-    now = report["predicted"]["tokens_per_s"]
-    assert all(each["gain"] == pytest.approx(each["tokens_per_s"] - now) for each in candidates)
+    sessions = [candidate["session_s"] for candidate in candidates]
+    assert sessions == sorted(sessions)
     assert candidates[0]["machine"] == "h200"
-    assert candidates[0]["gain"] > 0
+    assert candidates[0]["helps"]
 
 
 def test_one_more_machine_is_as_near_as_the_one_it_equals(plan: Plan) -> None:
@@ -222,7 +225,7 @@ def test_one_more_machine_is_as_near_as_the_one_it_equals(plan: Plan) -> None:
     far = {"a": {"b": 400.0, "c": 0.5}, "b": {"c": 400.0}}
     report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "rtx-5090", rtt_ms=far)
     by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
-    assert by_machine["cuda 24 GiB"]["gain"] > 0
+    assert by_machine["cuda 24 GiB"]["helps"]
 
 
 def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
@@ -310,7 +313,9 @@ def live() -> Planning:
         NodeOffer(BEN, 4 << 30, 2.0, 80.0, max_layers=2),
     )
     inputs = PlanInputs(model=model, offers=offers, settings=CLASSIC_RATIOS)
-    return Planning("big", inputs, {ANNA: "anna", BEN: "ben"})
+    return Planning(
+        "big", inputs, {ANNA: "anna", BEN: "ben"}, nodes=[machine(ANNA, 5, 100.0).record]
+    )
 
 
 @pytest.fixture
@@ -401,14 +406,20 @@ def test_the_help_says_what_is_usual() -> None:
     assert f"Default: {CLASSIC_RATIOS.weight_share:g}" in text
     assert f"Default: {CLASSIC_RATIOS.kv_share:g}" in text
     assert "gigabytes per second" in text
-    assert "All of their memory is assumed to be free" in text
+    assert "the memory that an idle node would" in text
 
 
 @pytest.mark.parametrize(("context", "tokens"), [("auto", 8192), ("8k", 8192), ("16k", 16384)])
 def test_a_context_on_a_small_node(tmp_path: Path, context: str, tokens: int) -> None:
     config = json.loads((DEMO_DIRECTORY / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 8192}))
-    node = {"id": "a", "memory_gib": 0.875, "tflops_fp16": 1, "memory_bandwidth_gbps": 10}
+    node = {
+        "id": "a",
+        "device": "mlx",
+        "memory_gib": 2,
+        "tflops_fp16": 1,
+        "memory_bandwidth_gbps": 10,
+    }
     (tmp_path / "cluster.json").write_text(json.dumps({"nodes": [node]}))
     shown = pxd(
         *("plan", "--model", str(tmp_path / "config.json")),
@@ -416,25 +427,23 @@ def test_a_context_on_a_small_node(tmp_path: Path, context: str, tokens: int) ->
     ).stdout
     assert f"context of {tokens:,} tokens" in shown
     assert ("the model's own context is 8,192 tokens" in shown) == (tokens > 8192)
-    assert re.search(r" \d+ of 896 MiB", shown)
+    assert re.search(r" [\d.]+ of 1\.50? GiB", shown)
 
 
-def test_a_plan_for_latency_has_a_group_or_names_the_cable_for_one(tmp_path: Path) -> None:
-    nodes = [{"id": "mac", "machine": "m4-pro-64", "count": 2}]
-
-    def planned(rtt_ms: float) -> Any:
-        file, rtt = tmp_path / "cluster.json", {"mac-1": {"mac-2": rtt_ms}}
-        width = {"mac-1": {"mac-2": 5}}
-        file.write_text(json.dumps({"nodes": nodes, "rtt_ms": rtt, "bandwidth_gbps": width}))
-        options = "--model", str(tmp_path / "config.json"), "--cluster", str(file)
-        return json.loads(pxd("plan", *options, "--prefer", "latency", "--json").stdout)
-
-    sizes = {"hidden_size": 8192, "intermediate_size": 28672, "vocab_size": 32000}
-    heads = {"num_attention_heads": 64, "num_key_value_heads": 8}
-    config = {"model_type": "llama", "num_hidden_layers": 16, **sizes, **heads}
-    (tmp_path / "config.json").write_text(json.dumps(config))
-    report = planned(5.0)
-    assert "would be slower" in report["why_no_group"]
-    assert report["cables"][-1]["ranks"] == ["mac-1", "mac-2"]
-    [[stage]] = planned(0.1)["pipelines"]
-    assert stage["ranks"] == [{"node": "mac-1", "share": 4}, {"node": "mac-2", "share": 4}]
+def test_a_household_gets_the_files_of_a_pull_and_is_told_what_would_help(tmp_path: Path) -> None:
+    nodes = [
+        {"id": "pc", "machine": "rtx-3060", "ram_gib": 64},
+        {"id": "mac", "machine": "m4-16"},
+        {"id": "nas", "ram_gib": 32},
+    ]
+    file = tmp_path / "home.json"
+    file.write_text(json.dumps({"nodes": nodes}))
+    command = "plan", "--model", "qwen3.6:35b", "--cluster", str(file)
+    report = json.loads(pxd(*command, "--json").stdout)
+    assert report["model"]["files"] == "unsloth/Qwen3.6-35B-A3B-MTP-GGUF:UD-Q4_K_XL"
+    assert [round(node["memory_gib"]) for node in report["nodes"]] == [11, 48, 12, 24]
+    assert report["predicted"]["session_s"] == pytest.approx(250, rel=0.1)
+    text = pxd(*command, "--what-if", "m4-24", "--what-if", "rtx-5090").stdout
+    assert "not needed for one conversation: mac and nas" in text
+    assert re.search(r"m4-24 +would not help", text)
+    assert re.search(r"rtx-5090 +helps: \d\d s for a session", text)

@@ -83,7 +83,7 @@ class History:
 
     def run(self) -> None:
         events = [self.ask] * 6 + [self.join, self.pin, self.pin, self.unpin, self.die]
-        events += [self.drain, self.speed_up, self.set_context, self.pull, self.elect]
+        events += [self.drain, self.speed_up, self.set_options, self.pull, self.elect]
         events += [self.leave_and_return] * 2
         for _ in range(EVENTS):
             event = self.rng.choice(events)
@@ -147,10 +147,11 @@ class History:
         self.choice = replace(self.choice, names=tuple(n for n in self.choice.names if n != name))
         return name
 
-    def set_context(self) -> object:
+    def set_options(self) -> object:
         name, context = self.disturb([*SIZES]), self.rng.choice((None, 2048, CONTEXT))
-        self.settings = self.settings.changed(self.now, name, {"context": context}, {})
-        return name, context
+        values = {"context": context, "replicas": self.rng.choice((None, 1, 2, "all"))}
+        self.settings = self.settings.changed(self.now, name, values, {})
+        return name, values
 
     def pull(self) -> object:
         name = self.disturb([*SIZES])

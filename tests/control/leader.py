@@ -141,6 +141,11 @@ class Leader:
         configure(self.view, name, {"context": None, "kv_bits": None} | options)
         self.changed.notify()
 
+    def replicate(self, *names: str) -> None:
+        """Have these models, or the usual one, loaded on all nodes."""
+        for name in names or ("sums",):
+            self.ask(name, replicas="all")
+
     @property
     def plan(self) -> Plan:
         return self.plans[-1]

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import trio
 from trio.testing import MockClock
 
+from pxd.cluster.records import Device
 from pxd.serving.leader import QUIET_S
 from tests.control.leader import Leader, Models, description, nodes
 
@@ -42,6 +43,7 @@ def serving(leader: Leader) -> list[list[str]]:
 
 async def test_nodes_that_join_one_after_the_other_are_planned_together(clock: MockClock) -> None:
     leader = Leader(Models(description), a=2)
+    leader.replicate()
     async with leading(leader):
         await trio.sleep(10)
         assert leader.model().state == "waiting"
@@ -99,10 +101,13 @@ async def test_a_lone_placement_is_loaded_first_then_two_pipelines_follow_it(
     clock: MockClock,
 ) -> None:
     leader = Leader(Models(description), a=24)
+    leader.replicate()
     async with leading(leader):
         await trio.sleep(10)
         leader.obey()
         join(leader, "b", 24, max_layers=5)
+        leader.device("a", Device(tflops=1.0, bandwidth=50.0))
+        leader.device("b", Device(tflops=2.0, bandwidth=100.0))
         await trio.sleep(10)
         assert serving(leader) == [["a", "b"]]
         leader.obey("loading")
@@ -112,8 +117,8 @@ async def test_a_lone_placement_is_loaded_first_then_two_pipelines_follow_it(
         leader.obey()
         await trio.sleep(10)
         assert serving(leader) == [["a"], ["b", "c"]]
-        assert nodes(leader.model().retiring) == [["b", "a"]]
-        leader.obey("ready", b=0)
+        assert nodes(leader.model().retiring) == [["a", "b"]]
+        leader.obey("ready", a=0)
         await trio.sleep(10)
         assert leader.model().retiring == ()
         count = len(leader.plans)

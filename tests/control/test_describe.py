@@ -80,7 +80,7 @@ async def test_a_model_that_the_leader_refuses_runs_on_the_others(clock: MockClo
         assert (len(leader.plans), own.calls, able.calls) == (1, 1, 1)
         shown = planning(leader.plan, leader.cluster.members)
         assert shown is not None
-        assert set(shown.names) == {"b", "c"}
+        assert {offer.node for offer in shown.inputs.offers} == {"b", "c"}
 
 
 async def test_no_plan_ever_uses_a_node_that_refuses(clock: MockClock) -> None:

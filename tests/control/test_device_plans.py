@@ -25,7 +25,6 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import Basis
-from pxd.serving.status.recommendations import READABLE, recommend
 from pxd.serving.status.view import model_views, node_views, planning, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
@@ -66,6 +65,7 @@ def box(*gpus: float, cpu: float = 0) -> tuple[Device, ...]:
 
 async def planned(**boxes: tuple[Device, ...]) -> Leader:
     leader = Leader(Models(description), **dict.fromkeys(boxes, 1))
+    leader.replicate()
     for name, devices in boxes.items():
         links = tuple(PeerLink(other, 0.002, 0.1) for other in boxes if other != name)
         leader.record(name, devices=devices, links=links)
@@ -183,26 +183,17 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
     assert "a cuda:1 " in drawn(PlanView(report))
     assert "#" not in drawn(PlanView(report))
     [more] = report.one_more.candidates
-    assert (more.like, more.pipelines) == ("a", 2)
-
-
-def test_models_that_need_the_cpu_are_recommended_after_those_that_do_not() -> None:
-    devices = tuple(replace(each, executors=("torch",)) for each in box(22, cpu=96))
-    found = recommend({"a": Member(NodeRecord(id="a", name="a", devices=devices), "alive", 0.0, 1)})
-    chat_models = [each for each in found if not each.encoder]
-    needs_cpu = [each.needs_cpu for each in chat_models if each.tokens_per_s >= READABLE]
-    assert needs_cpu == sorted(needs_cpu)
-    assert set(needs_cpu) == {False, True}
+    assert (more.like, more.helps) == ("a", False)
 
 
 def test_each_gpu_of_a_cluster_file_gets_a_stage(tmp_path: Path) -> None:
     file = tmp_path / "cluster.json"
     file.write_text(json.dumps({"nodes": [{"id": "a", "machine": "rtx-4090", "num_gpus": 2}]}))
-    query = query_from_file(file, "demo")
+    query = query_from_file(file, "demo", by_ratios=False)
     nodes = to_json(make_report(in_bytes(query, 0), "auto", []))["nodes"]
-    assert [(node["id"], node["device"], node["memory_gib"]) for node in nodes] == [
-        ("a", "gpu:0", 24),
-        ("a", "gpu:1", 24),
+    assert [(node["id"], node["device"], int(node["memory_gib"])) for node in nodes] == [
+        ("a", "cuda:0", 23),
+        ("a", "cuda:1", 23),
     ]
 
 
@@ -227,4 +218,4 @@ def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
     assert claims <= usable_bytes([members["a"].record])
     assert claims.total() > inputs.model.total_bytes
     report = make_report(PlanQuery("m", inputs), "auto", [])
-    assert f"the experts of {stage.host_layers} layers to the CPU" in drawn(PlanView(report))
+    assert f"the experts of {stage.host_layers} layers in RAM" in drawn(PlanView(report))

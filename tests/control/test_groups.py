@@ -1,4 +1,4 @@
-"""The leader forms groups where they pay or are asked for, and gives up those that fail."""
+"""The leader forms groups where they are asked for, and gives up those that fail."""
 
 import itertools
 import re
@@ -39,11 +39,16 @@ class Groups(Leader):
         for name in memory_gib:
             self.device(name, Device(tflops=0.1, bandwidth=10.0, executors=("mlx",)))
         self.link(CABLE)
+        self.ask(replicas="all")
 
     def link(self, path: GroupPath) -> None:
         for name in self.cluster.members:
             peers = (peer for peer in self.cluster.members if peer != name)
             self.record(name, links=tuple(PeerLink(peer, 0.002, 1.0, path) for peer in peers))
+
+    def set_tp(self, ranks: int) -> None:
+        for name in self.cluster.members:
+            self.record(name, tensor_parallel=ranks)
 
     def set_state(self, name: str, state: str) -> None:
         self.cluster.members[name].state = state  # type: ignore[assignment]
@@ -88,14 +93,14 @@ class Groups(Leader):
             nursery.cancel_scope.cancel()
 
 
-async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_preference(
+async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_option(
     clock: MockClock,
 ) -> None:
     leader = Groups(a=8, b=8)
     async with leader.running():
         replicas = leader.model().pipelines
         assert (leader.holders, leader.model().grouping) == (["a", "b"], None)
-        leader.ask(prefer="latency")
+        leader.set_tp(2)
         await leader.follow(20)
         assert leader.holders == ["a*4+b*4"]
         first = next(p.models[0] for p in leader.plans if len(p.models[0].pipelines) == 1)
@@ -103,7 +108,6 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_prefe
         [view] = model_views(leader.plan, leader.cluster.members)
         assert group_notes(view, lambda node, _: node) == [
             "group of a 50% and b 50%; all-reduces take 100 µs over TLS",
-            "a single request is 1.9 times as fast as without a group (estimated)",
         ]
 
         leader.set_state("b", "dead")
@@ -113,24 +117,9 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_prefe
         await leader.follow(30)
         assert (leader.holders, leader.groups_formed) == (["a*4+b*4"], 2)
 
-        leader.ask(prefer=None)
+        leader.set_tp(1)
         await leader.follow(20)
         assert leader.holders == ["a", "b"]
-
-
-async def test_a_group_follows_its_link_but_only_while_it_is_idle(clock: MockClock) -> None:
-    leader = Groups(a=8, b=8)
-    leader.ask(prefer="latency")
-    async with leader.running():
-        for p90, holders in ((5e-3, ["a", "b"]), (1e-4, ["a*4+b*4"])):
-            before = leader.holders
-            leader.keep_busy("sums")
-            leader.link(replace(CABLE, p90=p90))
-            await leader.follow(100)
-            assert leader.holders == before != holders
-            leader.keep_busy()
-            await leader.follow(IDLE_S + 20)
-            assert leader.holders == holders
 
 
 async def test_tp_neither_groups_nor_changes_the_backend_of_what_works(clock: MockClock) -> None:
@@ -157,8 +146,6 @@ async def test_tp_neither_groups_nor_changes_the_backend_of_what_works(clock: Mo
     [
         (replace(CABLE, wireless=True), None, "a and b are connected over Wi-Fi"),
         (replace(CABLE, direct=False), None, "a and b cannot reach each other directly"),
-        (replace(CABLE, p90=0.005), None, "all-reduces of 5 ms it would be slower (estimated: 0.8"),
-        (replace(CABLE, bandwidth=0.001), None, "prompts would take too long"),
         (CABLE, Sharding(refusal="gemma is not sharded"), "gemma is not sharded"),
     ],
 )
@@ -167,7 +154,7 @@ async def test_a_plan_says_why_it_has_no_group(
 ) -> None:
     leader = Groups(sharding, a=8, b=8)
     leader.link(path)
-    leader.ask(prefer="latency")
+    leader.set_tp(2)
     async with leader.running():
         assert why in leader.why
         assert not leader.groups_formed
@@ -177,7 +164,7 @@ async def test_ranks_get_kv_for_the_same_tokens_of_a_model_that_fits_no_single_n
     clock: MockClock,
 ) -> None:
     leader = Groups(a=4, b=1.9)
-    leader.ask(prefer="latency")
+    leader.set_tp(2)
     async with leader.running():
         assert leader.holders == ["a*5+b*3"]
         first, second = leader.model().pipelines[0].stages[0].ranks
@@ -227,5 +214,19 @@ async def test_a_rank_that_returns_does_not_prolong_the_recovery(clock: MockCloc
         leader.set_state("b", "alive")
         await trio.sleep(5)
         assert leader.holders[0] == "a"
+        await leader.follow(20)
+        assert leader.holders == ["a*4+b*4"]
+
+
+async def test_tp_gives_the_only_pipeline_to_a_group_also_beside_a_faster_node(
+    clock: MockClock,
+) -> None:
+    leader = Groups(a=8, b=8, c=8)
+    leader.ask(replicas=None)
+    leader.device("c", Device(tflops=10.0, bandwidth=100.0, executors=("mlx",)))
+    async with leader.running():
+        assert leader.holders == ["c"]
+        for name in "ab":
+            leader.record(name, tensor_parallel=2)
         await leader.follow(20)
         assert leader.holders == ["a*4+b*4"]

@@ -54,10 +54,11 @@ async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> 
     [alone] = views()
     assert alone.agent_context_price.missing_bytes == pytest.approx(1.5 * GIB, rel=0.01)
 
-    leader.add("b", 14)
-    leader.device("b", Device(tflops=10.0, bandwidth=250.0))
+    [device] = leader.cluster.members["a"].record.devices
+    cpu = replace(device, tflops=10.0, bandwidth=250.0)
+    leader.record("a", devices=(replace(device, kind="cuda", offer=int(10.5 * GIB)), cpu))
     await leader.run_for(5)
     [view] = views()
     assert view.context == alone.context
     assert view.agent_context_price.token_slowdown == pytest.approx(1.6, rel=0.25)
-    assert "would make it slower" in view.context_note
+    assert "may make it slower" in view.context_note

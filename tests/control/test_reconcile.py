@@ -26,8 +26,8 @@ async def test_one_plan_and_no_other_while_nothing_changes(clock: MockClock) -> 
     [plan] = leader.plans
     assert (plan.epoch.term, plan.epoch.leader, plan.epoch.version) == (3, "a", 2)
     assert node_sets(plan) == [{"a", "b"}]
-    [spare] = plan.models[0].spares
-    assert spare.node == "c"
+    [standby] = plan.models[0].standby
+    assert standby.node == "c"
 
 
 async def test_a_spare_takes_the_place_of_a_lost_node(clock: MockClock) -> None:
@@ -41,6 +41,7 @@ async def test_a_spare_takes_the_place_of_a_lost_node(clock: MockClock) -> None:
 
 async def test_nodes_that_hold_the_whole_model_serve_it_side_by_side(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
+    leader.replicate()
     await leader.run_for(60)
     [plan] = leader.plans
     assert node_sets(plan) == [{"a"}, {"b"}]

@@ -31,6 +31,7 @@ async def serving(leader: Leader) -> None:
 
 async def test_a_drained_nodes_requests_end_where_they_are(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
+    leader.replicate()
     await serving(leader)
     assert nodes(leader.model().pipelines) == [["a"], ["b"]]
     leader.record("b", drained=True)
@@ -51,6 +52,7 @@ async def test_a_drained_nodes_requests_end_where_they_are(clock: MockClock) -> 
 
 async def test_requests_that_do_not_end_are_moved_after_a_while(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
+    leader.replicate()
     await serving(leader)
     leader.record("b", drained=True)
     await leader.run_for(5)
@@ -64,6 +66,7 @@ async def test_requests_that_do_not_end_are_moved_after_a_while(clock: MockClock
 async def test_what_replaces_it_has_to_be_ready_first(clock: MockClock) -> None:
     """a, b -> a, c: b's pipeline goes on while c loads, although a holds its range twice."""
     leader = Leader(Models(small), a=3, b=3)
+    leader.replicate()
     await serving(leader)
     assert nodes(leader.model().pipelines) == [["a"], ["b"]]
     leader.add("c", 3)
@@ -95,6 +98,7 @@ async def test_a_node_that_nobody_can_replace_goes_on(clock: MockClock) -> None:
 
 async def test_a_pipeline_that_lost_a_node_does_not_retire(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16, c=16)
+    leader.replicate()
     await serving(leader)
     leader.record("b", drained=True)
     leader.cluster.members["c"].state = "dead"
@@ -153,11 +157,12 @@ async def test_stages_go_when_another_model_needs_their_memory(clock: MockClock)
 async def test_other_models_do_not_spread_while_a_node_is_away(clock: MockClock) -> None:
     large, little = description(layers=14), description(layer_bytes=GIB // 5)
     leader = Leader(Models(lambda: large, little=lambda: little), a=8, b=8, c=8)
+    leader.replicate("little")
     leader.choose("sums", "little")
     await serving(leader)
     before = leader.model().pipelines
     assert nodes(before) == [["a", "b", "c"]]
-    assert nodes(leader.model("little").pipelines) == [["a", "b"], ["c"]]
+    assert nodes(leader.model("little").pipelines) == [["a"], ["c", "b"]]
     await away(leader, "b")
     # There would be room for a second pipeline of it on a, without what a holds of the other one.
     assert {spare.node for spare in leader.model().spares} == {"a", "b", "c"}
@@ -186,6 +191,7 @@ async def test_other_weights_of_the_same_name_end_what_is_loaded(clock: MockCloc
 
 async def test_who_waits_to_leave_is_kept_for_less_long(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
+    leader.replicate()
     await serving(leader)
     leader.record("b", leaving=True)
     await leader.run_for(5)
@@ -211,6 +217,7 @@ async def test_who_waits_to_leave_needs_only_one_other_pipeline(clock: MockClock
 async def test_a_swap_that_loads_nothing_waits_for_nothing(clock: MockClock) -> None:
     """c holds b's layers as a spare already, so a need not load its own a second time."""
     leader = Leader(Models(description), a=8, b=8, c=8)
+    leader.replicate()
     await serving(leader)
     [placement], [spare] = nodes(leader.model().pipelines), leader.model().spares
     replaced = next(
@@ -227,6 +234,7 @@ async def test_a_swap_that_loads_nothing_waits_for_nothing(clock: MockClock) -> 
 
 async def test_a_spare_waits_for_the_memory_of_what_is_loaded(clock: MockClock) -> None:
     leader = Leader(Models(description), a=10, b=10)
+    leader.replicate()
     await serving(leader)
     model = leader.model()
     spare = StagePlan("b", 0, 3, GIB)
@@ -331,6 +339,7 @@ async def test_a_new_model_that_fails_its_test_ends_nothing(clock: MockClock) ->
 
 async def test_a_model_that_lost_all_it_had_resumes(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
+    leader.replicate()
     await leader.run_for(30)
     assert not leader.model().resumes
     leader.obey()
@@ -361,6 +370,7 @@ async def test_a_stopped_model_ends(clock: MockClock) -> None:
 
 async def test_models_share_nodes_by_what_is_left_over(clock: MockClock) -> None:
     leader = Leader(Models(description, other=small), a=12, b=12)
+    leader.replicate("sums", "other")
     await serving(leader)
     before = leader.model()
     leader.choose("sums", "other")
@@ -374,6 +384,7 @@ async def test_models_share_nodes_by_what_is_left_over(clock: MockClock) -> None
 
 async def test_no_model_has_two_pipelines_while_another_one_has_none(clock: MockClock) -> None:
     leader = Leader(Models(description, other=description), a=10, b=10)
+    leader.replicate()
     await serving(leader)
     assert nodes(leader.model().pipelines) == [["a"], ["b"]]
     [kept, given] = leader.model().pipelines
@@ -422,6 +433,7 @@ async def test_a_model_that_came_later_keeps_its_place(clock: MockClock) -> None
 async def test_a_model_takes_the_memory_that_another_one_has_left(clock: MockClock) -> None:
     other = description(layers=6, layer_bytes=2 * GIB // 3)
     leader = Leader(Models(description, other=lambda: other), a=8, b=8)
+    leader.replicate("sums", "other")
     await serving(leader)
     leader.choose("sums", "other")
     await serving(leader)

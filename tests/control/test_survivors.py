@@ -84,6 +84,8 @@ async def test_a_better_cut_follows_only_when_the_model_is_idle(clock: MockClock
     leader.record("a", demands=(ModelDemand("sums", 1, running=True),))
     await lose(leader, "bc")
     [joined] = leader.model().pipelines
+    leader.device("a", Device(tflops=1.0, bandwidth=50.0))
+    leader.device("d", Device(tflops=2.0, bandwidth=100.0))
     leader.obey()
     await leader.run_for(4 * AWAY_S)
     assert joined in leader.model().pipelines

@@ -173,6 +173,12 @@ class Daemon:
         response = self._http(httpx.get, "/cluster/ticket", headers={"X-Pxd-Control": token})
         return response.raise_for_status().json()["ticket"]
 
+    def replicate(self, model: str = "demo") -> None:
+        """Have every node hold layers of a model, as a replica or as a spare."""
+        assert self.url
+        result = self.pxd("set", model, "--replicas", "all", "--no-wait")
+        assert result.returncode == 0, result.stderr
+
     def chat(self, text: str, **options: Any) -> httpx.Response:
         body = {"messages": [{"role": "user", "content": text}], "temperature": 0, **options}
         return self._http(httpx.post, "/v1/chat/completions", json=body, timeout=DEADLINE_S)
@@ -237,11 +243,13 @@ def cluster(
     names: Sequence[str],
     *options: str,
     serving: bool = True,
+    replicated: bool = False,
     ready: Callable[[Status], bool] | None = None,
 ) -> Iterator[list[Daemon]]:
     """Daemons that know each other.
 
-    With `serving` all see it `ready`, which unless given is one pipeline over all of them.
+    With `serving` all see it `ready`, which unless given is one pipeline over all of them. If the
+    demo is `replicated`, it is ready once all hold some of it.
     """
     daemons: list[Daemon] = []
     try:
@@ -249,6 +257,9 @@ def cluster(
         if len(names) > 1:
             ticket = daemons[0].ticket()
             daemons += [Daemon(root, name, *options, join=ticket) for name in names[1:]]
+        if replicated:
+            daemons[0].replicate()
+            ready = all_hold(len(names))
         for daemon in daemons:
             if serving:
                 condition = ready or serving_on(len(names))

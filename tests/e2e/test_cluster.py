@@ -209,7 +209,10 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
     daemons = [*three, dora]
     try:
         for daemon in daemons:
-            daemon.wait_status(all_hold(4), "a fourth node holds something, too")
+            daemon.wait_status(
+                lambda status: status["models"] and status["models"][0]["standby"],
+                "a fourth node stands by",
+            )
         [line] = pipelines(daemons[0].status())
         assert len(line) >= 3
         victim = holder(daemons, line[1])
@@ -226,7 +229,9 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
 def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
     """Two slow nodes hold the same layer, which only one of them is needed for."""
     slow = ("--max-layers", "1")
-    with cluster(tmp_path, NAMES[:1], "--max-layers", "7", serving=False) as daemons:
+    with cluster(
+        tmp_path, NAMES[:1], "--max-layers", "7", serving=False, replicated=True
+    ) as daemons:
         anna, ticket = daemons[0], daemons[0].ticket()
         daemons += [Daemon(tmp_path, n, *slow, join=ticket, slower=1000) for n in NAMES[1:]]
         for daemon in daemons:
@@ -249,7 +254,7 @@ def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 def test_nodes_that_can_hold_the_model_are_replicas(tmp_path: Path) -> None:
-    with cluster(tmp_path, NAMES, ready=all_hold(3)) as daemons:
+    with cluster(tmp_path, NAMES, replicated=True) as daemons:
         lines = pipelines(daemons[0].status())
         assert [[(stage["start"], stage["end"]) for stage in line] for line in lines] == [
             [(0, 8)]

@@ -17,7 +17,7 @@ import pytest
 
 from pxd.identity import Ticket
 
-from .daemons import PAUSE_S, Daemon, all_hold, cluster
+from .daemons import PAUSE_S, Daemon, cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
@@ -30,7 +30,7 @@ QUESTION, FACT = "What is 17 + 25?", "42"
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     root = tmp_path_factory.mktemp("hostile")
-    with cluster(root, ("anna", "ben"), ready=all_hold(2)) as daemons:
+    with cluster(root, ("anna", "ben"), replicated=True) as daemons:
         for daemon in daemons:
             for _ in range(3):
                 assert daemon.answer(QUESTION) == FACT

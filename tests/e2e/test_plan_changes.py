@@ -136,7 +136,7 @@ def lose_power(daemons: Sequence[Daemon]) -> None:
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     """Two of the three form a pipeline; the third is a spare."""
     root = tmp_path_factory.mktemp("three")
-    with cluster(root, NAMES, "--max-layers", "4", ready=all_hold(3)) as daemons:
+    with cluster(root, NAMES, "--max-layers", "4", replicated=True) as daemons:
         yield daemons
 
 
@@ -213,7 +213,7 @@ def test_who_leaves_under_load_costs_no_answer(
 
 def test_models_come_and_go_under_load(tmp_path: Path) -> None:
     tiny = str(make_tiny_model("llama", tmp_path / "tiny"))
-    with cluster(tmp_path, NAMES[:2], ready=all_hold(2)) as daemons:
+    with cluster(tmp_path, NAMES[:2], replicated=True) as daemons:
         anna, ben = daemons
         demo = answers_of(anna)
         used = control(anna, "pin", tiny)
@@ -247,6 +247,8 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
             load.wait_more(4)
         assert answers_of(ben) == other
 
+        anna.replicate("tiny")
+        anna.wait_status(all_hold(2), "both serve it")
         # A node that joins is a pipeline more; requests on the others never notice.
         moved = [daemon.log.count(MOVED) for daemon in daemons]
         carl = Daemon(tmp_path, "carl", join=anna.ticket())

@@ -7,11 +7,12 @@ import pytest
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.scheduler import Scheduler
-from pxd.planning.auto.estimate import estimate, score, stage_seconds
+from pxd.planning.auto.estimate import estimate, score
 from pxd.planning.auto.problem import Problem
 from pxd.planning.links import Link
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs, Workload
+from pxd.planning.session import SessionTimer
 from pxd.wire import SampledToken
 from tests.engine.configs import scheduler_config
 from tests.planning.clusters import SETTINGS
@@ -93,7 +94,7 @@ def _arrival(
 ) -> float:
     """When the tokens of a step that is sent now are back at the head."""
     rows = max(1, len(step.rows))
-    for stage, seconds in enumerate(stage_seconds(problem, problem.decode(rows), order, ends)):
+    for stage, seconds in enumerate(problem.stage_seconds(problem.decode(rows), order, ends)):
         now = free[stage] = max(now, free[stage]) + float(seconds)
         now += hops[stage]
     return now
@@ -108,5 +109,7 @@ def test_the_planners_throughput_is_reached(speeds: tuple[float, ...], rtt: floa
     ends = [given.cut_at[end] for end in ends]
     promised = score(given, order, ends)
     reached = tokens_per_s(given, order, ends, promised.requests)
-    assert reached == pytest.approx(estimate(given, promised).tokens_per_s, rel=0.05)
+    assert reached == pytest.approx(
+        estimate(given, SessionTimer(given), promised).tokens_per_s, rel=0.05
+    )
     assert tokens_per_s(given, order, ends, 1) < 1.01 / promised.token_s

@@ -13,6 +13,7 @@ from pxd.models.catalogue import (
     catalogue,
     entry_called,
 )
+from pxd.models.file_choice import choose_files
 from pxd.planning.cost.config import cost_from_config
 
 PUBLISHED = {
@@ -105,19 +106,19 @@ def test_the_repository_is_one_that_most_nodes_run_and_hold(
         NodeRecord(id=kind, name=kind, devices=(Device(executors=(kind,), offer=size << 30),))
         for kind, size in gib.items()
     ]
-    assert entry.repository_for(nodes).id == expected
+    assert choose_files(entry, nodes).repository.id == expected
 
 
 GIB = 1 << 30
 
 
 def mac(gib: int, kinds: tuple[str, ...] = ("llama.cpp", "mlx")) -> tuple[Device, ...]:
-    return (Device(kind="metal", executors=kinds, offer=gib * GIB),)
+    return (Device(kind="metal", executors=kinds, offer=gib * GIB, tflops=16, bandwidth=500),)
 
 
 def pc(gib: int, *kinds: str, host: int = 48) -> tuple[Device, ...]:
-    cpu = Device(executors=("llama.cpp", "torch"), offer=host * GIB)
-    return Device(kind="cuda", executors=kinds, offer=gib * GIB), cpu
+    cpu = Device(executors=("llama.cpp", "torch"), offer=host * GIB, tflops=0.8, bandwidth=55)
+    return Device(kind="cuda", executors=kinds, offer=gib * GIB, tflops=100, bandwidth=900), cpu
 
 
 def records(*machines: tuple[Device, ...], **more: Any) -> list[NodeRecord]:
@@ -132,10 +133,11 @@ DENSE, EXPERTS, WHOLE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
     ("name", "nodes", "expected"),
     [
         (DENSE, records(mac(24)), "27B-4bit"),
-        (DENSE, records(mac(17)), ":UD-Q3_K_XL"),
+        (DENSE, records(mac(19)), ":UD-Q3_K_XL"),
         (DENSE, records(mac(13)), ":UD-Q2_K_XL"),
         (DENSE, records(mac(17, ("mlx",))), "27B-4bit"),
-        (DENSE, records(pc(48, *ALL)), "27B-FP8"),
+        (DENSE, records(pc(48, *ALL)), ":UD-Q4_K_XL"),
+        (DENSE, records(pc(48, *ALL), tensor_parallel=2), "27B-FP8"),
         (DENSE, records(pc(24, *ALL)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(48, *ALL), downgrades=(Downgrade("m", ""),)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(48, *ALL), mac(48)), ":UD-Q4_K_XL"),
@@ -150,7 +152,7 @@ DENSE, EXPERTS, WHOLE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
 def test_the_planner_chooses_the_files(name: str, nodes: list[NodeRecord], expected: str) -> None:
     entry = entry_called(name)
     assert entry is not None
-    assert entry.repository_for(nodes).id.endswith(expected)
+    assert choose_files(entry, nodes).repository.id.endswith(expected)
 
 
 def test_gguf_files_have_the_bits_that_their_names_say() -> None:

@@ -1,6 +1,6 @@
 """The best plan by trying everything: all divisions, all orders, all cuts.
 
-The objective is written down once more from its definition, on the rooflines of `Problem`.
+The objective is written down once more from its definition, on the tables of `Problem`.
 """
 
 from collections.abc import Iterator
@@ -64,14 +64,14 @@ def _best_of(problem: Problem, order: Kinds, cuts: np.ndarray) -> float:
     home = problem.links.transfer("another", "one node", 0)
     hops = (stages - 1) * onward + home if stages > 1 else 0.0
     rows = range(stages)
-    fits = np.all([problem.fits[order[i], cuts[:, i], cuts[:, i + 1]] for i in rows], axis=0)
+    fits = np.all([problem.fits(order[i])[cuts[:, i], cuts[:, i + 1]] for i in rows], axis=0)
     requests = problem.request_bytes[cuts[:, 1:]] - problem.request_bytes[cuts[:, :-1]]
     kv = np.array([problem.kind_list[kind].budget.kv for kind in order])
     room = np.floor(kv / np.maximum(requests, 1e-9)).min(axis=1)
     room = np.clip(room, 1, problem.workload.max_requests)
 
     def seconds(tables: Tables) -> np.ndarray:
-        (sums, beside), nodes = tables, np.array(order)[:, None]
+        (sums, beside, _), nodes = tables, np.array(order)[:, None]
         return sums[nodes, cuts[:, 1:].T] - sums[nodes, cuts[:, :-1].T] + beside[nodes]
 
     token = seconds(problem.decode(1)).sum(axis=0) + hops

@@ -14,6 +14,7 @@ from pxd.planning.links import Link
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.planner import plan_cluster, plan_placement
 from pxd.planning.result import ClusterPlan, PlanInputs, Workload
+from pxd.planning.session import Session
 from tests.planning.brute_force import best_objectives
 from tests.planning.clusters import (
     GIB,
@@ -199,7 +200,10 @@ def test_measured_speeds_replace_rooflines() -> None:
 def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:
     model, (known, unknown) = model_of(5), offers_of(["a100-40g", "a100-40g"])
     plain = plan_cluster(inputs_of(model, (unknown,))).estimates[0].token_s
-    slow = msgspec.structs.replace(known, measured=MeasuredSpeed(0, 5, 3 * plain))
+    depth = round(Session.within(1024).mean_depth)
+    slow = msgspec.structs.replace(
+        known, measured=MeasuredSpeed(0, 5, 3 * plain, decode_depth=depth)
+    )
     times = [each.token_s for each in plan_cluster(inputs_of(model, (slow, unknown))).estimates]
     assert times == pytest.approx([3 * plain, 3 * plain])
 

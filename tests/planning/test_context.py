@@ -7,11 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.context import BASE_CONTEXT, settings_for, slowdown
-from pxd.planning.model import Experts, ModelCost, NodeOffer
-from pxd.planning.planner import plan_cluster
-from pxd.planning.replan import decide, with_kept_context
-from pxd.planning.result import Basis, ClusterPlan, PlanInputs
+from pxd.planning.context import settings_for
+from pxd.planning.forecast import forecast
+from pxd.planning.model import AGENT_CONTEXT, Experts, ModelCost, NodeOffer
+from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.views.shortage import explain_shortage
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -36,9 +35,11 @@ def node(name: str, gib: float, bandwidth: float = 1000.0) -> NodeOffer:
     return NodeOffer(name, int(gib * GIB), bandwidth / 10, bandwidth)
 
 
-def plan(*offers: NodeOffer, model: ModelCost = DENSE, context: int = 0) -> ClusterPlan:
+def plan(
+    *offers: NodeOffer, model: ModelCost = DENSE, context: int = 0, pipelines: int = 1
+) -> ClusterPlan:
     settings = replace(settings_for(model, context), working_bytes=0)
-    return plan_cluster(PlanInputs(model=model, offers=offers, settings=settings))
+    return forecast(PlanInputs(model=model, offers=offers, settings=settings), pipelines).plan
 
 
 def nodes(found: ClusterPlan) -> list[set[str]]:
@@ -52,52 +53,20 @@ def test_the_context_is_the_models_own_or_what_the_weights_leave() -> None:
 
 
 def test_context_comes_before_a_second_pipeline() -> None:
-    two = node("a", 12, bandwidth=100), node("b", 12, bandwidth=100)
-    assert (nodes(plan(*two)), plan(*two).context) == ([{"a", "b"}], DENSE.context)
-    assert nodes(plan(*two, context=8192)) == [{"a"}, {"b"}]
+    two = node("a", 11), node("b", 11)
+    assert nodes(plan(*two, pipelines=2)) == [{"a", "b"}]
+    assert nodes(plan(*two, context=8192, pipelines=2)) == [{"a"}, {"b"}]
 
 
-@pytest.mark.parametrize("bandwidth", [50, 273, 546])
-@pytest.mark.parametrize("gib", [11, 9])
-def test_beyond_the_base_context_a_slower_node_costs_little_speed_unless_asked(
-    gib: int, bandwidth: float
+@pytest.mark.parametrize(("gib", "used"), [(11, {"gpu", "mac"}), (13, {"gpu"})])
+def test_a_slower_node_is_used_for_an_agents_context_and_for_more_only_if_asked(
+    gib: int, used: set[str]
 ) -> None:
-    both = node("gpu", gib), node("mac", 9, bandwidth)
-    auto, base = plan(*both, model=FINE), plan(*both, model=FINE, context=BASE_CONTEXT)
-    assert nodes(auto) == [{"gpu"} if gib == 11 else {"gpu", "mac"}]
-    assert auto.context > BASE_CONTEXT
-    # The rule goes by a rough estimate, and the planner cuts a little differently.
-    assert auto.estimates[0].token_s * 0.83 < base.estimates[0].token_s
+    both = node("gpu", gib), node("mac", 9, 273)
+    auto = plan(*both, model=FINE)
+    assert nodes(auto) == [used]
+    assert AGENT_CONTEXT <= auto.context < DENSE.context
     assert plan(*both, context=DENSE.context).context == DENSE.context
-
-
-def test_a_slower_node_that_joins_adds_no_stage_for_the_sake_of_more_requests() -> None:
-    model = replace(FINE, state_bytes=(8 * MIB,) * 64)
-    offers = node("gpu", 12), node("mac", 7, 273)
-    [alone] = plan(offers[0], model=model).pipelines
-    settings = replace(settings_for(model), working_bytes=0)
-    inputs = PlanInputs(model=model, offers=offers, settings=settings)
-    assert nodes(plan(*offers, model=model, context=8192)) == [{"gpu", "mac"}]
-    for previous in ((), (alone.placement,)):
-        basis = with_kept_context(Basis(inputs=inputs, previous=previous, rebalance=True))
-        assert decide(basis).pipelines == (alone,)
-
-
-def test_slow_prompts_alone_keep_a_node_out_and_a_request_may_still_need_it() -> None:
-    offers = node("gpu", 11), replace(node("mac", 9), tflops=10.0)
-    assert plan(*offers).context == 3 * GIB // TOKEN_BYTES
-    settings = replace(settings_for(DENSE), min_kv_tokens=65_536, working_bytes=0)
-    assert plan_cluster(PlanInputs(model=DENSE, offers=offers, settings=settings)).context >= 65_536
-
-
-def test_the_price_of_a_context_is_near_the_planners_own_estimate() -> None:
-    offers = node("gpu", 11), node("mac", 9, 273)
-    settings = replace(settings_for(DENSE), working_bytes=0)
-    inputs = PlanInputs(model=FINE, offers=offers, settings=settings)
-    now, then = (plan(*offers, model=FINE, context=each).estimates[0] for each in (0, 65_536))
-    expected = then.token_s / now.token_s, then.ttft_s / now.ttft_s
-    assert slowdown(inputs, 65_536, 49_152) == pytest.approx(expected, rel=0.15)
-    assert slowdown(inputs, 1 << 20, 49_152) is None
 
 
 @given(st.lists(st.floats(1, 6), min_size=1, max_size=4), st.integers(1025, 131_072))
@@ -126,23 +95,22 @@ def test_the_missing_memory_is_enough() -> None:
     assert not plan(replace(small, memory=enough - 1), context=32_768).pipelines
 
 
-def test_the_host_is_used_only_if_the_model_does_not_fit_otherwise() -> None:
-    [whole] = plan(replace(node("gpu", 9), host="host"), HOST, model=MIXTURE).pipelines
-    assert [(stage.node, stage.host_layers) for stage in whole.stages] == [("gpu", 0)]
-    gpu = replace(node("gpu", 5), host="host")
-    assert {"gpu", "host"} >= nodes(plan(gpu, HOST))[0] >= {"host"}
+def test_the_cpu_gets_layers_only_if_the_model_does_not_fit_otherwise() -> None:
+    assert nodes(plan(node("gpu", 9), HOST)) == [{"gpu"}]
+    assert nodes(plan(node("gpu", 9), HOST, context=AGENT_CONTEXT)) == [{"gpu", "host"}]
+    assert nodes(plan(node("gpu", 5), HOST)) == [{"gpu", "host"}]
 
 
-def test_routed_experts_move_for_a_useful_context() -> None:
-    tight = replace(node("gpu", 8.25), host="host")
-    assert plan(tight, HOST, model=MIXTURE).context == BASE_CONTEXT
+def test_routed_experts_move_to_the_host_for_an_agents_context_each_at_its_price() -> None:
+    plans = [
+        plan(replace(node("gpu", gib), host="host"), HOST, model=MIXTURE) for gib in (12, 11.5, 7)
+    ]
+    # KV takes 4 GiB, and each layer sheds 960 MiB.
+    assert [made.pipelines[0].stages[0].host_layers for made in plans] == [0, 1, 6]
+    none, one, six = (made.estimates[0].session_s for made in plans)
+    assert (six - none) / (one - none) == pytest.approx(6)
 
 
-def test_routed_experts_move_to_the_host_before_whole_layers_do() -> None:
-    gpu = replace(node("gpu", 5), host="host")
-    found = plan(gpu, HOST, model=MIXTURE)
-    [[stage]] = [pipeline.stages for pipeline in found.pipelines]
-    # 2 GiB of KV leave 3 GiB for weights, and each layer sheds 960 MiB.
-    assert (stage.node, found.context, stage.host_layers) == ("gpu", BASE_CONTEXT, 6)
-    alone = plan(node("gpu", 12), model=MIXTURE)
-    assert found.estimates[0].token_s > 2 * alone.estimates[0].token_s
+def test_a_gpu_too_small_for_the_kv_cache_leaves_whole_layers_to_its_host() -> None:
+    gpu = replace(node("gpu", 3), host="host")
+    assert nodes(plan(gpu, HOST, model=MIXTURE, context=AGENT_CONTEXT)) == [{"gpu", "host"}]

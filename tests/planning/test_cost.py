@@ -172,7 +172,6 @@ def test_float32_doubles_everything() -> None:
     model, double = cost("qwen3-0.6b"), cost("qwen3-0.6b", torch_dtype="float32")
     assert total_bytes(double) == 2 * total_bytes(model)
     assert double.kv_bytes_per_token[0] == 2 * model.kv_bytes_per_token[0]
-    assert (model.compute_scale, double.compute_scale) == (1.0, 0.5)
 
 
 def test_context_by_any_name() -> None:

@@ -75,14 +75,6 @@ def test_methods_of_the_hub_leave_the_ends_alone(
 
 
 @pytest.mark.parametrize(
-    ("quantisation", "speed"),
-    [({}, 1.0), (hub("fp8"), 1.6), ({"quantization": {"bits": 4, "group_size": 64}}, 3.2)],
-)
-def test_speed_of_the_number_format(quantisation: dict[str, Any], speed: float) -> None:
-    assert model(DENSE, **quantisation).compute_scale == pytest.approx(speed)
-
-
-@pytest.mark.parametrize(
     ("quantisation", "complaint"),
     [
         ({"quantization": {"bits": 0}}, "bits"),

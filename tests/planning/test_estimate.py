@@ -1,26 +1,35 @@
 """What a pipeline is expected to do, reckoned by hand.
 
-Every layer has 10^9 bytes of weights, so 10^9 FLOPs per token; every node 1 TFLOP/s and 1,000 GB/s.
+Every layer has 10^9 bytes of weights, so 10^9 FLOPs per token; every node 1 TFLOP/s, and reads
+1,000 GB/s.
 A layer of a decode step is then 1 ms of traffic, and 1 ms of arithmetic per request.
+A chunk reads it in 2.25 ms. The session is scaled to a prompt of 1,000 tokens.
 """
 
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from pxd.planning.auto.problem import STAGE_OVERHEAD_S
 from pxd.planning.links import HOP_S, Link
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PipelineEstimate, PlanInputs, Workload
+from pxd.planning.speed import BANDWIDTH_EFFICIENCY, STAGE_OVERHEAD_S
 from tests.planning.clusters import SETTINGS, replanned
+from tests.planning.published_speeds import accuracy, read_rows
 
 MS = 1e-3
 OVER = STAGE_OVERHEAD_S
+READ = 2.25 * MS
 
 
 def node(name: str, **values: Any) -> NodeOffer:
-    plain: dict[str, Any] = {"memory": 10**11, "tflops": 1.0, "bandwidth": 1000.0}
+    plain: dict[str, Any] = {
+        "memory": 10**11,
+        "tflops": 1.0,
+        "bandwidth": 1000 / BANDWIDTH_EFFICIENCY,
+    }
     return NodeOffer(id=name, **plain | values)
 
 
@@ -41,7 +50,7 @@ def estimated(
     model: ModelCost,
     *stages: tuple[NodeOffer, int, int],
     rtt: float = 0.0,
-    **workload: Any,
+    prompt: int = 1000,
 ) -> PipelineEstimate:
     """Of one given pipeline; links carry 1 GB/s, that is a position in 1 ms."""
     offers = tuple(offer for offer, _, _ in stages)
@@ -49,9 +58,9 @@ def estimated(
     inputs = PlanInputs(
         model=model,
         offers=offers,
-        settings=SETTINGS,
+        settings=replace(SETTINGS, min_kv_tokens=round(prompt * 65_536 / 30_000)),
         links=tuple(links) if rtt else (),
-        workload=Workload(**{"prompt": 1000, "output": 100, "max_requests": 4} | workload),
+        workload=Workload(prompt=1000, output=100, max_requests=4),
     )
     placement = tuple((offer.id, start, end) for offer, start, end in stages)
     (estimate,) = replanned([placement], inputs).estimates
@@ -76,14 +85,8 @@ def test_arithmetic_grows_with_the_batch() -> None:
 
 def test_the_prompt_is_bound_by_arithmetic() -> None:
     found = estimated(model(), (node("a"), 0, 2))
-    assert found.stages[0].prefill_s == pytest.approx(2 * 1000 * MS + OVER)
-    assert found.ttft_s == pytest.approx(found.stages[0].prefill_s + found.token_s)
-
-
-def test_faster_number_formats_speed_arithmetic_alone() -> None:
-    found = estimated(model(compute_scale=2.0), (node("a"), 0, 2))
-    assert found.stages[0].prefill_s == pytest.approx(1000 * MS + OVER)
-    assert found.token_s == pytest.approx(2 * MS + OVER)
+    assert found.stages[0].prefill_s == pytest.approx(2 * (1000 * MS + READ) + OVER)
+    assert found.ttft_s == pytest.approx(found.stages[0].prefill_s)
 
 
 def test_lm_head_is_read_at_every_token_and_never_for_the_prompt() -> None:
@@ -109,7 +112,7 @@ def test_the_prompt_is_carried_over_every_hop_but_the_last() -> None:
     found = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2), rtt=0.2)
     carried = HOP_S + 100 * MS + 1000 * MS
     prefill = sum(stage.prefill_s for stage in found.stages)
-    assert found.ttft_s == pytest.approx(prefill + carried + found.token_s)
+    assert found.ttft_s == pytest.approx(prefill + carried + found.stages[-1].hop_s)
 
 
 def test_the_slowest_stage_bounds_the_peak() -> None:
@@ -128,17 +131,17 @@ def test_kv_capacity_bounds_the_batch() -> None:
     small = model(kv_bytes_per_token=(4_000_000,) * 2)
     found = estimated(small, (node("a", tflops=1000.0), 0, 2))
     assert found.requests == 2
-    # Half-way through a request 1,050 tokens of KV are read beside the weights.
-    assert found.token_s == pytest.approx(2 * (1 * MS + 1050 * 0.004 * MS) + OVER)
+    # Half-way through the session 1,540 tokens of KV are read beside the weights.
+    assert found.token_s == pytest.approx(2 * (1 * MS + 1540 * 0.004 * MS) + OVER)
 
 
 def test_chunks_of_a_long_prompt_follow_each_other() -> None:
     long = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2), rtt=0.2, prompt=3 * 2048)
-    chunk = 2048 * MS + OVER
+    chunk = 2048 * MS + READ + OVER
     carried = HOP_S + 100 * MS + 2048 * MS
     assert [stage.prefill_s for stage in long.stages] == pytest.approx([3 * chunk] * 2)
-    # The first chunk goes all the way; each of the others ends one chunk's time after the last.
-    assert long.ttft_s == pytest.approx(2 * chunk + carried + 2 * chunk + long.token_s)
+    # The first chunk goes all the way; each of the others takes as long as the slow link.
+    assert long.ttft_s == pytest.approx(2 * chunk + carried + 2 * carried + long.stages[-1].hop_s)
 
 
 def test_one_more_token_in_the_prompt_is_little_more_work() -> None:
@@ -148,8 +151,8 @@ def test_one_more_token_in_the_prompt_is_little_more_work() -> None:
 
 
 def test_measured_speeds_are_what_is_expected() -> None:
-    a = node("a", measured=MeasuredSpeed(0, 1, 7 * MS, 0.5 * MS))
-    b = node("b", measured=MeasuredSpeed(1, 3, 11 * MS, 0.25 * MS))
+    a = node("a", measured=MeasuredSpeed(0, 1, 7 * MS, 0.5 * MS, chunk=1000))
+    b = node("b", measured=MeasuredSpeed(1, 3, 11 * MS, 0.25 * MS, chunk=1000))
     found = estimated(model(3, lm_head_bytes=10**9), (a, 0, 1), (b, 1, 3))
     assert [stage.decode_s for stage in found.stages] == pytest.approx([7 * MS, 11 * MS])
     assert [stage.prefill_s for stage in found.stages] == pytest.approx([500 * MS, 250 * MS])
@@ -174,4 +177,25 @@ def test_unknown_speeds_are_the_mean_of_known_ones() -> None:
         for pipeline, estimate in zip(plan.pipelines, plan.estimates, strict=True)
     }
     # A mean of 1,000 GB/s.
-    assert times["c"] == pytest.approx(1 * MS + OVER)
+    assert times["c"] == pytest.approx(MS / BANDWIDTH_EFFICIENCY + OVER)
+
+
+def test_a_session_is_a_prompt_and_thirty_turns() -> None:
+    estimate = estimated(model(1, hidden_size=1), (node("a"), 0, 1), prompt=30_000)
+    turn = (875 * MS + READ + OVER) + 214 * (MS + OVER)
+    assert estimate.session_s == pytest.approx(15 * (2000 * MS + READ + OVER) + 30 * turn)
+
+
+@pytest.mark.parametrize("depth", [0, 5000])
+def test_a_measurement_counts_at_the_depth_at_which_it_was_taken(depth: int) -> None:
+    attending = model(1, kv_bytes_per_token=(10**6,))
+    as_expected = MeasuredSpeed(0, 1, MS + depth * MS / 1000 + OVER, decode_depth=depth)
+    measured = estimated(attending, (node("a", measured=as_expected), 0, 1))
+    assert measured.token_s == pytest.approx(estimated(attending, (node("a"), 0, 1)).token_s)
+
+
+@pytest.mark.parametrize("metric", ["prompt_tps", "decode_tps"])
+def test_published_speeds_are_predicted(metric: str) -> None:
+    median_error, within_factor_two = accuracy(read_rows(), metric)
+    assert median_error <= 0.2
+    assert within_factor_two >= 0.9

@@ -37,7 +37,6 @@ def costs(draw: st.DrawFn) -> ModelCost:
         state_bytes=draw(perhaps),
         experts=draw(st.one_of(st.just(()), experts)),
         lm_head_flops=draw(SIZES),
-        compute_scale=draw(st.sampled_from((0.001, 1.0, 1000.0))),
         hidden_size=draw(SIZES),
         activation_bytes=draw(st.integers(1, 16)),
         context=draw(SIZES),
@@ -72,7 +71,7 @@ def all_inputs(draw: st.DrawFn) -> PlanInputs:
 def test_no_values_keep_a_plan_from_being_made(inputs: PlanInputs) -> None:
     assert inputs.model.is_consistent
     with np.errstate(all="ignore"):
-        plan = decide(Basis(inputs=inputs, rebalance=True, second=True))
+        plan = decide(Basis(inputs=inputs, rebalance=True))
     nodes = [stage.node for line in plan.pipelines for stage in line.stages]
     assert len(set(nodes)) == len(nodes)
     assert bool(plan.pipelines) != (plan.shortage is not None)

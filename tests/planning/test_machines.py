@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.machines import MACHINES, MachineSpec, find_machine
+from pxd.planning.machines import CPU, MACHINES, MachineSpec, find_machine
 
 
 @pytest.mark.parametrize(
@@ -41,8 +41,8 @@ def test_every_machine_has_specifications_a_source_and_a_name_of_its_own(
 ) -> None:
     assert find_machine(machine.name) is machine
     assert find_machine(f"{machine.name} {machine.memory_gib:g} GB") is machine
-    assert machine.source.split()[0] in ("NVIDIA", "AMD", "Apple")
-    assert machine.device in ("cuda", "rocm", "mlx")
+    assert machine is CPU or machine.source.split()[0] in ("NVIDIA", "AMD", "Apple")
+    assert machine.device in ("cuda", "rocm", "mlx", "cpu")
     assert 0 < machine.tflops < 3000
     assert 4 <= machine.memory_gib <= 512
     assert 50 < machine.bandwidth <= 8000

@@ -12,8 +12,8 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import REDUNDANCY_SHARE, value_of
 from pxd.planning.model import NodeOffer, Placement
 from pxd.planning.planner import describe_plan, plan_cluster
-from pxd.planning.replan import REBALANCE_GAIN, decide
-from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
+from pxd.planning.result import ClusterPlan, PlanInputs, Spare, Strategy, Workload
+from pxd.planning.speed import BANDWIDTH_EFFICIENCY
 from tests.planning.brute_force import best_objectives
 from tests.planning.clusters import (
     GIB,
@@ -30,7 +30,7 @@ NEAR = 1 - REDUNDANCY_SHARE
 
 
 def machine(name: str, gib: int, bandwidth: float, **more: int) -> NodeOffer:
-    return NodeOffer(name, gib * GIB, 100.0, bandwidth, **more)
+    return NodeOffer(name, gib * GIB, 100.0, bandwidth / BANDWIDTH_EFFICIENCY, **more)
 
 
 # Either holds all twelve layers, but together there is room for more requests.
@@ -102,15 +102,6 @@ def test_a_third_pipeline_counts_for_no_more_than_its_tokens() -> None:
     assert plan.objective > objective_of(third, apart) > plan.objective * NEAR
 
 
-def test_beside_another_pipeline_the_second_counts_for_no_more_either() -> None:
-    third = machines_of(TWINS, *TWINS.offers, machine("third", 64, 1000))
-    kept = (("third", 0, 12),)
-    [first, second] = placements_of(replanned([kept], third))
-    assert kept in (first, second)
-    assert {kept, *APART} != {first, second}
-    assert len({name for placement in (first, second) for name, _, _ in placement}) == 3
-
-
 @pytest.mark.parametrize(("inputs", "pipelines"), [(TWINS, 2), (UNEQUAL, 1)])
 def test_the_search_makes_the_last_two_one_only_for_much(
     inputs: PlanInputs, pipelines: int
@@ -135,23 +126,6 @@ def test_a_lone_placement_is_divided_once_another_node_makes_two_possible() -> N
     assert grown(GROWING, placements_of(plan)).pipelines == plan.pipelines
 
 
-def test_even_if_that_is_a_little_slower_but_not_if_it_is_much() -> None:
-    assert placements_of(replanned(best_placement(TWINS), TWINS)) == best_placement(TWINS)
-    divided = grown(TWINS, best_placement(TWINS))
-    assert placements_of(divided) == APART
-    assert NEAR < divided.objective / objective_of(TWINS, best_placement(TWINS)) < 1
-    assert placements_of(grown(UNEQUAL, best_placement(UNEQUAL))) == best_placement(UNEQUAL)
-
-
-def test_a_second_pipeline_is_given_up_only_for_what_other_rebalances_gain() -> None:
-    gain = plan_cluster(UNEQUAL).objective / objective_of(UNEQUAL, APART) - 1
-    assert 1 / NEAR - 1 < gain < REBALANCE_GAIN
-    assert placements_of(grown(UNEQUAL, APART)) == APART
-    best, several = best_plans(HASTY)
-    assert objective_of(HASTY, best) > objective_of(HASTY, several) * (1 + REBALANCE_GAIN)
-    assert placements_of(grown(HASTY, several)) == best
-
-
 def test_what_serves_at_once_is_mended_first_and_divided_then() -> None:
     [((large, _, middle), (small, _, end))] = best_placement(TWINS)
     broken, mended = ((large, 0, middle), ("lost", middle, end)), best_placement(TWINS)
@@ -161,37 +135,13 @@ def test_what_serves_at_once_is_mended_first_and_divided_then() -> None:
     assert placements_of(replanned([broken], TWINS)) == APART
 
 
-def second(inputs: PlanInputs, *previous: Placement) -> ClusterPlan:
-    return decide(Basis(inputs=inputs, previous=previous, second=True))
-
-
-def test_a_search_for_a_second_pipeline_compares_it_with_what_is_served() -> None:
-    served = (("large", 0, 4), ("small", 4, 12))
-    best, several = objective_of(UNEQUAL, best_placement(UNEQUAL)), objective_of(UNEQUAL, APART)
-    assert several < best * NEAR
-    assert several > objective_of(UNEQUAL, [served]) * NEAR
-    assert len(grown(UNEQUAL, (served,)).pipelines) == 1
-    assert placements_of(second(UNEQUAL, served)) == APART
-    assert placements_of(second(UNEQUAL, *best_placement(UNEQUAL))) == best_placement(UNEQUAL)
-
-
-def test_and_changes_nothing_else() -> None:
-    served = (("large", 0, 8), ("small", 8, 12))
-    alone = machines_of(UNEQUAL, UNEQUAL.offers[0], machine("small", 24, 200, max_layers=6))
-    assert len(plan_cluster(alone).pipelines) == 1
-    assert plan_cluster(alone).objective > objective_of(alone, [served]) * (1 + REBALANCE_GAIN)
-    assert placements_of(second(alone, served)) == (served,)
-    assert placements_of(second(HASTY, *best_plans(HASTY)[1])) == best_plans(HASTY)[1]
-
-
 @settings(max_examples=40, deadline=None)
 @given(random_inputs(most=4, most_layers=6), st.sampled_from(("greedy", "dp")))
 def test_looking_again_and_again_comes_to_an_end(inputs: PlanInputs, strategy: Strategy) -> None:
     plan = plan_cluster(inputs, strategy)
     for _ in range(2 * len(inputs.offers)):
         after = grown(inputs, placements_of(plan), *plan.spares)
-        if len(after.pipelines) == 1 < len(plan.pipelines):
-            assert after.objective > plan.objective * (1 + REBALANCE_GAIN)
+        assert len(after.pipelines) >= len(plan.pipelines)
         if placements_of(after) == placements_of(plan):
             break
         plan = after

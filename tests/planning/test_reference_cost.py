@@ -145,7 +145,6 @@ def test_mlx_weights_may_take_other_sizes() -> None:
     usual, mlx = to_model_cost(fields), to_model_cost(fields, mlx=True)
     assert usual == to_model_cost(model())
     assert mlx.layer_bytes[0] == usual.layer_bytes[0] // 2
-    assert mlx.compute_scale == 3.2
 
 
 @pytest.mark.parametrize(

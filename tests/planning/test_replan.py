@@ -1,5 +1,6 @@
 """What changes when the cluster does, and what does not."""
 
+import math
 import random
 from collections.abc import Sequence
 from itertools import combinations
@@ -9,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
+from pxd.planning.context import for_tokens
 from pxd.planning.links import Link
-from pxd.planning.model import Placement
+from pxd.planning.model import AGENT_CONTEXT, NodeOffer, Placement
 from pxd.planning.planner import plan_cluster
-from pxd.planning.replan import INSERT_GAIN, REBALANCE_GAIN, decide
+from pxd.planning.replan import MOVE_GAIN, decide
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
 from tests.planning.clusters import (
     GIB,
@@ -49,6 +50,10 @@ def loaded(
     return {node: count for node, count in found.items() if count}
 
 
+def session_s(plan: ClusterPlan) -> float:
+    return plan.fastest.session_s if plan.fastest else math.inf
+
+
 def uses(placement: Placement, node: str) -> bool:
     return any(name == node for name, _, _ in placement)
 
@@ -61,10 +66,6 @@ TRIO = inputs_of(EIGHT, offers_of(["rtx4090"] * 3))
 CROWDED = inputs_of(model_of(10, kv_bytes_per_token=(128 * 1024,) * 10), PAIR.offers)
 
 pytestmark = pytest.mark.slow
-
-
-def test_the_first_plan_is_that_of_plan_cluster() -> None:
-    assert replanned((), PAIR) == plan_cluster(PAIR)
 
 
 def test_nothing_changes_where_nothing_changed() -> None:
@@ -99,22 +100,18 @@ def test_join_and_then_leave_restores_the_plan_unless_the_join_changed_it(
     assert set(placements_of(left)) == set(placements_of(before))
 
 
-@given(random_inputs(), st.sampled_from(("greedy", "dp")))
-def test_a_rebalance_leaves_nothing_large_to_gain_and_no_lone_placement_to_divide(
-    inputs: PlanInputs, strategy: Strategy
-) -> None:
-    before, best = plan_cluster(inputs, strategy), plan_cluster(inputs)
-    after = replanned(placements_of(before), inputs, rebalance=True)
-    assert after.objective * ROUNDING >= before.objective * (1 - REDUNDANCY_SHARE)
-    assert best.objective <= after.objective * (1 + REBALANCE_GAIN) * ROUNDING
-    if len(best.pipelines) > 1 == len(after.pipelines):
-        assert best.objective < after.objective * (1 - REDUNDANCY_SHARE) * ROUNDING
-
-
 @given(random_inputs())
 def test_the_objective_of_pipelines_is_that_of_their_plan(inputs: PlanInputs) -> None:
     plan = plan_cluster(inputs)
     assert objective_of(inputs, placements_of(plan)) == pytest.approx(plan.objective)
+
+
+@given(random_inputs(), st.sampled_from(("greedy", "dp")))
+def test_a_rebalance_leaves_nothing_large_to_gain(inputs: PlanInputs, strategy: Strategy) -> None:
+    before = plan_cluster(inputs, strategy)
+    basis = Basis(inputs=inputs, max_pipelines=1, rebalance=True)
+    after = decide(msgspec.structs.replace(basis, previous=placements_of(before)))
+    assert session_s(after) <= min(session_s(before), 1.3 * session_s(decide(basis)))
 
 
 def test_no_objective_without_memory_or_without_the_node() -> None:
@@ -129,23 +126,27 @@ def test_no_objective_without_memory_or_without_the_node() -> None:
             objective_of(PAIR, [placement])
 
 
+def for_agents(inputs: PlanInputs) -> PlanInputs:
+    return for_tokens(inputs, AGENT_CONTEXT)
+
+
 def test_a_small_gain_is_not_worth_loading_anything() -> None:
     uneven = ((("rtx4090-0", 0, 5), ("rtx4090-1", 5, 8)),)
-    best = plan_cluster(PAIR).objective
-    assert 1 < best / objective_of(PAIR, uneven) < 1 + REBALANCE_GAIN
-    assert placements_of(replanned(uneven, PAIR, rebalance=True)) == uneven
+    kept = replanned(uneven, for_agents(PAIR), rebalance=True)
+    assert placements_of(kept) == uneven
+    assert 1 < session_s(kept) / session_s(replanned((), for_agents(PAIR))) < MOVE_GAIN
+
+
+SLOW_AND_FAST = inputs_of(
+    model_of(20), (offer("fast", "a100-80g"), NodeOffer("slow", 80 * GIB, 30.0, 400.0))
+)
 
 
 def test_a_large_gain_is_taken_only_if_it_is_asked_for() -> None:
-    inputs = inputs_of(model_of(20), offers_of(["a100-80g"] * 2))
-    uneven = ((("a100-80g-0", 0, 19), ("a100-80g-1", 19, 20)),)
-    assert placements_of(replanned(uneven, inputs)) == uneven
-    best = replanned(uneven, inputs, rebalance=True)
-    assert best.objective > objective_of(inputs, uneven) * (1 + REBALANCE_GAIN)
-    # The second node has to load what the first no longer serves.
-    ((first, second),) = placements_of(best)
-    assert (first[1], second[2]) == (0, 20)
-    assert loaded(best, uneven) == {"a100-80g-1": 19 - second[1]}
+    even = ((("fast", 0, 10), ("slow", 10, 20)),)
+    assert placements_of(replanned(even, SLOW_AND_FAST)) == even
+    [best] = placements_of(replanned(even, SLOW_AND_FAST, rebalance=True))
+    assert {node: end - start for node, start, end in best} == {"fast": 19, "slow": 1}
 
 
 def joined(previous: PlanInputs, machine: str, *, rebalance: bool = True) -> ClusterPlan:
@@ -155,14 +156,14 @@ def joined(previous: PlanInputs, machine: str, *, rebalance: bool = True) -> Clu
 
 
 def test_a_node_that_makes_a_pipeline_much_faster_is_put_into_it() -> None:
-    plan = joined(CROWDED, "rtx4090")
-    assert plan.objective >= plan_cluster(CROWDED).objective * (1 + INSERT_GAIN)
+    plan = joined(CROWDED, "rtx5090")
+    assert session_s(plan) * MOVE_GAIN < session_s(plan_cluster(CROWDED))
     (placement,) = placements_of(plan)
     assert uses(placement, "new")
 
 
 def test_without_a_rebalance_it_stands_by() -> None:
-    plan = joined(CROWDED, "rtx4090", rebalance=False)
+    plan = joined(CROWDED, "rtx5090", rebalance=False)
     assert placements_of(plan) == placements_of(plan_cluster(CROWDED))
     assert [spare.node for spare in plan.spares] == ["new"]
 
@@ -298,6 +299,5 @@ def test_nodes_get_the_layers_that_they_hold_unless_others_are_much_better() -> 
     # It does not matter which of two equal nodes has which half.
     swapped = [Spare(other, 0, 11), Spare(one, 11, 20)]
     assert not loaded(replanned((), inputs, spares=swapped), [], swapped)
-    lopsided = [Spare(one, 0, 19), Spare(other, 19, 20)]
-    best = plan_cluster(inputs).objective
-    assert replanned((), inputs, spares=lopsided).objective == best
+    even = [Spare("fast", 0, 10), Spare("slow", 10, 20)]
+    assert replanned((), SLOW_AND_FAST, spares=even) == replanned((), SLOW_AND_FAST)

@@ -46,7 +46,9 @@ def stage(node: str, start: int, end: int, used: float) -> StageAllocation:
 
 def fitting() -> PlanReport:
     estimate = PipelineEstimate(
-        ttft_s=1.2345,
+        session_s=251.0,
+        prompt_tokens=30_000,
+        ttft_s=12.345,
         token_s=0.03321,
         tokens_per_s=345.6,
         requests=32,
@@ -60,8 +62,8 @@ def fitting() -> PlanReport:
     )
     more = WhatIfResult(
         [
-            WhatIfCandidate("h100", None, True, 691.2, 345.6, None, 2),
-            WhatIfCandidate("", "c", True, 345.6, 0.0, None, 1),
+            WhatIfCandidate("h100", None, True, True, 0, 125.5, None),
+            WhatIfCandidate("", "c", True, False, 0, 251.0, None),
         ]
     )
     inputs = PlanInputs(model=MODEL, offers=OFFERS, settings=CLASSIC_RATIOS)
@@ -81,8 +83,8 @@ def short() -> PlanReport:
     )
     more = WhatIfResult(
         [
-            WhatIfCandidate("h100", None, True, 500.0, 500.0, None, 2),
-            WhatIfCandidate("t4", None, False, 0, 0, 4.5, 0),
+            WhatIfCandidate("h100", None, True, True, 0, 50.4, None),
+            WhatIfCandidate("t4", None, False, False, 0, None, 4.5),
         ]
     )
     spares = tuple(Spare(name, 0, 0) for name in "abc")
@@ -101,29 +103,29 @@ def draw(report: PlanReport, width: int = 10_000) -> str:
 def test_a_plan_on_a_screen_of_80_columns() -> None:
     assert draw(fitting(), 80).splitlines() == [
         "pxd plan big  40 layers, 40.8 GiB of weights",
-        "strategy auto, weights 75% and KV 20% of memory, prompts of 1024 tokens",
+        "strategy auto, weights 75% and KV 20% of memory",
         "",
-        "1 pipeline, 346 tokens/s at most",
+        "1 pipeline",
         "",
-        "pipeline 1  346 tokens/s with 32 requests at once",
-        "  one request alone: 30 tokens/s, first token after 1.23 s",
-        "  node  layers                     memory    token      hop",
-        "  anna  ━━─────── 1–10   14.2 of 24.0 GiB  12.3 ms  0.51 ms",
-        "  ben   ──━━━━━━━ 11–40  38.9 of 48.0 GiB  20.1 ms  0.52 ms  ◀ bottleneck",
+        "pipeline 1  estimated: 4.2 min for a session",
+        "  reads 2,400 and writes 30 tokens/s; first token after 12 s",
+        "  node  layers                     memory  token  prompt",
+        "  anna  ━━─────── 1–10   14.2 of 24.0 GiB  12 ms  400 ms",
+        "  ben   ──━━━━━━━ 11–40  38.9 of 48.0 GiB  20 ms  800 ms  ◀ bottleneck",
         "",
         "spare",
         "  carl  can stand in for 1–10",
         "",
         "one more machine",
-        "  h100               691 tokens/s (+100%, 2 pipelines)",
-        "  another like carl  346 tokens/s (no more than now)",
+        "  h100               helps: 2.1 min for a session, 50% less",
+        "  another like carl  would not help one conversation",
         "",
-        "These speeds are upper bounds from the machines' specifications, not",
-        "measurements. Real speeds can be several times lower.",
+        "A session is a coding agent's: a prompt of 30,000 tokens, then 30 turns.",
+        "Estimates are often a quarter off, and sometimes by a factor of two.",
     ]
 
 
-def test_of_a_live_cluster_only_measured_speeds_are_shown() -> None:
+def test_of_a_live_cluster_measured_speeds_are_shown_too() -> None:
     report = fitting()
     placement, speed = (
         report.plan.pipelines[0].placement,
@@ -131,19 +133,17 @@ def test_of_a_live_cluster_only_measured_speeds_are_shown() -> None:
     )
     for measured, speeds in (({}, []), ({placement: speed}, ["20 tokens/s"])):
         text = draw(replace(report, query=replace(report.query, measured=measured)), 80)
-        assert re.findall(r"[\d.]+ (?:tokens/s|m?s\b)", text) == speeds
-        assert "+100%, 2 pipelines" in text
-        assert "These gains are estimates" in text
+        assert re.findall(r"measured: (\d+ tokens/s)", text) == speeds
 
 
-def test_a_wide_screen_shows_machines_and_the_prompt_too() -> None:
+def test_a_wide_screen_shows_machines_and_hops_too() -> None:
     text = draw(fitting(), 120)
     assert "2x rtx-3090" in text
-    assert "800 ms" in text
+    assert "0.52 ms" in text
 
 
 def test_a_shortage() -> None:
-    assert draw(short(), 80).splitlines()[3:-3] == [
+    assert draw(short(), 80).splitlines()[3:-2] == [
         "✗ no pipeline: the model needs 21.5 GiB of memory, the 3 nodes offer 1.0 GiB:",
         "20.5 GiB short",
         "",
@@ -153,8 +153,8 @@ def test_a_shortage() -> None:
         "  carl  24.0 GiB  ━━━────── 17 of 40 layers",
         "",
         "one more machine",
-        "  h100  fits, 500 tokens/s",
-        "  t4    still 4.5 GiB missing",
+        "  h100  helps: it fits; 50 s for a session",
+        "  t4    not enough: still 4.5 GiB missing",
     ]
 
 

@@ -254,7 +254,7 @@ def _parameters(values: dict[str, Any]) -> str:
     return "\n".join(
         f"{names.get(field, field):30} {msgspec.json.encode(each).decode()}"
         for field, value in values.items()
-        if field not in ("reasoning", "truncate", "kv_bits", "vision")
+        if field not in ("reasoning", "truncate", "kv_bits", "vision", "replicas")
         and (field != "context" or value)
         for each in (value if field == "stop" else (value,))
     )

@@ -10,7 +10,7 @@ from pxd.cli.options import UsageError
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_names import with_adapter, without_affixes
 from pxd.cluster.model_settings import MIN_CONTEXT
-from pxd.wire import MAX_CONTEXT, Preference
+from pxd.wire import MAX_CONTEXT
 
 Model = Annotated[
     str,
@@ -34,14 +34,6 @@ WithVision = Annotated[
         help="Always load the vision encoder, or skip it to save memory. By default it is loaded "
         "if it fits.",
         show_default=False,
-    ),
-]
-Prefer = Annotated[
-    Preference | None,
-    typer.Option(
-        metavar="latency|throughput",
-        help="Optimize for the speed of a single request, with tensor parallelism where it helps, "
-        "or for total throughput (the default).",
     ),
 ]
 

@@ -1,6 +1,5 @@
 """`pxd pin`, `pxd unpin` and `pxd stop MODEL`: choose which models stay loaded."""
 
-import time
 from functools import partial
 from typing import Annotated
 
@@ -11,17 +10,18 @@ from pxd.cli.http_client import Client
 from pxd.cli.models.options import KnownModel, Model, known_model, resolved_model
 from pxd.cli.models.pull import call_with_progress
 from pxd.cli.options import DataDir, Json, Node, fail, print_wrapped, say, with_examples
-from pxd.views.formats import clean
+from pxd.views.formats import clean, listed, plural
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
 from pxd.views.progress import Progress
 from pxd.views.status_text import StatusText, format_context, model_sentence_with_reason
 from pxd.views.status_types import ClusterStatus, ModelView
-from pxd.wire import ModelOptions
+from pxd.wire import MAX_REPLICAS, ModelOptions
 
 HELP = with_examples(
     "Load a model and keep it loaded, even when idle and after restarts. It is downloaded if "
-    "needed. Use `pxd set` to change its context length and other settings.",
+    "needed. In a cluster, machines that could take over fetch its layers to their disks. "
+    "Use `pxd set` to change its context length and other settings.",
     ("pxd pin qwen3:8b", "alongside any other pinned models"),
     ("pxd pin qwen3:8b --only", "replace the other pinned models"),
 )
@@ -30,9 +30,6 @@ UNPIN_HELP = with_examples(
     "`pxd stop MODEL` unloads it right away.",
     ("pxd unpin qwen3:8b", ""),
 )
-
-TIMING_S = 10.0
-"""How long to wait for links to be timed, which decides whether there is a group."""
 
 
 def pin(
@@ -78,10 +75,6 @@ def await_loaded(
         return "" if is_gone else _until_served(status, name, options)
 
     status = progress.wait(client, served, quiet=quiet)
-    if options.prefer == "latency":
-        until = time.monotonic() + TIMING_S
-        decided = partial(_until_decided, served=served, name=name, until=until)
-        status = progress.wait(client, decided, quiet=quiet)
     if (view := model_view(status, name)) is None:
         return
     if view.context < options.context:
@@ -92,6 +85,21 @@ def await_loaded(
         _print_served(view)
         for note in group_notes(view, StatusText(status).place):
             print_wrapped(f"{note[0].upper()}{note[1:]}.")
+        _print_copies(view, StatusText(status))
+
+
+def _print_copies(model: ModelView, text: StatusText) -> None:
+    """Say which further machines get the model, in memory or on disk."""
+    count = len(model.pipelines)
+    if model.options.replicas > 1:
+        is_short = count < model.options.replicas < MAX_REPLICAS
+        limit = "; the machines hold no more" if is_short else ""
+        print_wrapped(f"It gets {plural(count, 'replica')}{limit}.")
+    if names := [text.name(standby.node) for standby in model.standby if not standby.on_disk]:
+        print_wrapped(
+            f"To take over if a machine fails, {listed(names)} will fetch its layers to disk in "
+            f"the background. `pxd set {clean(model.name)} --replicas 1` declines that."
+        )
 
 
 def model_view(status: ClusterStatus, name: str) -> ModelView | None:
@@ -161,21 +169,6 @@ def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
     going = (each for each in status.models if each.name in chosen.outgoing)
     left = [each.name for each in going if each.state == "serving" or cramped]
     return f"unloading {clean(left[0])}" if left else ""
-
-
-def _until_decided(
-    status: ClusterStatus, served: progress.Left, name: str, until: float
-) -> str | Progress:
-    """Say what is left until a group is loaded or turned down. After `until`, only loading
-    counts."""
-    if left := served(status):
-        return left
-    if (model := model_view(status, name)) is None:
-        return ""
-    states = {stage.state for line in model.pipelines for stage in line}
-    if states & {"planned", "loading", "testing"}:
-        return status.progress.get(name, Progress())
-    return model.why_no_group if model.group_pending and time.monotonic() < until else ""
 
 
 def _until_served(status: ClusterStatus, name: str, options: ModelOptions) -> str | Progress:

@@ -5,77 +5,78 @@ from rich.console import RenderableType
 from pxd.cli.http_client import Client
 from pxd.cli.options import print_json
 from pxd.cli.output import screen_width, show
-from pxd.views.formats import gib, rate
+from pxd.views.formats import gib, rough
 from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, table
 
+SHOWN = 8
 
-def recommend(client: Client, *, as_json: bool) -> None:
-    found = client.control("recommendations", list[Recommendation])
+
+def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
+    models = client.control("recommendations", list[Recommendation], no_timeout=True)
     if as_json:
-        print_json(found)
+        print_json(models)
         return
-    if not found:
+    if not models:
         print("No machine has memory for models. See `pxd status`, or add one with `pxd invite`.")
         return
-    encoders, found = [each for each in found if each.encoder], [e for e in found if not e.encoder]
-    fitting = [each for each in found if not each.missing]
-    show(
-        table(
-            Column("model", [each.name for each in found]),
-            Column("format", [_files(each) for each in found], rank=1),
-            Column("size", [gib(each.size) for each in found], rank=1, right=True),
-            Column("memory", [gib(each.memory) for each in found], right=True),
-            Column("on this cluster", [_speed(each) + _context(each) for each in found]),
-            Column("good at", [_good_at(each) for each in found], min_width=8),
-            width=screen_width(),
-        ),
-        "",
-    )
-    print("`memory` is for a 64k context. `needs … more` is for the shortest one, 1k.")
-    print("`slow` models are expected to write more slowly than you read.")
-    if any(each.is_dequantized for each in found):
+    chat_models = [model for model in models if not model.encoder]
+    shown = chat_models if show_all else chat_models[:SHOWN]
+    show(_chat_table(shown), "")
+    print("Speeds are estimates, in tokens per second, for a coding agent's session.")
+    if any(model.kv_bits == 8 for model in shown):
+        print("KV8: pulling it sets `--kv-bits 8`, which makes room for the context.")
+    if any(model.is_dequantized for model in shown):
         print("Some models need more memory than their size, as these machines dequantize them.")
-    if fitting:
-        print(f"To try the first one: `pxd run {fitting[0].name}`")
-    if encoders:
+    if shown and not shown[0].missing:
+        print(f"To try the first one: `pxd run {shown[0].name}`")
+    if not show_all:
+        print("`pxd search --all` shows the rest, and models for document search.")
+    elif encoders := [model for model in models if model.encoder]:
         show("", _encoder_table(encoders), "")
         print("These are for document search, and run alongside a chat model.")
     print("`pxd search WORDS` searches Hugging Face. `pxd list` shows your models.")
 
 
-def _encoder_table(found: list[Recommendation]) -> RenderableType:
+def _chat_table(models: list[Recommendation]) -> RenderableType:
     return table(
-        Column("model", [each.name for each in found]),
-        Column("for", [each.encoder for each in found]),
-        Column("memory", [gib(each.memory) for each in found], rank=1, right=True),
-        Column("on this cluster", [_speed(each) + _longest_text(each) for each in found]),
-        Column("good at", [each.good_at for each in found], min_width=8),
+        Column("model", [model.name for model in models]),
+        Column("quantization", [_quantization(model) for model in models]),
+        Column("download", [gib(model.size) for model in models], right=True),
+        Column("context", [_context(model) for model in models], right=True),
+        Column("estimated speed", [_speed(model) for model in models]),
+        Column("good at", [_good_at(model) for model in models], rank=1, min_width=16),
         width=screen_width(),
     )
 
 
-def _files(recommendation: Recommendation) -> str:
-    return recommendation.repository.partition(":")[2] or "safetensors"
+def _encoder_table(models: list[Recommendation]) -> RenderableType:
+    return table(
+        Column("model", [model.name for model in models]),
+        Column("for", [model.encoder for model in models]),
+        Column("memory", [gib(model.memory) for model in models], rank=1, right=True),
+        Column("on this cluster", [_speed(model) for model in models]),
+        Column("good at", [model.good_at for model in models], min_width=8),
+        width=screen_width(),
+    )
 
 
-def _good_at(recommendation: Recommendation) -> str:
+def _quantization(model: Recommendation) -> str:
+    return f"{model.quantization} KV8" if model.kv_bits == 8 else model.quantization
+
+
+def _good_at(model: Recommendation) -> str:
     # In front, since narrow screens cut the end.
-    return "images, " * recommendation.vision + recommendation.good_at
+    return f"images, {model.good_at}" if model.vision else model.good_at
 
 
-def _context(recommendation: Recommendation) -> str:
-    return f", {recommendation.context // 1024}k context" if recommendation.context else ""
+def _context(model: Recommendation) -> str:
+    return f"{model.context // 1024}k" if model.context else "-"
 
 
-def _longest_text(encoder: Recommendation) -> str:
-    return f", {encoder.context:,} tokens" if encoder.context else ""
-
-
-def _speed(recommendation: Recommendation) -> str:
-    if recommendation.missing:
-        return f"needs {gib(recommendation.missing)} more"
-    where = ", partly on a CPU" if recommendation.needs_cpu else ""
-    if recommendation.measured_tokens_per_s:
-        return f"{rate(recommendation.measured_tokens_per_s)} tokens/s{where}"
-    return f"{'slow' if recommendation.slow else 'fits'}{where}"
+def _speed(model: Recommendation) -> str:
+    if model.missing:
+        return f"needs {gib(model.missing)} more"
+    if model.encoder:
+        return f"fits, {model.context:,} tokens"
+    return f"{rough(model.prompt_tokens_per_s):>6} in, {rough(model.tokens_per_s):>3} out"

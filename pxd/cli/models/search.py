@@ -29,13 +29,16 @@ def search(
     limit: Annotated[
         int, typer.Option(metavar="N", min=1, max=MAX_FOUND, help="Max results from Hugging Face.")
     ] = 10,
+    show_all: Annotated[
+        bool, typer.Option("--all", help="Without WORDS: list all models that pxd knows.")
+    ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
     client = start_if_needed(node, data_dir)
     if not terms:
-        recommend(client, as_json=as_json)
+        recommend(client, show_all=show_all, as_json=as_json)
         return
     body = {"words": " ".join(terms), "limit": limit}
     with progress.while_waiting(client, lambda _: "searching Hugging Face", quiet=as_json):

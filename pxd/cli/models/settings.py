@@ -13,7 +13,6 @@ from pxd.cli.http_client import Client
 from pxd.cli.models.options import (
     Context,
     KnownModel,
-    Prefer,
     WithVision,
     context_tokens,
     known_model,
@@ -40,7 +39,7 @@ from pxd.wire import ModelOptions
 
 SET_HELP = with_examples(
     "Change a model's settings on all nodes. They override the defaults in the model's files, and "
-    "a request can override them in turn. Changing --context, --kv-bits, --vision or --prefer "
+    "a request can override them in turn. Changing --context, --kv-bits or --vision "
     "reloads the model if it is loaded.",
     ('pxd set qwen3:8b --system "Be brief." --temperature 0.2', ""),
     ('pxd set qwen3:8b --system "$(cat prompt.txt)"', ""),
@@ -74,7 +73,14 @@ def set_settings(
         bool, typer.Option("--truncate", help="Truncate inputs too long to embed or rerank.")
     ] = False,
     vision: WithVision = None,
-    prefer: Prefer = None,
+    replicas: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N|all",
+            help="How many copies to load. By default there is one, and more under load. With 1, "
+            "no other machine fetches a pinned model's files to stand by.",
+        ),
+    ] = None,
     alias: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Add an alias. Repeatable.")
     ] = None,
@@ -96,7 +102,7 @@ def set_settings(
         "stop": stop or None,
         "truncate": "on" if truncate else None,
         "vision": None if vision is None else "on" if vision else "off",
-        "prefer": prefer,
+        "replicas": int(replicas) if replicas and replicas.isdecimal() else replicas,
     }
     values: dict[str, Any] = {field: value for field, value in given.items() if value is not None}
     if context is not None:

@@ -77,6 +77,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         activation_bytes=4,
         context=model_files.context or 0,
         encoder=task,
+        gguf=True,
     )
     try:
         return within_bounds(cost)

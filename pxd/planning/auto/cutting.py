@@ -14,8 +14,9 @@ import numpy as np
 
 from pxd.planning.auto.estimate import Cut, loads, score
 from pxd.planning.auto.node_orders import Order
-from pxd.planning.auto.problem import Bools, Floats, Problem, Tables
+from pxd.planning.auto.problem import Problem, Tables
 from pxd.planning.model import Placement
+from pxd.planning.speed import Floats
 
 Load = tuple[int, int, int]
 LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
@@ -88,13 +89,6 @@ def best_cuts(
                 if value > picks[owner].get(order, (0.0, load))[0] * _SLACK:
                     picks[owner][order] = float(value), load
     return [_best_of(problem, estimated, relaxations) for estimated in picks]
-
-
-def fastest_ends(problem: Problem, order: Order) -> tuple[int, ...]:
-    """Where the stages end for the least time per token of one request; empty if they do not
-    fit."""
-    seconds, ends = _Steps(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))
-    return ends if np.isfinite(seconds) else ()
 
 
 def _best_of(
@@ -184,19 +178,17 @@ class _Steps:
     def __init__(
         self, problem: Problem, orders: Sequence[Order], tables: Tables, requests: int
     ) -> None:
-        sums, beside = tables
         kinds = np.array([[problem.kinds[node] for node in order] for order in orders])
         self._count = len(orders)
         self._cuts = len(problem.cuts)
         self._seconds: list[Floats] = []
         for index in range(kinds.shape[1]):
             distinct, back = np.unique(kinds[:, index], return_inverse=True)
-            took = sums[distinct][:, None, :] - sums[distinct][:, :, None]
-            took += beside[distinct][:, None, None]
-            fits: Bools = problem.fits[distinct]
+            took = np.array([problem.stage_table(tables, kind) for kind in distinct])
             if requests > 1:
-                fits = fits & (problem.max_requests[distinct] >= requests)
-            took[~fits] = np.inf
+                took[np.array([problem.max_requests(kind) < requests for kind in distinct])] = (
+                    np.inf
+                )
             self._seconds.append(took if len(distinct) == 1 else took[back])
 
     def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:

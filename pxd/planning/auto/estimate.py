@@ -14,8 +14,10 @@ from functools import cache
 import msgspec
 import numpy as np
 
-from pxd.planning.auto.problem import Floats, Problem, Tables
+from pxd.planning.auto.problem import Problem
 from pxd.planning.result import PipelineEstimate, StageEstimate
+from pxd.planning.session import SessionTimer
+from pxd.planning.speed import Floats
 
 
 class Cut(msgspec.Struct, frozen=True):
@@ -54,10 +56,10 @@ def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
 
 def score(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> Cut:
     hops = sum(problem.hops(order))
-    token_s = float(stage_seconds(problem, problem.decode(1), order, ends).sum()) + hops
+    token_s = float(problem.stage_seconds(problem.decode(1), order, ends).sum()) + hops
     best = 0.0, 0, 1
     for requests, waves, batch in loads(len(order), _max_requests(problem, order, ends)):
-        seconds = stage_seconds(problem, problem.balanced(batch), order, ends)
+        seconds = problem.stage_seconds(problem.balanced(batch), order, ends)
         speed = requests / _round(seconds, waves, hops)
         if speed > best[0]:
             best = speed, requests, batch
@@ -74,39 +76,26 @@ def _round(seconds: Floats, waves: int, hops: float) -> float:
 def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> int:
     """The number of requests of the workload's length that fit the KV cache at once; at least
     one."""
-    rows = [problem.kinds[node] for node in order]
-    return int(problem.max_requests[rows, [0, *ends[:-1]], ends].min())
+    stages = zip(order, (0, *ends), ends, strict=False)
+    return min(int(problem.max_requests(problem.kinds[node])[a, b]) for node, a, b in stages)
 
 
-def stage_seconds(
-    problem: Problem, tables: Tables, order: Sequence[int], ends: Sequence[int]
-) -> Floats:
-    """Seconds of a step on each stage, float64 (stages,), from tables such as `Problem.decode`
-    makes."""
-    sums, beside = tables
-    rows = [problem.kinds[node] for node in order]
-    seconds: Floats = sums[rows, ends] - sums[rows, [0, *ends[:-1]]] + beside[rows]
-    return seconds
-
-
-def estimate(problem: Problem, cut: Cut) -> PipelineEstimate:
+def estimate(problem: Problem, timer: SessionTimer, cut: Cut) -> PipelineEstimate:
     order, ends = cut.order, cut.ends
-    decode, several = (
-        stage_seconds(problem, problem.decode(batch), order, ends) for batch in (1, cut.batch)
-    )
+    tokens = problem.stage_seconds(timer.token, order, ends)
+    chunks = problem.stage_seconds(timer.chunk, order, ends)
+    batches = problem.stage_seconds(problem.decode(cut.batch), order, ends)
     hops = problem.hops(order)
-    chunk = stage_seconds(problem, problem.prefill, order, ends)
-    carried = problem.hops(order, problem.chunk)
-    # Chunks follow each other through the pipeline; the last prompt token is a decode step.
-    prompt = chunk.sum() + sum(carried[:-1]) + (problem.chunks - 1) * chunk.max()
     return PipelineEstimate(
-        ttft_s=float(prompt) + cut.token_s,
-        token_s=cut.token_s,
-        tokens_per_s=cut.requests / _round(several, cut.requests // cut.batch, sum(hops)),
+        session_s=timer.seconds(order, ends),
+        prompt_tokens=timer.session.prompt,
+        ttft_s=timer.prompt_seconds(order, ends),
+        token_s=float(tokens.sum()) + sum(hops),
+        tokens_per_s=cut.requests / _round(batches, cut.requests // cut.batch, sum(hops)),
         requests=cut.requests,
-        bottleneck=int(np.argmax(several)),
+        bottleneck=int(np.argmax(problem.stage_seconds(timer.serial, order, ends))),
         stages=tuple(
-            StageEstimate(float(one), float(each) * problem.chunks, hop)
-            for one, each, hop in zip(decode, chunk, hops, strict=True)
+            StageEstimate(float(token), float(chunk) * timer.num_chunks, hop)
+            for token, chunk, hop in zip(tokens, chunks, hops, strict=True)
         ),
     )

@@ -1,14 +1,13 @@
 """Turns planning inputs into arrays; all nodes of one kind share their tables.
 
-Times are rooflines: a layer takes as long as its arithmetic or its memory traffic, whichever is
-longer. Where a node has measured itself, its roofline is scaled to what it measured. The arithmetic
-of a layer of experts is that of the experts a token chooses; its traffic is every expert that any
-of the tokens chooses, as in the model of Parallax v0.1.2.
+Times come from `pxd.planning.speed`. Where a node has measured itself, they are scaled to what it
+measured.
 """
 
 from collections.abc import Sequence
 from functools import cached_property
 from itertools import pairwise
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -20,32 +19,43 @@ from pxd.planning.groups import work_of
 from pxd.planning.links import Links
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
+from pxd.planning.speed import (
+    PREFILL_CHUNK,
+    STAGE_OVERHEAD_S,
+    DeviceSpeed,
+    Floats,
+    LayerTimes,
+    SpeedModel,
+    floats,
+)
 
-Floats = npt.NDArray[np.float64]
 Bools = npt.NDArray[np.bool_]
-Tables = tuple[Floats, Floats]
-"""Seconds per kind: (kind, cut), sums over the layers up to each cut with `lm_head` in the last;
-and (kind,), what a stage takes beside its layers."""
 
-STAGE_OVERHEAD_S = 0.0005
-"""The overhead of every step on every stage: framing, the executor's pipe, launching."""
-PREFILL_CHUNK = 2048
 MAX_CUTS = 256
 """The maximum number of cuts considered, however many layers a model has."""
 FALLBACK_TFLOPS, FALLBACK_BANDWIDTH = 1.0, 50.0
 
 
-def floats(values: object) -> Floats:
-    """`values` as a float64 array of the same shape."""
-    return np.asarray(values, dtype=np.float64)
+class Tables(NamedTuple):
+    """The seconds of a step on each kind of node."""
+
+    sums: Floats
+    """(kind, cut): the layers up to each cut, with `lm_head` in the last."""
+    overhead: Floats
+    """(kind,): what a stage takes beside its layers."""
+    offloaded_byte: Floats
+    """(kind,): what each byte of experts in the host's RAM adds."""
+
+    def plus(self, count: int, other: "Tables") -> "Tables":
+        """The seconds of this step and of `count` others."""
+        return Tables(*(first + count * second for first, second in zip(self, other, strict=True)))
 
 
 class NodeClass(msgspec.Struct, frozen=True, order=True):
     """The properties that make nodes interchangeable, links apart."""
 
     budget: Budget
-    tflops: float
-    bandwidth: float
+    speed: DeviceSpeed
     measured: MeasuredSpeed
     group: str = ""
     """The id of a group. Its speeds are those at which it gets through whole layers."""
@@ -60,8 +70,7 @@ class Problem:
     fit together.
     """
 
-    def __init__(self, inputs: PlanInputs, links: Links | None = None) -> None:
-        """Pass `links` to reuse an index of the inputs' links."""
+    def __init__(self, inputs: PlanInputs) -> None:
         self.model = model = _with_fewer_cuts(inputs.model)
         self.inputs, self.workload = inputs, inputs.workload
         self.sizes = StageSizes(model, inputs.settings.min_kv_tokens)
@@ -82,6 +91,8 @@ class Problem:
         self.skipping = {node for node in usable if node in by_id and by_id[node].skips_layers}
         """The nodes whose stage may overlap the previous one."""
         self.index_of = {node: index for index, node in enumerate(usable)}
+        self.fallbacks = {self.index_of[node] for node in usable if budgets[node].is_fallback}
+        """The CPUs beside GPUs."""
         self.cut_at = {layer: index for index, layer in enumerate(self.cuts)}
         devices = [node for node in usable if node in by_id]
         devices += [offer for group in inputs.groups for offer, _ in group.ranks]
@@ -90,7 +101,7 @@ class Problem:
         self.kind_list = sorted(set(kinds), reverse=True)
         row_of = {kind: index for index, kind in enumerate(self.kind_list)}
         self.kinds = tuple(row_of[kind] for kind in kinds)
-        self.links = links or Links(inputs.links, inputs.offers)
+        self.links = Links(inputs.links, inputs.offers)
         self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
         """Equal for interchangeable nodes."""
         several = {offer.node for offer in inputs.offers if offer.device}
@@ -98,27 +109,26 @@ class Problem:
         self._machines = {index: machine for index, machine in machines if machine in several}
 
         self.prompt, self.output = _clipped(inputs)
-        self.chunks = max(1, -(-self.prompt // PREFILL_CHUNK))
-        self.chunk = max(1, -(-self.prompt // self.chunks))
-        """Tokens in one prefill chunk of the workload's prompt."""
-        nothing = (0,) * model.layers
-        # Two FLOPs per weight of two bytes, if the model's FLOPs are unknown.
-        self._flops = floats(model.layer_flops or model.layer_bytes)
-        self._attention = floats(model.attention_flops or nothing)
-        self._kv = floats(model.kv_bytes_per_token)
-        self._state = floats(model.state_bytes or nothing)
-        self._windows = floats([window or np.inf for window in model.windows or nothing])
-        self._decode: dict[int, Tables] = {}
+        self._speed_model = SpeedModel(model, [kind.speed for kind in self.kind_list])
+        self._decode: dict[tuple[int, float], Tables] = {}
         self._balanced: dict[int, Tables] = {}
+        self._fits: dict[int, Bools] = {}
+        self._max_requests: dict[int, npt.NDArray[np.int16]] = {}
 
     def _class_of(self, node: str) -> NodeClass:
-        budget, nothing = self.budgets[node], MeasuredSpeed(0, 0)
+        budget = self.budgets[node]
+        offer = self.offers[node]
+        unmeasured = MeasuredSpeed(0, 0)
+        host = self.offers.get(offer.host or "")
+        host_bandwidth = known_speeds([host])[0][1] if host else FALLBACK_BANDWIDTH
+        speed = DeviceSpeed(*self._speeds[offer.id], host_bandwidth, offer.kind == "metal")
         if (group := self.groups.get(node)) is None:
-            return NodeClass(budget, *self._speeds[node], self.offers[node].measured or nothing)
+            return NodeClass(budget, speed, offer.measured or unmeasured)
         units = sum(budget.shares)
         ranks = [(self._speeds[id], work_of(self.model, own / units)) for id, own in group.ranks]
         tflops, bandwidth = (min(speeds[i] / work for speeds, work in ranks) for i in (0, 1))
-        return NodeClass(budget, tflops, bandwidth, nothing, node)
+        speed = speed._replace(tflops=tflops, bandwidth=bandwidth)
+        return NodeClass(budget, speed, unmeasured, node)
 
     def _with_all_reduces(self, sums: Floats, positions: int) -> Floats:
         """Add the time of the groups' all-reduces to `sums`, (kind, cut)."""
@@ -127,6 +137,10 @@ class Problem:
         groups = (self.groups.get(kind.group) for kind in self.kind_list)
         each = floats([group.layer_s(self.model, positions) if group else 0 for group in groups])
         return sums + each[:, None] * floats(self.cuts)
+
+    def machine_of(self, node: int) -> str:
+        """The machine of a node; for a group, that of rank 0."""
+        return self.offers[self.nodes[node]].node
 
     def machines(self, order: Sequence[int]) -> frozenset[str]:
         """The machines of these offers, as far as they have several devices."""
@@ -144,97 +158,126 @@ class Problem:
     @cached_property
     def request_bytes(self) -> Floats:
         """Bytes of KV and state that one request takes up to each cut, float64 (cuts,)."""
-        positions = np.minimum(self.prompt + self.output, self._windows)
-        return self._upto(self._kv * positions + self._state)
+        model = self.model
+        zeros = (0,) * model.layers
+        windows = floats([window or np.inf for window in model.windows or zeros])
+        kv = floats(model.kv_bytes_per_token) * np.minimum(self.prompt + self.output, windows)
+        return self._upto(kv + floats(model.state_bytes or zeros))
 
     @cached_property
-    def max_requests(self) -> npt.NDArray[np.int16]:
-        """How many of the workload's requests a stage's KV cache holds at once, but at least one:
-        int16 (kind, from cut, to cut)."""
-        ends, sizes = self.model.ends_bytes, self.sizes
-        upto = self._upto(floats(self.model.layer_bytes))
-        weights = upto[None, :] - upto[:, None]
-        weights[0] += ends(lm_head=False)
-        weights[:, -1] += ends(embedding=False)
+    def _stage_weights(self) -> Floats:
+        """The stored bytes of every stage, (from cut, to cut)."""
+        weights = _differences(self._upto(floats(self.model.layer_bytes)))
+        weights[0] += self.model.ends_bytes(lm_head=False)
+        weights[:, -1] += self.model.ends_bytes(embedding=False)
         weights[0, -1] = self.model.total_bytes
-        experts = floats([sizes.experts(0, cut) for cut in self.cuts])
-        experts = experts[None, :] - experts[:, None]
-        need = np.maximum(self.request_bytes[None, :] - self.request_bytes[:, None], 1e-9)
-        found = np.empty((len(self.kind_list), *need.shape), np.int16)
-        for row, kind in enumerate(self.kind_list):
-            budget = kind.budget
-            own = (weights - np.minimum(experts, budget.host)) * budget.expansion
-            own[0] += sizes.vision(0)
-            kv = np.minimum(budget.kv, budget.total - own)
-            found[row] = np.clip(kv / need, 1, self.workload.max_requests)
-        return found
+        return weights
+
+    def _free_bytes(self, budget: Budget) -> Floats:
+        """What the weights of every stage leave of a device's memory, (from cut, to cut)."""
+        free = budget.total - self._stage_weights * budget.expansion
+        free[0] -= self.sizes.vision(0)
+        return free
+
+    def max_requests(self, kind: int) -> npt.NDArray[np.int16]:
+        """How many of the workload's requests a stage's KV cache holds at once, but at least one:
+        (from cut, to cut)."""
+        if kind not in self._max_requests:
+            budget = self.kind_list[kind].budget
+            free = self._free_bytes(budget)
+            if budget.host:
+                free += self._offloaded_bytes(budget) * budget.expansion
+            needed = np.maximum(_differences(self.request_bytes), 1e-9)
+            requests = np.clip(np.minimum(budget.kv, free) / needed, 1, self.workload.max_requests)
+            self._max_requests[kind] = requests.astype(np.int16)
+        return self._max_requests[kind]
+
+    def fits(self, kind: int) -> Bools:
+        """(from cut, to cut): whether that stage is within the node's memory and limits."""
+        if kind not in self._fits:
+            budget = self.kind_list[kind].budget
+            fits = np.zeros((len(self.cuts), len(self.cuts)), dtype=np.bool_)
+            end = 0
+            for start in range(self.last):
+                # A stage that starts later never ends earlier.
+                end = max(end, start)
+                while end < self.last and self.sizes.fits(
+                    budget, self.cuts[start], self.cuts[end + 1]
+                ):
+                    end += 1
+                fits[start, start + 1 : end + 1] = True
+            self._fits[kind] = fits
+        return self._fits[kind]
 
     @cached_property
-    def fits(self) -> Bools:
-        """(kind, from cut, to cut): whether that stage is within the node's memory and limits."""
-        fits = np.zeros((len(self.kind_list), len(self.cuts), len(self.cuts)), dtype=np.bool_)
-        for row, kind in enumerate(self.kind_list):
-            for start in range(self.last):
-                fits[row, start, start + 1 : self.sizes.reach(kind.budget, start) + 1] = True
-        return fits
+    def _stage_kv(self) -> Floats:
+        """The bytes of every stage's KV cache, but for rounding: (from cut, to cut)."""
+        return _differences(floats([0, *(self.sizes.min_kv(0, cut) for cut in self.cuts[1:])]))
 
-    def decode(self, batch: int) -> Tables:
-        """A decode step of `batch` requests, half-way through their outputs."""
-        if batch not in self._decode:
-            sums, beside = self._decode_roofline(batch)
-            sums = self._with_all_reduces(sums * self._decode_scale[:, None], batch)
-            self._decode[batch] = sums, beside * self._decode_scale
-        return self._decode[batch]
+    def _offloaded_bytes(self, budget: Budget) -> Floats:
+        """The experts that every stage keeps in RAM, (from cut, to cut). Whole layers' experts go
+        there, from the stage's first layer on."""
+        missing = np.maximum(0.0, self._stage_kv - self._free_bytes(budget)) / budget.expansion
+        experts = np.cumsum(floats([0, *self.model.expert_bytes]))
+        before = experts[list(self.cuts), None]
+        layers = np.minimum(np.searchsorted(experts, before + missing), self.model.layers)
+        return floats(experts[layers] - before)
+
+    def stage_table(self, tables: Tables, kind: int) -> Floats:
+        """The seconds of every stage on a kind of node, (from cut, to cut); infinite for those that
+        do not fit."""
+        seconds = _differences(tables.sums[kind]) + tables.overhead[kind]
+        budget = self.kind_list[kind].budget
+        if budget.host:
+            seconds += self._offloaded_bytes(budget) * tables.offloaded_byte[kind]
+        return np.where(self.fits(kind), seconds, np.inf)
+
+    def stage_seconds(self, tables: Tables, order: Sequence[int], ends: Sequence[int]) -> Floats:
+        """The seconds of a step on each stage of a pipeline, (stages,)."""
+        seconds = []
+        for node, start, end in zip(order, (0, *ends), ends, strict=False):
+            kind = self.kinds[node]
+            layers = tables.sums[kind, end] - tables.sums[kind, start]
+            offloaded = self._offloaded(self.kind_list[kind], self.cuts[start], self.cuts[end])
+            seconds.append(layers + tables.overhead[kind] + offloaded * tables.offloaded_byte[kind])
+        return floats(seconds)
+
+    def _offloaded(self, kind: NodeClass, start: int, end: int) -> int:
+        """The bytes of experts that a stage of layers [start, end) keeps in RAM."""
+        if not kind.budget.host:
+            return 0
+        return self.sizes.experts(start, self.sizes.host_layers(kind.budget, start, end))
+
+    def decode(self, batch: int, depth: float | None = None) -> Tables:
+        """A decode step of `batch` requests of `depth` tokens. By default they are the workload's,
+        half-way through their outputs."""
+        if depth is None:
+            depth = self.prompt + self.output / 2
+        if (batch, depth) not in self._decode:
+            times = self._speed_model.decode(batch, depth)
+            self._decode[batch, depth] = self._tables(times, self._decode_scales, batch)
+        return self._decode[batch, depth]
+
+    def prefill(self, tokens: int, depth: float) -> Tables:
+        """A chunk of a prompt whose `tokens` attend to `depth` positions on average."""
+        return self._tables(self._speed_model.prefill(tokens, depth), self._prefill_scales, tokens)
 
     def balanced(self, batch: int) -> Tables:
-        """The same, but `lm_head` counts for less, as it has no work during prefill. Its weight is
-        decoding's share of the layers' work, so that stages which these tables balance are balanced
-        in the long run."""
+        """Like `decode`, but `lm_head` counts for less, as it has no work during prefill. Its
+        weight is decoding's share of the layers' work, so that stages which these tables balance
+        are balanced in the long run."""
         if batch not in self._balanced:
-            sums, beside = self.decode(batch)
-            decoding, all_work = (
-                self._decode_roofline(batch, read, lm_head=0)[0][:, -1]
-                for read in (0.0, batch * self.prompt / self.output)
-            )
-            layers = decoding * self._decode_scale
-            layers += self._with_all_reduces(np.zeros_like(sums), batch)[:, -1]
+            step = self._speed_model.decode(batch, self.prompt + self.output / 2)
+            chunk = self._speed_model.prefill(PREFILL_CHUNK, self.prompt / 2)
+            chunks_per_step = batch * self.prompt / self.output / PREFILL_CHUNK
+            decoding = step.layers.sum(axis=1)
+            all_work = decoding + chunk.layers.sum(axis=1) * chunks_per_step
             share = decoding / np.maximum(all_work, np.finfo(float).tiny)
-            sums = sums.copy()
-            sums[:, -1] = layers + (sums[:, -1] - layers) * share
-            self._balanced[batch] = sums, beside
+            step = step._replace(lm_head=step.lm_head * share)
+            self._balanced[batch] = self._tables(step, self._decode_scales, batch)
         return self._balanced[batch]
 
-    @cached_property
-    def _decode_scale(self) -> Floats:
-        measured = [kind.measured.decode_s for kind in self.kind_list]
-        return self._scales(self._decode_roofline(1), measured)
-
-    def _decode_roofline(self, batch: int, read: float = 0.0, *, lm_head: int = 1) -> Tables:
-        """A step that also prefills `read` tokens; `lm_head` 0 leaves that projection out."""
-        seen, before = (
-            np.minimum(positions, self._windows)
-            for positions in (self.prompt + self.output / 2, self.prompt / 2)
-        )
-        flops = batch * (self._flops + self._attention * seen)
-        flops += read * (self._flops + self._attention * before)
-        moved = self._weights_read(batch + read) + batch * (self._kv * seen + self._state)
-        lm_head_flops = float(
-            lm_head * batch * (self.model.lm_head_flops or self.model.lm_head_bytes)
-        )
-        return self._tables(flops, moved, lm_head_flops, float(lm_head * self.model.lm_head_bytes))
-
-    @cached_property
-    def prefill(self) -> Tables:
-        """One chunk of the workload's prompt, on average over it; prefill computes no logits."""
-        seen = np.minimum(self.prompt / 2, self._windows)
-        flops = self.chunk * (self._flops + self._attention * seen)
-        moved = self._weights_read(self.chunk) + self._kv * (seen + self.chunk)
-        sums, beside = self._tables(flops, moved, 0.0, 0.0)
-        measured = [kind.measured.prefill_s * self.chunk for kind in self.kind_list]
-        scale = self._scales((sums, beside), measured)
-        return self._with_all_reduces(sums * scale[:, None], self.chunk), beside * scale
-
-    def hops(self, order: Sequence[int], positions: int = 1) -> list[float]:
+    def hops(self, order: Sequence[int], positions: float = 1) -> list[float]:
         """Seconds of the hop after each stage, for the hidden states of some positions.
 
         From the last stage it carries the token back to the first.
@@ -244,50 +287,62 @@ class Problem:
         onward = [self.links.transfer(a, b, size) for a, b in pairwise(names)]
         return [*onward, self.links.transfer(names[-1], names[0], 0)]
 
-    def _scales(self, roofline: Tables, measured: Sequence[float]) -> Floats:
-        """Measured over expected time of the same layers, float64 (kinds,).
-
-        A node that has not measured itself yet is assumed to miss its roofline by as much as the
-        others.
-        """
-        sums, beside = roofline
-        scales: Floats = np.full(len(self.kind_list), np.nan)
-        for row, (kind, seconds) in enumerate(zip(self.kind_list, measured, strict=True)):
-            ends = np.searchsorted(self.cuts, [kind.measured.start, kind.measured.end])
-            if seconds > 0 and ends[0] < ends[1] <= self.last:
-                expected = sums[row, ends[1]] - sums[row, ends[0]] + beside[row]
-                scales[row] = seconds / expected
-        known = scales[np.isfinite(scales)]
-        usual = float(np.exp(np.log(known).mean())) if len(known) else 1.0
-        return np.where(np.isfinite(scales), scales, usual)
-
-    def _weights_read(self, tokens: float) -> Floats:
-        """Bytes of weights that `tokens` tokens read, (layers,); only routed-to experts count."""
-        weights = floats(self.model.layer_bytes)
-        for layer, experts in enumerate(self.model.experts):
-            if experts is not None and experts.total > 0:
-                idle = experts.total * (1 - min(1.0, experts.active / experts.total)) ** tokens
-                weights[layer] -= idle * experts.bytes_each
-        return np.maximum(weights, 0.0)
-
-    def _tables(
-        self, flops: Floats, moved: Floats, lm_head_flops: float, lm_head_moved: float
-    ) -> Tables:
-        sums = np.empty((len(self.kind_list), len(self.cuts)))
+    @cached_property
+    def _decode_scales(self) -> Floats:
+        scales = {}
         for row, kind in enumerate(self.kind_list):
-            rate = kind.tflops * 1e12 * self.model.compute_scale
-            width = kind.bandwidth * 1e9
-            sums[row] = self._upto(np.maximum(flops / rate, moved / width))
-            first = self.offers.get(kind.group)  # rank 0
+            measured = kind.measured
+            if measured.decode_s and measured.start < measured.end <= self.model.layers:
+                times = SpeedModel(self.model, [kind.speed]).decode(1, measured.decode_depth)
+                scales[row] = measured.decode_s / self._expected_seconds(kind, times)
+        return self._for_all_kinds(scales)
+
+    @cached_property
+    def _prefill_scales(self) -> Floats:
+        scales = {}
+        for row, kind in enumerate(self.kind_list):
+            measured = kind.measured
+            if measured.prefill_s and measured.start < measured.end <= self.model.layers:
+                tokens = measured.chunk or PREFILL_CHUNK
+                times = SpeedModel(self.model, [kind.speed]).prefill(tokens, measured.prefill_depth)
+                scales[row] = measured.prefill_s * tokens / self._expected_seconds(kind, times)
+        return self._for_all_kinds(scales)
+
+    def _expected_seconds(self, kind: NodeClass, times: LayerTimes) -> float:
+        """What the speed model says of the stage that a node has measured."""
+        start, end = kind.measured.start, kind.measured.end
+        seconds = STAGE_OVERHEAD_S + times.layers[0, start:end].sum()
+        seconds += self._offloaded(kind, start, end) * times.offloaded_byte[0]
+        if end == self.model.layers:
+            seconds += times.lm_head[0]
+        return float(seconds)
+
+    def _for_all_kinds(self, scales: dict[int, float]) -> Floats:
+        """Complete the ratios of measured to expected time, (kinds,). A node that has not measured
+        itself yet is assumed to miss the estimate by as much as the others."""
+        usual = float(np.exp(np.log([*scales.values()]).mean())) if scales else 1.0
+        return floats([scales.get(row, usual) for row in range(len(self.kind_list))])
+
+    def _tables(self, times: LayerTimes, scales: Floats, positions: int) -> Tables:
+        lm_head = times.lm_head.copy()
+        for row, kind in enumerate(self.kind_list):
+            first = self.offers.get(kind.group)
             if first and not self.model.sharding_on(first.executor).divides_lm_head:
-                tflops, bandwidth = self._speeds[first.id]
-                rate, width = tflops * 1e12 * self.model.compute_scale, bandwidth * 1e9
-            sums[row, -1] += max(lm_head_flops / rate, lm_head_moved / width)
-        return sums, np.full(len(self.kind_list), STAGE_OVERHEAD_S)
+                # Rank 0 runs it alone.
+                lm_head[row] *= kind.speed.bandwidth / self._speeds[first.id][1]
+        sums = self._upto(times.layers)
+        sums[:, -1] += lm_head
+        sums = self._with_all_reduces(sums * scales[:, None], positions)
+        return Tables(sums, STAGE_OVERHEAD_S * scales, times.offloaded_byte * scales)
 
     def _upto(self, per_layer: Floats) -> Floats:
-        """Prefix sums at each cut: (layers,) to (cuts,)."""
-        return np.concatenate([[0.0], np.cumsum(per_layer)])[list(self.cuts)]
+        """Prefix sums at each cut: (..., layers) to (..., cuts)."""
+        return np.insert(np.cumsum(per_layer, axis=-1), 0, 0.0, axis=-1)[..., list(self.cuts)]
+
+
+def _differences(sums: Floats) -> Floats:
+    """The sums over all stages, (from cut, to cut), from the prefix sums at the cuts."""
+    return sums[None, :] - sums[:, None]
 
 
 def with_rated_speeds(inputs: PlanInputs) -> PlanInputs:

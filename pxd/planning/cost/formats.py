@@ -10,11 +10,6 @@ _MAX_GROUP = 1 << 20
 _FLOAT8 = frozenset({"fp8", "fbgemm_fp8", "finegrained_fp8"})
 
 
-def quant_speedup(element_bytes: float) -> float:
-    """The speed of multiplying such weights, fp16 being 1, as the reference has it."""
-    return max(0.1, (2 / element_bytes) * (0.8 if element_bytes < 2 else 1.0))
-
-
 class WeightSize(NamedTuple):
     """`bits` of a weight, and `overhead`: bytes of scales and zero points per weight."""
 

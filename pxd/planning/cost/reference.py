@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import msgspec
 
 from pxd.planning.cluster_file import in_words
-from pxd.planning.cost.formats import quant_speedup
 from pxd.planning.cost.weights import within_bounds
 from pxd.planning.model import Experts, ModelCost
 
@@ -103,7 +102,6 @@ def to_model_cost(fields: CostFields, *, mlx: bool = False) -> ModelCost:
         attention_flops=(2 * heads * (fields.key_size + fields.value_size),) * layers,
         experts=(experts if fields.num_local_experts else None,) * layers,
         lm_head_flops=2 * hidden * fields.vocab_size,
-        compute_scale=quant_speedup(stored * factor),
         hidden_size=hidden,
     )
     return within_bounds(cost)

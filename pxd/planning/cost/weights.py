@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from pxd.planning.cost.formats import WeightSizes, quant_speedup
+from pxd.planning.cost.formats import WeightSizes
 from pxd.planning.model import MAX_SIZE, ModelCost
 
 
@@ -26,14 +26,13 @@ def with_weights(
 ) -> ModelCost:
     """The same model with these layers. Of its `experts`, only the counts are read."""
     routing = max(filter(None, cost.experts), key=lambda each: each.total, default=None)
-    experts, active, active_bits = [], [], 0.0
+    experts = []
+    active = []
     for layer, counts in zip(layers, cost.experts, strict=True):
         counts = (counts or routing) if layer.expert_size else None
         idle = counts and layer.expert_parameters * (counts.total - counts.active) // counts.total
         experts.append(counts and replace(counts, bytes_each=layer.expert_size // counts.total))
         active.append(layer.parameters - (idle or 0))
-        plain = min(active[-1], layer.parameters - layer.quantized)
-        active_bits += plain * formats.plain.bits + (active[-1] - plain) * formats.default.bits
     stored = max(1, sum(layer.size for layer in layers))
     parameters = sum(layer.parameters for layer in layers)
     is_quantized = any(layer.quantized for layer in layers)
@@ -43,7 +42,6 @@ def with_weights(
         layer_bytes=tuple(layer.size for layer in layers),
         layer_flops=tuple(2 * each for each in active),
         experts=tuple(experts),
-        compute_scale=quant_speedup(active_bits / sum(active) / 8) if active_bits else 1.0,
         expansion=min(max(1.0, expansion), 1000.0),
     )
 

@@ -1,1 +1,1 @@
-"""Decides which devices form groups: for `--prefer latency`, and for `--tp`."""
+"""Decides which devices form groups for `--tp`."""

@@ -1,23 +1,16 @@
 """Lists the groups that some offers could form, with their shares and their all-reduce times."""
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import combinations
 
 from pxd.planning.capacity import StageSizes, budget_of
 from pxd.planning.grouping.goal import NoGroup
-from pxd.planning.groups import Group, Rank, ranks_of, sent_bytes
+from pxd.planning.groups import Group, Rank, sent_bytes
 from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
-from pxd.planning.model import NodeOffer, Placement
+from pxd.planning.model import NodeOffer
 from pxd.planning.result import PlanInputs
 from pxd.wire import CollectiveKind, Shard
-
-MAX_PLANNED_RANKS = 4
-"""Every rank sends to every other, so more do not pay."""
-FASTEST = 6
-"""Of each kind of device, only so many are tried."""
-UNEQUAL_GAIN = 1.1
-"""Speeds are not known well enough for unequal shares that gain less."""
 
 DEVICE_WAIT_S = {"metal": 180e-6, "cuda": 40e-6, "rocm": 40e-6}
 """What it adds to an all-reduce that the CPU must wait for the GPU (Metal: mlx#4438)."""
@@ -28,53 +21,39 @@ RDMA_S, BANDWIDTHS = 30e-6, {"jaccl": 5.0, "nccl": 10.0}
 
 
 class Candidates:
-    """The possible groups for a model. `seconds` are each offer's for a token of all layers.
+    """The groups that the offers with these `ids` could form for a model.
 
-    A group with a device in `without_backends` uses TLS. With `untimed`, links that have not been
-    timed are judged by their round trips.
+    A group with a device in `without_backends` uses TLS. Links that have not been timed are judged
+    by their round trips.
     """
 
     def __init__(
-        self,
-        inputs: PlanInputs,
-        seconds: Mapping[str, float],
-        without_backends: frozenset[str] = frozenset(),
-        *,
-        untimed: bool = False,
+        self, inputs: PlanInputs, ids: Iterable[str], without_backends: frozenset[str] = frozenset()
     ) -> None:
-        self._inputs, self._seconds = inputs, seconds
-        self._without_backends, self._untimed = without_backends, untimed
+        self._inputs = inputs
+        self._ids = sorted(ids)
+        self._without_backends = without_backends
         self._offers = {offer.id: offer for offer in inputs.offers}
         self._links = Links(inputs.links, inputs.offers)
         self._sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
 
     def alike(self) -> list[list[NodeOffer]]:
-        """Sets of offers that could be ranks of one group but for their links, fastest first."""
+        """Sets of offers that could be ranks of one group but for their links."""
         found: dict[tuple[str, str, str], list[NodeOffer]] = {}
-        for id in sorted(self._seconds, key=lambda id: (self._seconds[id], id)):
+        for id in self._ids:
             offer = self._offers[id]
             is_sharded = self._inputs.model.sharding_on(offer.executor).units > 1
-            if is_sharded and not (offer.fallback or offer.host_memory):
+            if is_sharded and not offer.fallback:
                 found.setdefault((offer.kind, offer.executor, offer.software), []).append(offer)
         return [offers for offers in found.values() if len(offers) > 1]
 
     def path(self, a: NodeOffer, b: NodeOffer) -> GroupPath:
-        find = self._links.assumed_path if self._untimed else self._links.group_path
-        return LOCAL_PATH if a.node == b.node else find(a.node, b.node)
+        return LOCAL_PATH if a.node == b.node else self._links.assumed_path(a.node, b.node)
 
-    def all(self) -> Iterator[Group]:
-        """The groups of offers that are not slow; some in several ways to share."""
-        for alike in self.alike():
-            offers = [each for each in alike if not each.slow]
-            paired = [a for a in offers if any(self.joins(a, b) for b in offers if b is not a)]
-            for count in range(2, MAX_PLANNED_RANKS + 1):
-                for members in combinations(paired[:FASTEST], count):
-                    if all(self.joins(a, b) for a, b in combinations(members, 2)):
-                        yield from self.of(members)
-
-    def of(self, offers: Sequence[NodeOffer]) -> Iterator[Group]:
-        """The groups of exactly these offers, the one that holds most first."""
-        return filter(None, map(self.linked, self._shared(offers)))
+    def of(self, offers: Sequence[NodeOffer]) -> Group | None:
+        """The group of exactly these offers; None if they cannot be one."""
+        ranks = self._shared(offers)
+        return self.linked(ranks) if ranks else None
 
     def why_unlinked(self) -> NoGroup | None:
         """Why the links allow no group of offers that are `alike`; None if they allow one."""
@@ -82,13 +61,11 @@ class Candidates:
         if not pairs or any(self.joins(a, b) for a, b, _ in pairs):
             return None
         a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
-        if path.direct and not path.wireless:
-            return NoGroup("untimed")
         return NoGroup("wireless" if path.direct else "indirect", (a.node, b.node))
 
     def joins(self, a: NodeOffer, b: NodeOffer) -> bool:
         path = self.path(a, b)
-        return path.direct and not path.wireless and path.p90 > 0
+        return path.direct and not path.wireless
 
     def linked(self, ranks: Sequence[Rank]) -> Group | None:
         """These ranks as a group over their present links; None if they cannot be one. A link that
@@ -114,12 +91,6 @@ class Candidates:
         seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
         return Group(tuple(ranks), min(seconds, 1e3), bandwidth, collective)
 
-    def groups_of(self, placement: Placement) -> tuple[Group, ...] | None:
-        """The groups of a pipeline over their present links; None if one of them cannot be."""
-        ranks = [found for name, _, _ in placement if len(found := ranks_of(name)) > 1]
-        groups = tuple(filter(None, map(self.linked, ranks)))
-        return groups if len(groups) == len(ranks) else None
-
     def _collective(
         self, offers: Sequence[NodeOffer], paths: Sequence[GroupPath]
     ) -> CollectiveKind:
@@ -130,17 +101,16 @@ class Candidates:
             return "jaccl" if all(path.rdma for path in paths) else "ring"
         return "nccl" if offers[0].kind == "cuda" else "tls"
 
-    def _shared(self, offers: Sequence[NodeOffer]) -> Iterator[tuple[Rank, ...]]:
-        """Shares by speed, as far as each rank then holds all layers. If no shares allow that, by
-        speed alone and by memory alone. Rank 0 is the fastest or the largest."""
+    def _shared(self, offers: Sequence[NodeOffer]) -> tuple[Rank, ...]:
+        """Equal shares, as far as each rank then holds all layers. If no shares allow that, they go
+        by memory, and the largest device is rank 0."""
         model, settings = self._inputs.model, self._inputs.settings
         sharding, count = model.sharding_on(offers[0].executor), len(offers)
         units = sharding.units
         if units < count or (sharding.equal_only and units % count):
-            return
+            return ()
         if sharding.equal_only:
-            yield tuple((offer.id, units // count) for offer in offers)
-            return
+            return tuple((offer.id, units // count) for offer in offers)
         budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
 
         def most(rank: int, id: str) -> int:
@@ -154,21 +124,11 @@ class Candidates:
         ids = [offer.id for offer in offers]
         limits = {id: most(rank, id) for rank, id in enumerate(ids)}
         if all(limits.values()) and sum(limits.values()) >= units:
-            yield self._by_speed(ids, units, limits)
-            return
-        by_speed = self._by_speed(ids, units, dict.fromkeys(ids, units))
+            return _apportioned(
+                ids, units, lambda id, share: share if share <= limits[id] else float("inf")
+            )
         ids.sort(key=lambda id: -budgets[id].total)
-        by_memory = _apportioned(ids, units, lambda id, share: share / max(1, budgets[id].total))
-        yield from dict.fromkeys((by_memory, by_speed))
-
-    def _by_speed(self, ids: list[str], units: int, limits: Mapping[str, int]) -> tuple[Rank, ...]:
-        def load(id: str, share: int) -> float:
-            return share * self._seconds[id] if share <= limits[id] else float("inf")
-
-        even = _apportioned(ids, units, lambda _, share: share)
-        best = _apportioned(ids, units, load)
-        even_s, best_s = (max(load(*rank) for rank in ranks) for ranks in (even, best))
-        return best if even_s > best_s * UNEQUAL_GAIN else even
+        return _apportioned(ids, units, lambda id, share: share / max(1, budgets[id].total))
 
 
 def _apportioned(ids: list[str], units: int, load: Callable[[str, int], float]) -> tuple[Rank, ...]:

@@ -12,32 +12,16 @@ from pxd.wire import MAX_RANKS, CollectiveKind, Count
 MAX_FAILURES = 16
 Detail = Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)]
 Ids = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MAX_RANKS)]
-Ratio = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
 
 NoGroupCode = Literal[
-    # These pass by themselves: stages are `loading`, requests keep the model `busy`, or its links
-    # are `untimed` so far.
+    # These pass by themselves: stages are `loading`, or requests keep the model `busy`.
     "loading",
     "busy",
-    "untimed",
-    # The model rules it out. An `unsharded` one has its executor's reason in `detail`, if any.
-    "encoder",
-    "fixed-layers",
+    # The model rules it out, for its executor's reason in `detail`, if any.
     "unsharded",
-    # The devices do, or the link between the two `nodes`. One of `nodes` is `slow`.
-    "one-device",
-    "on-host",
-    "unlike",
+    # The link between the two `nodes` does.
     "indirect",
     "wireless",
-    "slow",
-    # Memory does.
-    "context",
-    "memory",
-    "max-layers",
-    # With `all_reduce_s`, it would have too little `gain`, or slow `prompts` too much.
-    "gain",
-    "prompts",
     # It has `failed`, for the reason in `detail`.
     "failed",
     # `--tp` asks for `ranks`. The heads could be divided among `count`; `nodes` have only `count`
@@ -57,14 +41,7 @@ class NoGroup(msgspec.Struct, frozen=True, omit_defaults=True):
     nodes: Ids = ()
     ranks: Count = 0
     count: Count = 0
-    gain: Ratio = 0.0
-    all_reduce_s: Ratio = 0.0
     detail: Detail = ""
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether the decision will follow in a moment."""
-        return self.code in ("loading", "untimed")
 
 
 class GroupFailure(msgspec.Struct, frozen=True):
@@ -81,9 +58,6 @@ class GroupFailure(msgspec.Struct, frozen=True):
 class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
     """What groups depend on beside a plan's `Basis`."""
 
-    prefers_latency: bool = True
-    live: bool = False
-    """Whether links must have been timed. Otherwise their round trips stand in."""
     waits: Literal["", "loading", "busy"] = ""
     """Why the pipelines are to stay as they are for now, if they are."""
     failures: tuple[GroupFailure, ...] = ()
@@ -105,17 +79,7 @@ class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupingChoice(msgspec.Struct, frozen=True):
-    """`basis` has the groups and the context. For latency, the first of its `previous` is the
-    pipeline that was chosen.
-
-    `gain` is how many times faster that is estimated to be than the fastest one without a group; 0
-    if it has no group or there is no such pipeline. `token_s` is the chosen pipeline's expected
-    time per token, and `grouped_s` that of the best one with a group, chosen or not; 0 if there is
-    none.
-    """
+    """`basis` has the groups and the context."""
 
     basis: Basis
-    gain: float = 0.0
     why_no_group: NoGroup | None = None
-    token_s: float = 0.0
-    grouped_s: float = 0.0

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.fallbacks import holds_model, with_fallbacks
+from pxd.planning.context import holds_model
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
 from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal, NoGroup
@@ -24,13 +24,13 @@ def asks_for_groups(inputs: PlanInputs) -> bool:
     return not inputs.model.encoder and any(offer.ranks > 1 for offer in inputs.offers)
 
 
-def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
+def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     """Decide on the groups and the context. Groups of the previous pipelines stay as they are."""
     inputs = basis.inputs
+    if not asks_for_groups(inputs):
+        return GroupingChoice(with_kept_context(basis))
     asking = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
-    # `--tp` is for equal devices, so only memory makes shares unequal.
-    seconds = dict.fromkeys(asking, 1.0)
-    candidates = Candidates(inputs, seconds, goal.without_backends, untimed=True)
+    candidates = Candidates(inputs, asking, goal.without_backends)
     before = (ranks_of(name) for placement in basis.previous for name, _, _ in placement)
     kept = (
         candidates.linked(ranks)
@@ -48,13 +48,15 @@ def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
             # A node that returns would have the others drop what they load, while nothing answers.
             if goal.waits == "loading" and len({offer.node for offer in members}) > 1:
                 continue
-            if goal.waits == "busy" and any(offer.id in serving for offer in members):
+            if goal.waits == "busy" and (
+                basis.max_pipelines or any(offer.id in serving for offer in members)
+            ):
                 continue
-            if new := next(candidates.of(members), None):
+            if new := candidates.of(members):
                 _take(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
     why = _why_left(inputs, goal, [*free.values()]) if free else None
-    if groups and holds_model(with_fallbacks(grouped)):
+    if groups and holds_model(grouped):
         basis = replace(basis, inputs=grouped)
     elif groups:
         why = NoGroup("tp-layers" if has_fixed(inputs) else "tp-memory")
@@ -99,7 +101,7 @@ def _why_left(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer])
     if count < ranks:
         nodes = tuple(dict.fromkeys(offer.node for offer in left if offer.ranks == ranks))
         return NoGroup("tp-devices", nodes[:MAX_RANKS], ranks=ranks, count=count)
-    candidates = Candidates(inputs, {offer.id: 1.0 for offer in left}, untimed=True)
+    candidates = Candidates(inputs, [offer.id for offer in left])
     if why := goal.why_failed or candidates.why_unlinked():
         return why
     if goal.waits and any(next(_sets(each, candidates), None) for each in candidates.alike()):

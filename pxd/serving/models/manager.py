@@ -1,6 +1,7 @@
 """Builds the services that find, fetch, serve and quantise a node's models."""
 
-from collections.abc import Awaitable, Callable
+import logging
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 import trio
@@ -21,11 +22,14 @@ from pxd.serving.models.peers.serve_files import FileServer
 from pxd.serving.models.scrubber import Scrubber
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.specs import ModelSpecs
+from pxd.serving.models.standby import stand_by
 from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.models.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL
 from pxd.views.causes import explain
 from pxd.wire import ModelOptions, ModelVariant
+
+log = logging.getLogger("pxd.serving.models")
 
 FIRST_SCAN_S = 20.0
 """How long the start of a node waits for a slow disk."""
@@ -44,9 +48,11 @@ class ModelManager:
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
         converter: Converter,
         set_revision: SetRevision,
+        store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
     ) -> None:
         self._cluster, self._set_revision = cluster, set_revision
+        self._store_settings = store_settings
         self._library = library = ModelLibrary(
             cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
         )
@@ -65,8 +71,20 @@ class ModelManager:
             library,
             self._inventory,
             converter.quantize,
-            set_revision,
+            self._adopt,
         )
+
+    async def _adopt(self, name: str, revision: Revision) -> None:
+        """Have a name mean these files, with the KV cache for which they were chosen."""
+        if name in self.models.wants_8_bit_kv:
+            self.models.wants_8_bit_kv.remove(name)
+            try:
+                await self.check_options(name, ModelOptions(kv_bits=8), revision)
+            except ExecutorError as error:
+                log.warning("%s keeps a KV cache of 16 bits: %s", name, error)
+            else:
+                await self._store_settings(name, {"kv_bits": 8})
+        await self._set_revision(name, revision)
 
     async def _check(self, name: str, revision: Revision) -> None:
         await self.specs.check(name, revision)
@@ -85,6 +103,7 @@ class ModelManager:
             nursery.start_soon(self._inventory.run)
             nursery.start_soon(self.downloads.run)
             nursery.start_soon(self.tokenizers.run)
+            nursery.start_soon(stand_by, self._cluster, self.models)
             nursery.start_soon(publish_downloads, self._cluster)
 
     async def scrub(self, on_damage: Callable[[str], Awaitable[None]]) -> None:
@@ -132,7 +151,7 @@ class ModelManager:
 
     async def _use(self, name: str, revision: Revision) -> None:
         await self._inventory.refresh(name)
-        await self._set_revision(name, revision)
+        await self._adopt(name, revision)
         with trio.move_on_after(REPLACED_WITHIN_S):
             while (served := self._cluster.planned(name)) and served.all_pipelines:
                 if revision.matches(served.spec.revision):

@@ -35,6 +35,7 @@ from pxd.models.errors import (
     ModelError,
     NoSuchModel,
 )
+from pxd.models.file_choice import choose_files, safetensors_for
 from pxd.models.gguf.linked_directory import why_unusable
 from pxd.models.integrity import WeightStamps, verify_weights
 from pxd.models.library import ModelLibrary
@@ -76,6 +77,8 @@ class ModelSource:
     ) -> None:
         """`check` raises for a model that cannot run, before its weights are fetched for a copy."""
         self.check_results = CheckResults(library.checks)
+        self.wants_8_bit_kv: set[str] = set()
+        """The short names whose files were just chosen for such a KV cache."""
         self._check = check
         self._library = library
         self._fetcher = fetcher
@@ -213,23 +216,31 @@ class ModelSource:
         if (name := asked_for(entry.name, known)) and await self._has_files(name):
             return name
         nodes = [each for each in self._cluster.live_records() if each.devices and not each.drained]
-        repository = await in_thread(entry.repository_for, nodes)
+        choice = await in_thread(choose_files, entry, nodes)
+        repository = choice.repository
+        self.wants_8_bit_kv.discard(entry.name)
         if not repository.is_gguf:
             return repository.id
         try:
             # Only a file that is gone is a reason to change the format; a network error is not.
             await in_thread(hugging_face.find_gguf, repository.id)
         except NoSuchModel as error:
-            fallback = await in_thread(entry.safetensors_for, nodes)
+            fallback = await in_thread(safetensors_for, entry, nodes)
             if fallback.lacks_chat_template:
                 raise
             other = fallback.id
             notes.append(f"Using {other} because {repository.id} is unavailable: {error}.")
             return other
+        if choice.kv_bits == 8 and self._cluster.model_settings.of(entry.name).kv_bits is None:
+            self.wants_8_bit_kv.add(entry.name)
+            notes.append(
+                "To save memory, its KV cache gets 8 bits if the engine supports that; "
+                f"`pxd set {entry.name} --kv-bits 16` changes it."
+            )
         why = (
             ""
             if repository == entry.gguf[0]
-            else " because a larger quantization does not fit these machines"
+            else " because a larger quantization does not suit these machines"
         )
         notes.append(f"Using {repository.id}{why}.")
         return str(await self._fetch_gguf(repository.id))

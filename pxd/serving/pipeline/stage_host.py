@@ -79,6 +79,11 @@ class StageHost(StageContext):
         for stage in self._first_stage(pipeline):
             stage.reporter.publish_test(passed=passed, warning=warning)
 
+    def publish_testing(self, pipeline: str, *, is_running: bool) -> None:
+        """Report `StageReport.testing` of a pipeline that begins here."""
+        for stage in self._first_stage(pipeline):
+            stage.reporter.set(testing=is_running)
+
     def publish_offloading(self, pipeline: str, *, is_pending: bool) -> None:
         """Report `StageReport.offloading` of a pipeline that begins here."""
         for stage in self._first_stage(pipeline):

@@ -65,6 +65,7 @@ class StageReporter:
         self.set(
             pipeline=pipeline,
             untested=untested,
+            testing=False,
             warning="",
             kv_pressure=0,
             queued=False,
@@ -113,6 +114,9 @@ class StageReporter:
         measured = {
             "decode_s": self.timings.decode_s,
             "prefill_s": self.timings.prefill_s,
+            "decode_depth": round(self.timings.decode_depth.value),
+            "prefill_depth": round(self.timings.prefill_depth.value),
+            "prefill_chunk": round(self.timings.prefill_chunk.value),
             **msgspec.structs.asdict(head.metrics),
         }
         # A metric not measured (again) yet keeps its last reported value.

@@ -67,6 +67,10 @@ def _decode_median() -> RunningMedian:
     return RunningMedian(warm_up=4, needed=16, window=128)
 
 
+def _prefill_median() -> RunningMedian:
+    return RunningMedian(warm_up=1, needed=2, window=16)
+
+
 def _is_lone_decode(rows: Sequence[Row]) -> bool:
     """Whether a step only decodes the next token of one request."""
     return len(rows) == 1 and rows[0].count == 1 and rows[0].num_samples == 1
@@ -84,7 +88,10 @@ class StageTimings:
         self.slow = 0.0
         """How many times longer than usual steps take; 0 if they are about normal."""
         self._decode = _decode_median()
-        self._prefill = RunningMedian(warm_up=1, needed=2, window=16)
+        self._prefill = _prefill_median()
+        self.decode_depth = _decode_median()
+        self.prefill_depth = _prefill_median()
+        self.prefill_chunk = _prefill_median()
         # The keys are powers of two: a step's positions, and the positions that they attend to.
         self._usual: dict[tuple[int, int], RunningMedian] = {}
         self._ratios: list[float] = []
@@ -115,11 +122,14 @@ class StageTimings:
             # Keep the statistics of normal operation.
             return
         median.add(seconds)
-        longest = max(row.count for row in rows)
+        longest = max(rows, key=lambda row: row.count)
         if _is_lone_decode(rows):
             self._decode.add(seconds)
-        elif longest >= CHUNK_POSITIONS and longest >= CHUNK_SHARE * total:
+            self.decode_depth.add(longest.position)
+        elif longest.count >= CHUNK_POSITIONS and longest.count >= CHUNK_SHARE * total:
             self._prefill.add(seconds / total)
+            self.prefill_depth.add(longest.position + longest.count / 2)
+            self.prefill_chunk.add(total)
 
     def _compare(self, ratio: float, seconds: float) -> None:
         """Compare a step that took `ratio` times as long as steps of its size usually do."""

@@ -1,7 +1,5 @@
 """Describes a model's pipelines to the router, from the records of their nodes."""
 
-import math
-
 from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
@@ -9,15 +7,12 @@ from pxd.cluster.pipeline_status import (
     is_stalled,
     pipeline_status,
 )
-from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.vision_support import cannot_see, stages_without_images
 from pxd.views.causes import explain_stages
-
-SLOWER = 2.0
-"""From this ratio on, waiting for the faster pipeline beats running on the slower one."""
 
 
 def _check_images(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
@@ -67,7 +62,7 @@ def candidates_of(
         if (state.capabilities.takes_images if has_images else state.ready)
     ]
     any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
-    candidates, slower = [], _slower_pipelines(model, members)
+    candidates = []
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
         # Avoid a pipeline with a self-test warning if another that fits has none.
         ready = state in usable and not (any_clean and state.warning)
@@ -88,7 +83,7 @@ def candidates_of(
             degraded=degraded,
             retires=pipeline in model.retiring,
             prefix_cache=state.capabilities.prefix_cache,
-            is_slower=pipeline in slower,
+            slowdown=pipeline.slowdown,
         )
         candidates.append(candidate)
     return candidates
@@ -96,19 +91,3 @@ def candidates_of(
 
 def _fits(state: PipelineStatus, tokens: int) -> bool:
     return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS
-
-
-def _slower_pipelines(model: ModelPlan, members: Members) -> list[PipelinePlan]:
-    """Those that a request should get only while the others are busy. Decoding reads all weights,
-    so its time follows the devices' memory bandwidth."""
-    if model.options.prefer == "latency":
-        return list(model.pipelines[1:])
-
-    def seconds(stage: StagePlan) -> float:
-        records = ((members[r.node].record, r.device) for r in stage.ranks if r.node in members)
-        devices = (device for record, at in records for device in record.devices[at : at + 1])
-        bandwidth = sum(device.bandwidth for device in devices)
-        return (stage.end - stage.start) / bandwidth if bandwidth else math.inf
-
-    times = {line: sum(map(seconds, line.stages)) for line in model.pipelines}
-    return [line for line, time in times.items() if time > SLOWER * min(times.values())]

@@ -3,7 +3,8 @@
 It considers only the healthiest pipelines. Among these it prefers the session's own, then the one
 with the longest prefix of the prompt in its cache, then the least loaded. Session and prefix
 affinity are dropped if a pipeline is clearly busier than another, as in SGLang's cache-aware
-router. It reads no clock: callers pass the times, in seconds.
+router. Loads are weighted by the plan's estimates of speed, so a new conversation goes where it is
+answered soonest. It reads no clock: callers pass the times, in seconds.
 """
 
 import hashlib
@@ -19,9 +20,8 @@ from pxd.serving.requests.prefix_affinity import Prefix, PrefixAffinity
 SESSION_SLACK = 8
 """By how many requests a session's pipeline may be more loaded than another one."""
 
-SLOWER_LOAD = 2
-"""A pipeline that `is_slower` counts as if it had so many more requests."""
-
+MAX_CACHED_SLOWDOWN = 2.0
+"""A cached prefix keeps no conversation from a pipeline that is free and so many times faster."""
 BLOCKS_PER_SLACK = 8
 MAX_PREFIX_SLACK = 16
 HASHED_BLOCKS = 2
@@ -41,7 +41,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
 
     `fits` says whether its KV cache can hold the request, `degraded` that one of its nodes or
     executors is not responding, `retires` that the plan is retiring it, and `prefix_cache` whether
-    it has one. One that `is_slower` than another gets requests only while that is busy.
+    it has one. For `slowdown` see `PipelinePlan`.
     """
 
     id: str
@@ -53,7 +53,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
     degraded: bool = False
     retires: bool = False
     prefix_cache: bool = True
-    is_slower: bool = False
+    slowdown: float = 1.0
 
 
 class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,24 +98,37 @@ class Router:
         """
         self._sync(candidates)
         best = self._best_state(candidates, hints, now)
-        loads = {each.id: self._load(each) + SLOWER_LOAD * each.is_slower for each in best}
-        excess = _excess(best, loads)
-        caching = {
-            each.id: excess[each.id] for each in best if each.prefix_cache and each.id in excess
-        }
-        served = {each.id: self._pipelines[each.id].served for each in best}
-        lowest = min(best, key=lambda each: (each.kv_pressure, loads[each.id], served[each.id]))
-        if hints.session:
-            near = [name for name, more in excess.items() if more <= SESSION_SLACK]
-            fast = [each.id for each in best if each.id in near and not each.is_slower]
-            chosen = rendezvous(hints.session, fast or near)
-        else:
-            chosen = self._by_prefix(caching, hints.prefix) or lowest.id
+        chosen = self._soonest(best, hints)
         pipeline = self._pipelines[chosen]
         pipeline.served += 1
         pipeline.held += 1
         pipeline.circuit.taken(now)
         return chosen
+
+    def _soonest(self, candidates: Sequence[PipelineCandidate], hints: RoutingHints) -> str:
+        # The load under which the fastest pipeline would take as long for this request.
+        loads = {line.id: (self._load(line) + 1) * line.slowdown - 1 for line in candidates}
+        excess = _excess(candidates, loads)
+        eligible = [line for line in candidates if line.id in excess]
+        slowdown = min(eligible, key=lambda line: (loads[line.id], line.slowdown)).slowdown
+        equals = [line for line in eligible if line.slowdown == slowdown]
+        # A hash keeps a session on its pipeline only if it always chooses among the same ones.
+        if not hints.session or equals != eligible:
+            fast = (line for line in eligible if line.slowdown < slowdown * MAX_CACHED_SLOWDOWN)
+            caching = {line.id: excess[line.id] for line in fast if line.prefix_cache}
+            if cached := self._by_prefix(caching, hints.prefix):
+                return cached
+        if hints.session:
+            near = [line.id for line in equals if excess[line.id] <= SESSION_SLACK]
+            return rendezvous(hints.session, near)
+        near = [line.id for line in equals if line.prefix_cache and excess[line.id] <= HASHED_SLACK]
+        if hints.prefix and near:
+            # Every ingress hashes the first blocks of an unknown prefix to the same pipeline.
+            return rendezvous(hints.prefix[:HASHED_BLOCKS][-1].hex(), near)
+        return min(
+            equals,
+            key=lambda line: (line.kv_pressure, loads[line.id], self._pipelines[line.id].served),
+        ).id
 
     def ended(self, pipeline: str) -> None:
         """Record that a request has left `pipeline`, for whatever reason."""
@@ -174,22 +187,18 @@ class Router:
         best = min(states.values())
         return [each for each, state in states.items() if state == best]
 
-    def _by_prefix(self, excess: Mapping[str, int], prefix: Prefix) -> str | None:
-        """The longer the cached prefix, the more extra load it is worth.
-
-        For an unknown prefix, every ingress hashes the first blocks to the same pipeline.
-        """
+    def _by_prefix(self, excess: Mapping[str, float], prefix: Prefix) -> str | None:
+        """The longer the cached prefix, the more extra load it is worth."""
         for length, pipeline_id in self._prefixes.find(prefix):
             slack = min(max(HASHED_SLACK, length // BLOCKS_PER_SLACK), MAX_PREFIX_SLACK)
             if pipeline_id in excess and excess[pipeline_id] <= slack:
                 return pipeline_id
-        near = [name for name, more in excess.items() if more <= HASHED_SLACK]
-        if not prefix or not near:
-            return None
-        return rendezvous(prefix[min(len(prefix), HASHED_BLOCKS) - 1].hex(), near)
+        return None
 
 
-def _excess(candidates: Sequence[PipelineCandidate], loads: Mapping[str, int]) -> dict[str, int]:
+def _excess(
+    candidates: Sequence[PipelineCandidate], loads: Mapping[str, float]
+) -> dict[str, float]:
     """By how many requests each is more loaded than the least loaded; those short of KV blocks are
     left out where others are not. Never empty."""
     max_pressure = max(TIGHT_PRESSURE - 1, min(each.kv_pressure for each in candidates))

@@ -1,8 +1,8 @@
-"""Times all-reduces with other nodes, for `--prefer latency`, `--tp` and `pxd plan`.
+"""Times all-reduces with other nodes, for `--tp` across machines.
 
 Two nodes open a link just as the ranks of a group would, so they time the path that it would take.
 The one with the lesser id begins, and publishes the result. A path is timed once; again if the
-nodes were busy then, if their addresses change, and when `pxd plan` asks.
+nodes were busy then, or if their addresses change.
 """
 
 import logging
@@ -32,8 +32,6 @@ CHECK_EVERY_S = (0.3, 0.7)
 SILENCE_S, TIMEOUT_S = 5.0, 30.0
 SOON_S, BLOCKED_S = 2.0, 30.0
 """When to try again, and when if neither node reaches the other's data port."""
-REFRESH_S = 6.0
-"""How long `pxd plan` waits for new times."""
 
 
 class TimingRequest(msgspec.Struct, frozen=True):
@@ -44,8 +42,6 @@ class TimingRequest(msgspec.Struct, frozen=True):
 
 TIME: Method[TimingRequest, bool] = Method("pxd.link.time", TimingRequest, bool, limit=128)
 """Returns whether the called node was busy."""
-REFRESH: Method[None, int] = Method("pxd.link.refresh", type(None), int, limit=16)
-"""Returns the version of the record that has the results."""
 
 
 @dataclass
@@ -78,7 +74,6 @@ class AllReduceProber:
         self._timings: dict[str, _Timing] = {}
         self._turn = trio.Lock()
         network.serve(TIME, self._serve_time)
-        network.serve(REFRESH, self._serve_refresh)
 
     def path_to(self, peer: str) -> GroupPath:
         """The path to a member. Without a connection, the last one counts."""
@@ -91,47 +86,26 @@ class AllReduceProber:
     async def run(self) -> None:
         while True:
             changed = self._cluster.changed.event
-            if not self._models_for_groups():
+            if not self._needs_timings():
                 await changed.wait()
                 continue
-            for peer, timing in self._current_timings().items():
-                urgent = timing.addresses != self._addresses(peer)
-                is_due = urgent or not (timing.was_idle or self._is_busy())
-                if is_due and trio.current_time() >= timing.not_before:
-                    await self._time(peer, timing, urgent=urgent)
-            self._publish()
+            await self.time_due_links()
             await trio.sleep(random.uniform(*CHECK_EVERY_S))
 
-    async def refresh(self) -> None:
-        """Have all nodes time their links, and wait a while for their records."""
-        cluster, versions = self._cluster, {}
-        nodes = sorted(record.id for record in cluster.live_records() if record.devices)
-        with trio.move_on_after(REFRESH_S):
-            # One after another, as a node times one link at a time.
-            for node in nodes[:-1]:
-                try:
-                    versions[node] = await self._network.call(
-                        node, REFRESH, None, timeout=REFRESH_S
-                    )
-                except NetworkError as error:
-                    log.debug("%s did not time its links: %s", node, error)
-            while any(each.version < versions.get(each.id, 0) for each in cluster.live_records()):
-                await cluster.changed.event.wait()
-
-    async def _serve_refresh(self, _peer: str, _: None) -> int:
+    async def time_due_links(self) -> None:
+        """Time the paths that are new, or that were timed while a node was busy."""
         for peer, timing in self._current_timings().items():
-            if trio.current_time() >= timing.not_before:
-                await self._time(peer, timing, urgent=True)
+            urgent = timing.addresses != self._addresses(peer)
+            is_due = urgent or not (timing.was_idle or self._is_busy())
+            if is_due and trio.current_time() >= timing.not_before:
+                await self._time(peer, timing, urgent=urgent)
         self._publish()
-        return self._cluster.record.version
 
-    def _models_for_groups(self) -> set[str]:
+    def _needs_timings(self) -> bool:
+        """Whether its groups span machines. Only a timed link is known to be trusted."""
         cluster = self._cluster
-        planned = cluster.plan.models if cluster.plan else ()
-        names = {*cluster.choice.names, *(model.name for model in planned)}
-        if cluster.record.tensor_parallel > max(1, len(cluster.record.devices)):
-            return names  # Its groups span machines, and only a timed link is known to be trusted.
-        return {name for name in names if cluster.options_of(name).prefer == "latency"}
+        has_models = bool(cluster.choice.names or (cluster.plan and cluster.plan.models))
+        return has_models and cluster.record.tensor_parallel > max(1, len(cluster.record.devices))
 
     def _is_busy(self) -> bool:
         # The daemons of a group's other ranks see no requests, but their executors compute.

@@ -275,7 +275,7 @@ def _group_change(
     model: ModelView, new: SeenModel, names: Mapping[str, str], now: float
 ) -> Iterator[Event]:
     if not new.group:
-        reason = "" if model.group_pending else model.why_no_group[:MAX_REASON]
+        reason = model.why_no_group[:MAX_REASON]
         yield Event(at=now, kind="ungrouped", model=model.name, reason=reason)
         return
     ranks = (

@@ -12,7 +12,7 @@ from pxd.models.hub_search import HubModel, search_hub
 from pxd.models.read_cost import scaled_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.cost.encoders import encoder_task
-from pxd.planning.planner import plan_cluster
+from pxd.planning.forecast import forecast
 from pxd.serving.status.recommendations import recommend
 from pxd.views.status_types import FoundModel, Recommendation, SearchResult
 
@@ -73,7 +73,7 @@ def _fit(model: HubModel, members: Members) -> tuple[int, int]:
     config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
     with suppress(ValueError):
         cost = scaled_cost(with_windows_as_state(cost_from_config(config)), model.size)
-        plan = plan_cluster(inputs_of(model.name, cost, members))
+        plan = forecast(inputs_of(model.name, cost, members)).plan
         missing = max(1, plan.shortage.missing_bytes) if plan.shortage else 0
         return missing, min(plan.context, cost.context)
     nodes = [record for alike in nodes_by_software(members).values() for record in alike]

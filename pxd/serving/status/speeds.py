@@ -1,7 +1,4 @@
-"""Collects from the nodes' records how fast a model's pipelines have been.
-
-The planner's estimates are not shown: they rank plans well, but can be off many times over.
-"""
+"""Collects from the nodes' records how fast a model's pipelines have been."""
 
 from itertools import pairwise
 

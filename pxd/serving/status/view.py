@@ -25,6 +25,8 @@ from pxd.control.inputs import (
     able_members,
     inputs_of,
     nodes_by_software,
+    offer_labels,
+    present_nodes,
     timed_all_reduce_s,
     with_fixed_layers,
 )
@@ -32,12 +34,13 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
-from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of, offer_id
+from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.context_price import context_price
 from pxd.serving.models.offline import missing_machines, offline_models
+from pxd.serving.status.resilience import essential_nodes, standby_views
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
@@ -167,13 +170,14 @@ def _faults(record: NodeRecord) -> list[str]:
 
 
 def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> list[ModelView]:
-    """Add the measured and expected speeds of a plan's pipelines to its views, and the price of an
-    agent's context. Call it in a thread: it runs the planner."""
+    """Add to a plan's views the measured speeds, the machines that a model could not lose, and the
+    price of an agent's context. Call it in a thread: it runs the planner."""
     models = plan.models if plan else ()
     return [
         msgspec.structs.replace(
             view,
             metrics=[] if model.encoder else speeds(model, members),
+            cannot_lose=essential_nodes(model, models, members),
             agent_context_price=context_price(model, plan, members, AGENT_CONTEXT, view.context),
         )
         for view, model in zip(views, models, strict=True)
@@ -265,10 +269,8 @@ def model_views(
                 ],
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_warning(model, members),
-                group_gain=grouping.gain or None,
-                group_prompt_slowdown=grouping.prompt_slowdown or None,
+                standby=standby_views(model, members),
                 why_no_group=explain_no_group(grouping.why_no_group, names),
-                group_pending=bool(grouping.why_no_group and grouping.why_no_group.is_pending),
                 speculation=_speculation(model, members),
                 lacks=[
                     *unsupported(model.support, members),
@@ -444,6 +446,10 @@ class Planning(msgspec.Struct, frozen=True):
     why_no_images: Cause | None = None
     options: ModelOptions = ModelOptions()
     """These three are as in `ModelPlan`."""
+    nodes: list[NodeRecord] = []
+    """What plans of other models need of the nodes' records."""
+    kv_8_bit: list[str] = []
+    """The models that have `--kv-bits 8`."""
 
 
 def planning(plan: Plan | None, members: Members) -> Planning | None:
@@ -458,7 +464,7 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
         inputs = with_fixed_layers(inputs, members)
     lines = zip(model.pipelines, speeds(model, members), strict=True)
     measured = [(line.placement, each.measured) for line, each in lines]
-    names, labels = _names_and_labels(inputs, members)
+    names, labels = _names_and_labels(members)
     return Planning(
         model.name,
         inputs,
@@ -468,22 +474,32 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
         model.spec,
         model.why_no_images,
         model.options,
+        _bare_records(members),
     )
 
 
 def _machines_alone(members: Members) -> Planning:
     inputs = inputs_of("", NO_LAYERS, members)
-    return Planning("", inputs, *_names_and_labels(inputs, members))
+    return Planning("", inputs, *_names_and_labels(members), nodes=_bare_records(members))
 
 
-def _names_and_labels(
-    inputs: PlanInputs, members: Members
-) -> tuple[dict[str, str], dict[str, str]]:
-    records = [members[offer.node].record for offer in inputs.offers]
-    labels = {
-        offer_id(record.id, index): label
-        for record in records
-        for index, label in enumerate(device_labels(record.devices))
-        if len(record.devices) > 1
-    }
-    return {record.id: record.name for record in records}, labels
+def _bare_records(members: Members) -> list[NodeRecord]:
+    return [
+        NodeRecord(
+            id=record.id,
+            name=record.name,
+            devices=record.devices,
+            software=record.software,
+            reserved=record.reserved,
+            max_layers=record.max_layers,
+            tensor_parallel=record.tensor_parallel,
+            links=record.links,
+            downgrades=record.downgrades,
+        )
+        for record in present_nodes(members)
+    ]
+
+
+def _names_and_labels(members: Members) -> tuple[dict[str, str], dict[str, str]]:
+    records = list(present_nodes(members))
+    return {record.id: record.name for record in records}, offer_labels(records)

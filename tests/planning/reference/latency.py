@@ -4,7 +4,6 @@ import math
 
 import msgspec
 
-from pxd.planning.cost.formats import quant_speedup
 from pxd.planning.cost.reference import CostFields, to_model_cost
 
 _LOAD_MS = 0.05
@@ -76,3 +75,8 @@ def layer_latency_ms(fields: CostFields, stage: ReferenceStage) -> float:
         cost.lm_head_flops * stage.head, cost.embedding_bytes * (stage.embedding + stage.head)
     )
     return (stage.layers * layer + ends) / stage.layers
+
+
+def quant_speedup(element_bytes: float) -> float:
+    """The speed of multiplying such weights, fp16 being 1, as the reference has it."""
+    return max(0.1, (2 / element_bytes) * (0.8 if element_bytes < 2 else 1.0))

@@ -55,6 +55,7 @@ class Leaver:
 
 async def serving(answer: Callable[[], object] = description, **memory_gib: float) -> Leaver:
     leader = Leader(Models(answer), **memory_gib)  # type: ignore[arg-type]
+    leader.replicate()
     await leader.run_for(30)
     leader.obey()
     await leader.run_for(30)

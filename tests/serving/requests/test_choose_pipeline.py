@@ -366,8 +366,30 @@ def test_where_the_key_ends_and_the_member_starts_counts() -> None:
 @pytest.mark.parametrize("session", ["", "one", "two", "three"])
 def test_a_slower_pipeline_gets_requests_only_while_the_fastest_is_busy(session: str) -> None:
     router, hints = Router(), RoutingHints(session=session)
-    candidates = [PipelineCandidate(id="p", is_slower=True), PipelineCandidate(id="q")]
+    candidates = [PipelineCandidate(id="p", slowdown=3.0), PipelineCandidate(id="q")]
     for _ in range(3):
         assert router.choose(candidates, hints, 0.0) == "q"
         router.ended("q")
     assert "p" in {router.choose(candidates, hints, 0.0) for _ in range(16)}
+
+
+def test_a_new_conversation_goes_where_it_is_answered_soonest() -> None:
+    router = Router()
+    candidates = [PipelineCandidate(id="mac", slowdown=1.5), PipelineCandidate(id="card")]
+    for number in range(20):
+        assert router.choose(candidates, RoutingHints(prefix=[bytes([number])]), 0.0) == "card"
+        router.ended("card")
+    chosen = [router.choose(candidates, RoutingHints(), 0.0) for _ in range(10)]
+    assert chosen.count("mac") == 4
+
+
+@pytest.mark.parametrize(("slowdown", "expected"), [(1.5, "mac"), (4.0, "card")])
+@pytest.mark.parametrize("session", ["", "one"])
+def test_a_conversation_leaves_its_cache_only_for_a_much_faster_pipeline(
+    slowdown: float, expected: str, session: str
+) -> None:
+    router = Router()
+    hints = RoutingHints(session=session, prefix=[bytes([block]) for block in range(200)])
+    router.remember(hints.prefix, "mac")
+    candidates = [PipelineCandidate(id="mac", slowdown=slowdown), PipelineCandidate(id="card")]
+    assert router.choose(candidates, hints, 0.0) == expected

@@ -18,7 +18,7 @@ def prober_of(network: Libp2pNetwork, *all_ids: str) -> AllReduceProber:
     return AllReduceProber(network, view(network.peer_id, members), lambda: True, lambda: None)
 
 
-async def test_nodes_time_real_links_when_asked_and_notice_closed_ports(
+async def test_nodes_time_real_links_and_notice_closed_ports(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     nodes = Nodes(nursery, tmp_path)
@@ -29,8 +29,8 @@ async def test_nodes_time_real_links_when_asked_and_notice_closed_ports(
     first, second, _ = (prober_of(each, a, b, c) for each in networks)
     networks[1]._own.data_port = networks[2]._own.data_port = 1
     assert first.path_to(b) == GroupPath()
-    await second._serve_refresh(c, None)
-    await first._serve_refresh(c, None)
+    await second.time_due_links()
+    await first.time_due_links()
     assert second.path_to(c) == GroupPath(direct=False)
     for path in first.path_to(b), first.path_to(c):
         assert 0 < path.median <= path.p90

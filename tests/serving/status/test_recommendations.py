@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import Device, NodeRecord
+from pxd.control.imagined_nodes import imagined_node
 from pxd.models.catalogue import catalogue
+from pxd.planning.machines import find_machine
 from pxd.serving.status import recommendations
-from pxd.serving.status.recommendations import READABLE
 from pxd.startup import GPU_MARGIN
 from pxd.views.status_types import Recommendation, StoredModel
 from tests.serving.views import Member
@@ -43,7 +44,7 @@ def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
     fitting = [each for each in one if not each.missing]
     assert fitting == one[: len(fitting)], "then come those that do not fit"
     assert 3 < len(fitting) < len(one)
-    assert all(each.size < 16 * GIB and each.tokens_per_s > READABLE for each in fitting)
+    assert all(each.size < 16 * GIB for each in fitting)
     text_only = [each for each in one if each.missing and not each.vision]
     assert all(each.missing >= each.size - 16 * GIB for each in text_only)
     two = recommend({"a": machine("a", 16, 270.0), "b": machine("b", 16, 270.0)})
@@ -52,12 +53,18 @@ def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
     assert two[0].name not in for_agents, "two machines hold more"
 
 
-def test_what_is_slower_than_people_read_comes_after_what_is_not() -> None:
-    found = [each for each in recommend({"a": machine("a", 64, 40.0)}) if not each.missing]
-    speeds = [each.tokens_per_s for each in found]
-    slow = [speed for speed in speeds if speed < READABLE]
-    assert 0 < len(slow) < len(speeds)
-    assert speeds[-len(slow) :] == sorted(slow, reverse=True)
+@pytest.mark.parametrize(
+    ("hardware", "expected"),
+    [
+        pytest.param("rtx-3060-12", ("qwen3.6:35b", "GGUF Q4", 16), id="experts-in-ram"),
+        pytest.param("rtx-4090", ("qwen3.8:27b", "GGUF Q4", 8), id="8-bit-kv-before-3-bit-weights"),
+        pytest.param("m4-pro-48", ("qwen3.6:35b", "MLX 4-bit", 16), id="dense-is-too-slow"),
+    ],
+)
+def test_the_first_choice_is_what_owners_run(hardware: str, expected: tuple[str, str, int]) -> None:
+    first, *_ = recommend({"a": Member(imagined_node("a", find_machine(hardware), ram_gib=64))})
+    assert (first.name, first.quantization, first.kv_bits) == expected
+    assert first.context >= 65_536
 
 
 def test_without_machines_nothing_is_recommended() -> None:

@@ -1,4 +1,4 @@
-"""Plans for one answer, against the formula of tensor parallelism and the devices' memory."""
+"""The groups of `--tp`, against the formula of tensor parallelism and the devices' memory."""
 
 import random
 from itertools import combinations
@@ -12,12 +12,11 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.control.divide_kv import divide_kv
 from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.planning.context import settings_for
+from pxd.planning.forecast import forecast
 from pxd.planning.grouping.goal import GroupingGoal
-from pxd.planning.grouping.latency import choose_fastest
 from pxd.planning.links import GroupPath, Link
 from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
 from pxd.planning.result import Basis, PlanInputs
-from pxd.views.faster_cable import cable_gains
 from pxd.views.groups import explain_no_group
 from tests.specs import spec
 
@@ -45,25 +44,17 @@ def inputs_of(*offers: NodeOffer, model: ModelCost = MODEL, p90: float = 1e-4) -
     return PlanInputs(model=model, offers=offers, settings=settings_for(model), links=links)
 
 
-def holders(inputs: PlanInputs) -> set[str]:
-    choice = choose_fastest(Basis(inputs=inputs), GroupingGoal())
-    return {name for name, _, _ in choice.basis.previous[0]}
+def with_tp(inputs: PlanInputs, ranks: int) -> PlanInputs:
+    return replace(inputs, offers=tuple(replace(offer, ranks=ranks) for offer in inputs.offers))
 
 
 @pytest.mark.parametrize("p90", [1e-4, 1e-3])
 def test_the_gain_of_a_pair_follows_the_formula(p90: float) -> None:
     inputs = inputs_of(offer("a", 30), offer("b", 30), p90=p90)
-    alone, undivided = 0.21, 0.1
+    alone, undivided = 0.28, 0.1
     pair = alone * (undivided + (1 - undivided) / 2) + 2 * 20 * p90
-    gain = choose_fastest(Basis(inputs=inputs), GroupingGoal()).gain
-    assert gain == pytest.approx(alone / pair, rel=0.02)
-
-
-def test_a_group_that_gains_less_than_a_quarter_waits_for_a_faster_cable() -> None:
-    inputs = inputs_of(offer("a", 30), offer("b", 30), p90=1.5e-3)
-    assert holders(inputs) == {"a"}
-    gains = {each.cable: round(each.gain, 1) for each in cable_gains(inputs, GroupingGoal())}
-    assert gains["10 GbE"] == 1.8
+    [estimate] = forecast(with_tp(inputs, 2)).plan.estimates
+    assert estimate.token_s == pytest.approx(pair, rel=0.02)
 
 
 EQUAL = replace(MODEL, shardings=(("", Sharding(units=8, equal_only=True)),))
@@ -73,8 +64,8 @@ GPUS = [offer(offer_id("box", n), 8, device=n) for n in range(4)]
 @pytest.mark.parametrize(
     ("inputs", "expected"),
     [
-        (inputs_of(offer("a", 30, 300), offer("b", 30, 180)), {"a*5+b*3"}),
-        (inputs_of(offer("a", 30, 120), offer("b", 30, 70), model=EQUAL), {"a"}),
+        (inputs_of(offer("a", 30), offer("b", 10)), {"a*5+b*3"}),
+        (inputs_of(offer("a", 30), offer("b", 10), model=EQUAL), {"a"}),
         (inputs_of(offer("a", 30), offer("b", 30, software="other")), {"a"}),
         (inputs_of(offer("a", 30), offer("b", 30, max_layers=4)), {"a"}),
         (inputs_of(*GPUS), {"box*2+box#1*2+box#2*2+box#3*2"}),
@@ -83,9 +74,9 @@ GPUS = [offer(offer_id("box", n), 8, device=n) for n in range(4)]
     ],
 )
 def test_who_holds_the_model(inputs: PlanInputs, expected: set[str]) -> None:
-    assert holders(inputs) == expected
-    choice = choose_fastest(Basis(inputs=inputs), GroupingGoal())
-    assert choice.basis.inputs.settings.min_kv_tokens == 4096
+    plan = forecast(with_tp(inputs, 4 if len(inputs.offers) == 4 else 2)).plan
+    assert {stage.node for stage in plan.pipelines[0].stages} == expected
+    assert plan.context == 4096
 
 
 def planned(inputs: PlanInputs) -> ModelPlan:
@@ -113,30 +104,13 @@ def test_tp_goes_with_fixed_layers(ranks: list[NodeOffer], first: str, why: str)
     assert explain_no_group(made.grouping.why_no_group, {}).endswith(why)
 
 
-def test_people_are_told_what_long_prompts_lose() -> None:
-    inputs = inputs_of(offer("a", 30, ranks=2), offer("b", 30, ranks=2))
-    slow = replace(inputs, links=(Link("a", "b", group=GroupPath(p90=1e-4, bandwidth=0.1)),))
-    alone, sums = 20 * GB / 10e12, 2 * 20 * 2048 * 4 / 0.1e9
-    found = [
-        each.grouping and each.grouping.prompt_slowdown for each in map(planned, (inputs, slow))
-    ]
-    assert found == [0, pytest.approx((alone / 2 + sums) / alone, rel=0.05)]
-
-
-def test_a_group_is_not_blamed_for_what_fixed_layers_lose() -> None:
-    ranks = (offer(name, 30, tflops=1.0, **FIRST) for name in "ab")
-    made = planned(inputs_of(*ranks, offer("c", 30, fixed_layers=(6, 20))))
-    assert made.grouping
-    assert made.grouping.prompt_slowdown == 0
-
-
 @pytest.mark.parametrize("seed", range(8))
 def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
     draw = random.Random(seed)
     sharding = Sharding(units=8, replicated_bytes=(GB // 50,) * 20, replicated_kv=seed % 2 == 0)
     model = replace(MODEL, shardings=(("", sharding),), vision=VisionCost(GB, GB), context=1 << 16)
     offers = [
-        offer(f"n{n}", draw.uniform(8, 22), draw.uniform(60, 120), ranks=1 + (seed > 5))
+        offer(f"n{n}", draw.uniform(8, 22), draw.uniform(60, 120), ranks=2)
         for n in range(draw.randint(3, 5))
     ]
     basis = Basis(inputs=inputs_of(*offers, model=model))

@@ -1,0 +1,61 @@
+"""Makes the record that a node would publish on a machine known only from its data sheet."""
+
+from msgspec.structs import replace
+
+from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord
+from pxd.planning.machines import CPU, MachineSpec
+
+MIB = 1 << 20
+GIB = 1 << 30
+RAM_SHARE = 0.75
+"""The share of its RAM that a node offers. macOS lets the GPU use about as much."""
+CARD_MARGIN = 900 * MIB
+"""What the driver and a desktop take of a graphics card, and what a node leaves free."""
+DAEMON_BYTES = 112 * MIB
+AMD_FLOPS_EFFICIENCY = 0.35
+"""The share of its data sheet's FLOP/s that an AMD GPU reaches."""
+
+_DEVICES = {
+    "cpu": Device(executors=(LLAMA_CPP, "torch"), overhead=400 * MIB, gguf_overhead=72 * MIB),
+    "mlx": Device(
+        kind="metal", executors=(LLAMA_CPP, "mlx"), overhead=300 * MIB, gguf_overhead=150 * MIB
+    ),
+    "cuda": Device(
+        kind="cuda",
+        executors=(LLAMA_CPP, "sglang", "torch"),
+        overhead=450 * MIB,
+        gguf_overhead=400 * MIB,
+    ),
+    "rocm": Device(
+        kind="rocm", executors=(LLAMA_CPP, "torch"), overhead=450 * MIB, gguf_overhead=400 * MIB
+    ),
+}
+
+
+def imagined_node(
+    name: str, machine: MachineSpec, num_gpus: int = 1, ram_gib: float = 0.0
+) -> NodeRecord:
+    """The record of an otherwise idle machine.
+
+    Args:
+        ram_gib: The RAM of a PC with graphics cards. With 0, it offers only the cards.
+    """
+    device = _device(machine)
+    devices = [device] if num_gpus == 1 else [replace(device, gpu=n) for n in range(num_gpus)]
+    if ram_gib and device.has_own_memory:
+        devices.append(_device(replace(CPU, memory_gib=ram_gib)))
+    return NodeRecord(id=name, name=name, devices=tuple(devices), reserved=DAEMON_BYTES)
+
+
+def _device(machine: MachineSpec) -> Device:
+    memory = int(machine.memory_gib * GIB)
+    efficiency = AMD_FLOPS_EFFICIENCY if machine.device == "rocm" else 1.0
+    device = replace(
+        _DEVICES.get(machine.device, _DEVICES["cuda"]),
+        memory=memory,
+        tflops=machine.tflops * efficiency,
+        bandwidth=machine.bandwidth,
+        integrated=machine.integrated,
+    )
+    offer = memory - CARD_MARGIN if device.has_own_memory else int(memory * RAM_SHARE)
+    return replace(device, offer=max(0, offer))

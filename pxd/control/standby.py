@@ -1,0 +1,83 @@
+"""Chooses the machines that keep a pinned model's layers on disk, to take over from a lost one.
+
+It plans the loss of each machine that all pipelines need. The planner prefers machines that have
+the files, so few stand by, and they are the ones that take over.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from pxd.cluster.plan_memory import Reservations, reservations_of
+from pxd.cluster.plans import ModelPlan, Standby
+from pxd.control.inputs import beside, without_machine
+from pxd.control.snapshot import Snapshot
+from pxd.planning.context import settings_for
+from pxd.planning.model import node_and_device
+from pxd.planning.replan import decide, with_kept_context
+from pxd.planning.result import Basis, PlanInputs
+
+MAX_CANDIDATES = 32
+"""In a large cluster, only so many of the largest devices are considered, to bound the time."""
+
+
+def with_standby(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
+    """Set `standby` of all models."""
+    return [replace(model, standby=_standby(model, models, snapshot)) for model in models]
+
+
+def takeover_inputs(
+    inputs: PlanInputs, model: ModelPlan, models: Sequence[ModelPlan]
+) -> PlanInputs:
+    """What a planned model could have after a loss: the memory that other pinned models leave, and
+    a shorter context unless `--context` forbids that."""
+    pinned = (other for other in models if not other.on_demand and other.name != model.name)
+    taken = sum((reservations_of(other, other.pipelines[:1]) for other in pinned), Reservations())
+    inputs = beside(inputs, taken)
+    return replace(inputs, settings=settings_for(inputs.model, model.options.context))
+
+
+def _standby(
+    model: ModelPlan, models: Sequence[ModelPlan], snapshot: Snapshot
+) -> tuple[Standby, ...]:
+    if model.on_demand or model.options.replicas == 1 or not (model.basis and model.shared_nodes):
+        return ()
+    before = snapshot.model(model.name)
+    if before and before.standby and _layout(snapshot.models) == _layout(models):
+        return before.standby  # Measurements alone must not start downloads.
+
+    inputs = takeover_inputs(model.basis.inputs, model, models)
+    previous = tuple(pipeline.placement for pipeline in model.pipelines)
+    on_disk = set(model.basis.on_disk)
+    largest = sorted(inputs.offers, key=lambda offer: offer.taken - offer.memory)
+    others = [offer.node for offer in largest if offer.node not in model.shared_nodes]
+    candidates = {*model.shared_nodes, *on_disk, *others[:MAX_CANDIDATES]}
+    inputs = replace(inputs, offers=tuple(o for o in inputs.offers if o.node in candidates))
+
+    ranges: dict[str, tuple[int, int]] = {}
+    for lost in model.shared_nodes:
+        basis = Basis(
+            inputs=without_machine(inputs, lost),
+            previous=previous,
+            max_pipelines=1,
+            on_disk=tuple(sorted(on_disk | ranges.keys())),
+        )
+        for pipeline in decide(with_kept_context(basis)).pipelines:
+            for offer, start, end in set(pipeline.placement).difference(*previous):
+                node, _ = node_and_device(offer)
+                low, high = ranges.get(node, (start, end))
+                ranges[node] = min(low, start), max(high, end)
+    return tuple(Standby(node, *layers) for node, layers in sorted(ranges.items()))
+
+
+def _layout(models: Sequence[ModelPlan]) -> object:
+    """The pipelines of the pinned models, and the machines that they were planned for."""
+    return [
+        (
+            [line.id for line in model.pipelines],
+            model.options,
+            [(offer.id, offer.memory, offer.max_layers) for offer in model.basis.inputs.offers],
+        )
+        for model in models
+        if model.basis is not None and not model.on_demand
+    ]

@@ -1,0 +1,190 @@
+"""Chooses the files of a well-known model for some machines, by planning each of them.
+
+Drawbacks are counted in places of the catalogue, which lists the most capable models first. So the
+same penalty ranks the files of one model, and the models among each other.
+"""
+
+import math
+from collections.abc import Collection, Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from pxd.cluster.records import NodeRecord
+from pxd.control.inputs import inputs_for
+from pxd.models.catalogue import CatalogueEntry, Repository
+from pxd.planning.auto.problem import with_rated_speeds
+from pxd.planning.context import holds_model
+from pxd.planning.forecast import forecast
+from pxd.planning.model import AGENT_CONTEXT, ModelCost
+from pxd.planning.result import ClusterPlan, PlanInputs
+from pxd.planning.session import PROMPT_TOKENS
+from pxd.wire import KvBits
+
+WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
+"""For GGUF files of four, three and two bits."""
+KV_PENALTY = 0.05
+"""For a KV cache of 8 bits."""
+SHORT_CONTEXT_PENALTY = 4.0
+"""For less than an agent's context. Each halving of the context adds half as much."""
+BEARABLE_SESSION_S = 720.0
+SLOW_PENALTY = 7.0
+"""Each doubling of a session's time costs one place, and so many more once it is unbearable."""
+KV_8_BIT_SHARE = 8.5 / 16
+
+
+class FileChoice(NamedTuple):
+    """A way to run a model, and its plan."""
+
+    repository: Repository
+    kv_bits: KvBits
+    inputs: PlanInputs
+    plan: ClusterPlan
+    quantization_penalty: float
+
+    @property
+    def session_s(self) -> float:
+        """The time of an agent's session, scaled up to full size if the context is short."""
+        estimate = self.plan.fastest
+        return estimate.session_s * PROMPT_TOKENS / estimate.prompt_tokens if estimate else math.inf
+
+    @property
+    def num_stages(self) -> int:
+        return sum(len(pipeline.stages) for pipeline in self.plan.pipelines)
+
+    @property
+    def context_share(self) -> float:
+        """The share that it has of an agent's context, or of the model's own if that is less."""
+        return min(1.0, self.plan.context / min(AGENT_CONTEXT, self.inputs.model.context))
+
+    @property
+    def penalty(self) -> float:
+        """Infinite if it does not fit."""
+        if not self.plan.pipelines:
+            return math.inf
+        doublings = math.log2(self.session_s / BEARABLE_SESSION_S)
+        penalty = self.quantization_penalty + doublings + SLOW_PENALTY * max(0.0, doublings)
+        if self.context_share < 1:
+            penalty += SHORT_CONTEXT_PENALTY * (1 - math.log2(self.context_share) / 2)
+        return penalty
+
+
+def choose_files(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> FileChoice:
+    """Choose among the GGUF files and those of the nodes' fast executor. Other safetensors are the
+    last resort. If nothing fits, return the smallest files."""
+    if not nodes:
+        return plan_files(entry, entry.default_repository, nodes)
+    choices = []
+    fast, *others = {_fast_executor(node) for node in nodes}
+    native = [repository for repository in entry.repositories if fast in repository.executors]
+    if native and not others:
+        choices.append(plan_files(entry, native[0], nodes))
+    gguf = list(_gguf_choices(entry, nodes))
+    # Groups need safetensors, and a CPU with llama.cpp is slower than a GPU without it.
+    if any(node.devices[0].runs(gguf=True) and node.tensor_parallel == 1 for node in nodes):
+        choices += gguf
+    if best := _best(choices):
+        return best
+    safetensors = plan_files(entry, safetensors_for(entry, nodes), nodes)
+    if safetensors.repository.lacks_chat_template:
+        return _best(gguf) or plan_files(entry, entry.gguf[-1], nodes)
+    if safetensors.plan.pipelines or not gguf:
+        return safetensors
+    return _best(gguf) or gguf[-1]
+
+
+def _best(choices: list[FileChoice]) -> FileChoice | None:
+    fitting = (choice for choice in choices if choice.plan.pipelines)
+    return min(fitting, key=lambda choice: choice.penalty, default=None)
+
+
+def _gguf_choices(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Iterator[FileChoice]:
+    """Ever fewer bits, until the context fits on one device, or on several at a bearable speed."""
+    for repository in entry.gguf:
+        if not any(map(repository.runs_on, nodes)):
+            return
+        choice = plan_files(entry, repository, nodes)
+        yield choice
+        if choice.num_stages > 1 or 0 < choice.context_share < 1:
+            halved = plan_files(entry, repository, nodes, kv_bits=8)
+            if halved.num_stages < choice.num_stages or choice.context_share < 1:
+                choice = halved
+                yield choice
+        is_fast = choice.num_stages == 1 or choice.session_s <= BEARABLE_SESSION_S
+        if choice.context_share == 1 and is_fast:
+            return
+
+
+def plan_files(
+    entry: CatalogueEntry,
+    repository: Repository,
+    nodes: Collection[NodeRecord],
+    kv_bits: KvBits = 16,
+) -> FileChoice:
+    """Plan these files, with the vision encoder unless the model fits only without it."""
+    inputs = _inputs(repository, with_kv_bits(entry.cost(repository), kv_bits), nodes)
+    if cost := entry.cost_with_vision(repository):
+        with_vision = replace(inputs, model=with_kv_bits(cost, kv_bits))
+        if holds_model(with_vision) or not holds_model(inputs):
+            inputs = with_vision
+    penalty = KV_PENALTY if kv_bits == 8 else 0.0
+    if repository.is_gguf:
+        penalty += WEIGHT_PENALTIES[entry.gguf.index(repository)]
+    return FileChoice(repository, kv_bits, inputs, _plan(inputs), penalty)
+
+
+def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
+    """Estimate a model's cost with such a KV cache, from that with 16 bits."""
+    if kv_bits == 16:
+        return cost
+    sizes = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.kv_bytes_per_token)
+    return replace(cost, kv_bytes_per_token=tuple(sizes))
+
+
+def _inputs(repository: Repository, cost: ModelCost, nodes: Collection[NodeRecord]) -> PlanInputs:
+    """Leave out what changes by the minute, as a download should not depend on it."""
+    inputs = inputs_for(repository.id, cost, filter(repository.runs_on, nodes))
+    return replace(with_rated_speeds(inputs), links=())
+
+
+@lru_cache(maxsize=256)
+def _plan(inputs: PlanInputs) -> ClusterPlan:
+    """Cached, as status is polled."""
+    return forecast(inputs).plan
+
+
+def safetensors_for(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Repository:
+    """Choose the repository that most of `nodes` run, of those that fit their memory. If none
+    fits, choose the smallest that any of them runs."""
+
+    def rank(repository: Repository) -> tuple[int, int, bool]:
+        running = [node for node in nodes if repository.runs_on(node)]
+        if not holds_model(_inputs(repository, entry.cost(repository), running)):
+            return 0, 0, bool(running)
+        fast = [node for node in running if _fast_executor(node) in repository.executors]
+        return len(running), len(fast), True
+
+    best = max(entry.repositories, key=rank)
+    # Executors that were never tried are most likely to read the makers' files.
+    return best if any(map(best.runs_on, nodes)) else entry.repositories[-1]
+
+
+def better_than(
+    entry: CatalogueEntry, held: Repository, nodes: Collection[NodeRecord]
+) -> Repository | None:
+    """What would be chosen now, if that is another format or has more bits, or fits at last."""
+    choice = choose_files(entry, nodes)
+    best = choice.repository
+    if best == held or not choice.plan.pipelines:
+        return None
+    is_better = best.is_gguf != held.is_gguf or best.size > held.size
+    return best if is_better or not holds_model(_inputs(held, entry.cost(held), nodes)) else None
+
+
+def _fast_executor(node: NodeRecord) -> str:
+    """MLX on a Mac, or SGLang where it works; else empty."""
+    first = node.devices[0]
+    kind = "".join(first.executors_of(gguf=False)[:1])
+    is_fast = first.kind == "metal" if kind == "mlx" else kind == "sglang" and not node.downgrades
+    return kind if is_fast else ""

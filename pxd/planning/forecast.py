@@ -1,0 +1,33 @@
+"""Plans a model as a leader would if the cluster served nothing else."""
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from pxd.planning.context import MAX_RAM_CONTEXT, RAM_KINDS, free_context
+from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal
+from pxd.planning.grouping.requested import choose_groups
+from pxd.planning.groups import devices_of
+from pxd.planning.replan import decide
+from pxd.planning.result import Basis, ClusterPlan, PlanInputs
+
+
+class Forecast(NamedTuple):
+    plan: ClusterPlan
+    """Its context is what the model would list, with the memory that its pipeline has left over."""
+    grouping: GroupingChoice
+
+
+def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
+    """`pipelines` is as `Basis.max_pipelines`."""
+    choice = choose_groups(Basis(inputs=inputs, max_pipelines=pipelines), GroupingGoal())
+    plan = decide(choice.basis)
+    if not plan.pipelines:
+        return Forecast(plan, choice)
+    placement = plan.pipelines[0].placement
+    in_ram = {offer.id for offer in inputs.offers if offer.kind in RAM_KINDS}
+    limit = inputs.settings.max_kv_tokens
+    if inputs.model.gguf and in_ram & devices_of(placement):
+        limit = min(limit, MAX_RAM_CONTEXT)
+    context = free_context(choice.basis.inputs, placement, max(limit, plan.context))
+    return Forecast(replace(plan, context=context), choice)

@@ -1,0 +1,80 @@
+"""The planner's objective: the time that a coding agent's session takes on a pipeline."""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from pxd.planning.auto.problem import Problem
+from pxd.planning.model import AGENT_CONTEXT
+from pxd.planning.speed import PREFILL_CHUNK, Floats
+
+PROMPT_TOKENS = 30_000
+TURNS = 30
+TURN_INPUT_TOKENS = 875
+TURN_OUTPUT_TOKENS = 214
+
+
+class Session(NamedTuple):
+    """The tokens of a prompt that is not cached, and of each of the `TURNS` turns after it."""
+
+    prompt: int
+    turn_input: int
+    turn_output: int
+
+    @classmethod
+    def within(cls, context: int) -> "Session":
+        """The session for a context, scaled down if that is shorter than an agent's."""
+        scale = min(1.0, context / AGENT_CONTEXT)
+        sizes = (PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS)
+        return cls(*(max(1, round(tokens * scale)) for tokens in sizes))
+
+    @property
+    def output(self) -> int:
+        return TURNS * self.turn_output
+
+    @property
+    def mean_depth(self) -> float:
+        """The length of the conversation half-way through its turns."""
+        return self.prompt + TURNS * (self.turn_input + self.turn_output) / 2
+
+
+class SessionTimer:
+    """Times the session on the pipelines of a problem.
+
+    Every step passes through all stages in turn. Only the chunks of the first prompt overlap: after
+    the first of them, each takes as long as the slowest stage or link.
+    """
+
+    def __init__(self, problem: Problem) -> None:
+        self._problem = problem
+        self.session = session = Session.within(problem.sizes.min_kv_tokens)
+        self.num_chunks = math.ceil(session.prompt / PREFILL_CHUNK)
+        self._chunk_tokens = math.ceil(session.prompt / self.num_chunks)
+        self.chunk = problem.prefill(self._chunk_tokens, session.prompt / 2)
+        self.token = problem.decode(1, session.mean_depth)
+        turn = problem.prefill(session.turn_input, session.mean_depth)
+        self.serial = self.chunk.plus(TURNS, turn).plus(session.output, self.token)
+        """All steps that do not overlap."""
+
+    def seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
+        """The whole session on the nodes of `order`, whose stages end at the cuts `ends`."""
+        stages = float(self._problem.stage_seconds(self.serial, order, ends).sum())
+        chunks = self._problem.stage_seconds(self.chunk, order, ends)
+        return stages + sum(self.hops(order)) + self._later_chunks(order, chunks)
+
+    def prompt_seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
+        """The first prompt alone."""
+        chunks = self._problem.stage_seconds(self.chunk, order, ends)
+        hops = sum(self._problem.hops(order, self._chunk_tokens))
+        return float(chunks.sum()) + hops + self._later_chunks(order, chunks)
+
+    def hops(self, order: Sequence[int]) -> list[float]:
+        """The seconds that the `serial` steps spend in the hop after each stage."""
+        session = self.session
+        steps = 1 + TURNS + session.output
+        positions = self._chunk_tokens + TURNS * session.turn_input + session.output
+        return [steps * hop for hop in self._problem.hops(order, positions / steps)]
+
+    def _later_chunks(self, order: Sequence[int], chunks: Floats) -> float:
+        slowest = max(float(chunks.max()), *self._problem.hops(order, self._chunk_tokens))
+        return (self.num_chunks - 1) * slowest

@@ -1,0 +1,54 @@
+"""Says which machines stand by for a model, and which ones it could not lose."""
+
+from collections.abc import Sequence
+
+from pxd.cluster.held_models import is_complete
+from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import HeldModel
+from pxd.control.inputs import able_members, inputs_of, with_fixed_layers, without_machine
+from pxd.control.standby import takeover_inputs
+from pxd.planning.context import holds_model
+from pxd.views.status_types import EssentialNode, StandbyView
+
+
+def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
+    copies = _copies(model, members)
+    views = []
+    for standby in model.standby:
+        runs = copies[standby.node].runs if standby.node in copies else ()
+        on_disk = any(start <= standby.start and standby.end <= end for start, end in runs)
+        views.append(StandbyView(standby.node, standby.start, standby.end, on_disk))
+    return views
+
+
+def essential_nodes(
+    model: ModelPlan, models: Sequence[ModelPlan], members: Members
+) -> list[EssentialNode]:
+    """The machines whose loss the others could not make up for by themselves."""
+    if model.basis is None:
+        return []
+    able = able_members(model.support, members)
+    inputs = inputs_of(model.name, model.basis.inputs.model, able)
+    if not (model.on_demand or model.encoder):
+        inputs = with_fixed_layers(inputs, members)
+    inputs = takeover_inputs(inputs, model, models)
+    copies = _copies(model, members)
+    essential = []
+    for node in model.shared_nodes:
+        others = [held for holder, held in copies.items() if holder != node]
+        if not holds_model(without_machine(inputs, node)):
+            essential.append(EssentialNode(node, "memory"))
+        elif not (others and is_complete(others[0], others)):
+            essential.append(EssentialNode(node, "files"))
+    return essential
+
+
+def _copies(model: ModelPlan, members: Members) -> dict[str, HeldModel]:
+    """The model's files on the machines that are online."""
+    return {
+        node: held
+        for node, member in members.items()
+        for held in member.record.models
+        if member.live and (held.name, held.fingerprint) == (model.name, model.spec.files_digest)
+    }

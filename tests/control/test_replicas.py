@@ -1,0 +1,151 @@
+"""A model has one pipeline until more are needed, and other machines stand by for a pinned one."""
+
+import pytest
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.plans import Standby
+from pxd.cluster.records import Device, HeldModel
+from pxd.control.moves import CROWDED_S, IDLE_S
+from pxd.serving.status.resilience import essential_nodes
+from pxd.views.status_types import EssentialNode
+from tests.control.leader import Leader, Models, description, nodes
+
+FAST = Device(tflops=100.0, bandwidth=500.0)
+SLOW = Device(tflops=10.0, bandwidth=50.0)
+FILES = (HeldModel("sums", "m", layers=6, runs=((0, 6),)),)
+
+
+def cluster(device: Device = FAST, context: int = 512, **memory_gib: float) -> Leader:
+    """The model takes 6 GiB, and a node has three quarters of its memory for it."""
+    leader = Leader(Models(lambda: replace(description(), context=context)), **memory_gib)
+    for name in memory_gib:
+        leader.device(name, device)
+    return leader
+
+
+async def settled(leader: Leader, seconds: float = CROWDED_S + 2) -> list[list[str]]:
+    """Let the nodes follow a few plans, and return the nodes of each pipeline."""
+    for _ in range(3):
+        await leader.run_for(seconds)
+        leader.obey()
+    return nodes(leader.model().pipelines)
+
+
+def put_load(leader: Leader, requests: int) -> None:
+    leader.keep_busy("sums")
+    leader.record(leader.model().pipelines[0].head, loads=((0, requests),))
+
+
+async def test_a_pinned_model_loads_where_its_files_are_and_one_other_machine_stands_by(
+    clock: MockClock,
+) -> None:
+    leader = cluster(a=16, b=16, c=16)
+    leader.record("c", models=FILES)
+    assert await settled(leader) == [["c"]]
+    assert leader.model().spares == ()
+    assert leader.model().standby == (Standby("a", 0, 6),)
+    leader.ask(replicas=1)
+    assert await settled(leader) == [["c"]]
+    assert leader.model().standby == ()
+
+
+@pytest.mark.parametrize("lost", ["a", "b"])
+async def test_the_machine_that_stands_by_takes_over_though_a_faster_one_has_joined(
+    lost: str, clock: MockClock
+) -> None:
+    leader = cluster(a=5, b=5, c=5)
+    assert await settled(leader) == [["a", "b"]]
+    leader.keep_busy("sums")
+    leader.add("d", 5)
+    leader.device("d", replace(FAST, bandwidth=700.0))
+    await settled(leader)
+    assert leader.model().standby == (Standby("c", 0, 6),)
+    leader.record(lost, drained=True)
+    [pipeline] = await settled(leader)
+    assert {*pipeline} == {*"abc"} - {lost}
+
+
+async def test_status_says_which_machines_a_model_could_not_lose(clock: MockClock) -> None:
+    leader = cluster(a=16, b=4)
+    await settled(leader)
+
+    def essential() -> list[EssentialNode]:
+        return essential_nodes(leader.model(), leader.plan.models, leader.cluster.members)
+
+    assert essential() == [EssentialNode("a", "memory")]
+    leader.add("c", 16)
+    assert essential() == [EssentialNode("a", "files")]
+    leader.record("c", models=FILES)
+    assert essential() == []
+
+
+@pytest.mark.parametrize(("requests", "pipelines"), [(2, 1), (5, 2), (32, 3)])
+async def test_pipelines_come_with_the_load_and_go_after_it(
+    requests: int, pipelines: int, clock: MockClock
+) -> None:
+    leader = cluster(a=16, b=16, c=16)
+    await settled(leader)
+    put_load(leader, requests)
+    assert len(await settled(leader)) == pipelines
+    leader.keep_busy()
+    assert await settled(leader, IDLE_S) == [["a"]]
+
+
+async def test_two_requests_are_enough_if_they_were_measured_to_slow_each_other(
+    clock: MockClock,
+) -> None:
+    leader = cluster(a=16, b=16)
+    await settled(leader)
+    [report] = leader.cluster.members["a"].record.stages
+    measured = replace(report, token_s=0.1, concurrent_token_s=0.18, concurrent_requests=2)
+    leader.record("a", stages=(measured,))
+    put_load(leader, 2)
+    assert await settled(leader) == [["a"], ["b"]]
+
+
+async def test_the_requests_of_a_self_test_are_no_load(clock: MockClock) -> None:
+    leader = cluster(a=16, b=16)
+    await settled(leader)
+    [report] = leader.cluster.members["a"].record.stages
+    leader.record("a", stages=(replace(report, testing=True),))
+    put_load(leader, 9)
+    assert await settled(leader) == [["a"]]
+
+
+async def test_a_slow_machine_gets_a_replica_only_once_requests_would_go_there(
+    clock: MockClock,
+) -> None:
+    leader = cluster(a=16, b=16)
+    leader.device("b", SLOW)
+    await settled(leader)
+    put_load(leader, 5)
+    assert await settled(leader) == [["a"]]
+    put_load(leader, 32)
+    assert await settled(leader) == [["a"], ["b"]]
+    assert [line.slowdown for line in leader.model().pipelines] == pytest.approx([1, 10], rel=0.1)
+
+
+async def test_machines_that_share_long_prompts_become_replicas_under_a_heavy_load(
+    clock: MockClock,
+) -> None:
+    leader = cluster(Device(tflops=0.5, bandwidth=500.0), context=65_536, a=16, b=16, c=16)
+    assert await settled(leader) == [["a", "b", "c"]]
+    put_load(leader, 5)
+    assert await settled(leader) == [["a", "b", "c"]]
+    put_load(leader, 32)
+    assert await settled(leader) == [["a"], ["b"], ["c"]]
+    leader.keep_busy()
+    assert len((await settled(leader, IDLE_S))[0]) == 3
+
+
+@pytest.mark.parametrize(("replicas", "pipelines"), [(1, 1), (2, 2), (9, 3), ("all", 3)])
+async def test_replicas_are_as_asked_whatever_the_load(
+    replicas: int | str, pipelines: int, clock: MockClock
+) -> None:
+    leader = cluster(a=16, b=16, c=5, d=5)
+    await settled(leader)
+    leader.ask(replicas=replicas)
+    assert len(await settled(leader, IDLE_S)) == pipelines
+    put_load(leader, 32)
+    assert len(await settled(leader)) == pipelines

@@ -1,0 +1,132 @@
+"""The first pipeline has the shortest session, on the machines and models that people have."""
+
+import math
+from itertools import combinations, permutations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from pxd.control.imagined_nodes import imagined_node
+from pxd.control.inputs import inputs_for, without_machine
+from pxd.models.catalogue import entry_called
+from pxd.planning.auto.problem import Problem
+from pxd.planning.forecast import forecast
+from pxd.planning.links import Link
+from pxd.planning.machines import find_machine
+from pxd.planning.model import ModelCost
+from pxd.planning.result import PlanInputs
+from pxd.planning.session import SessionTimer
+
+MACHINES = (
+    *("cpu", "m1-8", "m4-16", "m4-pro-24", "m4-max-64", "ryzen-ai-max-395-128"),
+    *("rtx-4060", "rtx-3060-12", "rtx-5070-ti", "rtx-3090", "rtx-4090"),
+)
+MODELS = ("qwen3.6:35b", "qwen3.8:27b", "gpt-oss:120b", "gemma4:31b", "qwen3-coder:30b")
+LINKS = ((0.0002, 1.2), (0.001, 0.117), (0.008, 0.02))
+"""The round trip and the GB/s of 10 GbE, gigabit Ethernet and Wi-Fi."""
+FEW_EXAMPLES = settings(max_examples=settings().max_examples // 3, deadline=None)
+
+pytestmark = pytest.mark.slow
+
+
+def gguf_cost(name: str) -> ModelCost:
+    entry = entry_called(name)
+    assert entry is not None
+    return entry.cost_with_vision(entry.gguf[0]) or entry.cost(entry.gguf[0])
+
+
+def household(model: str, *machines: str) -> PlanInputs:
+    nodes = [
+        imagined_node(str(n), find_machine(name), ram_gib=64) for n, name in enumerate(machines)
+    ]
+    return inputs_for(model, gguf_cost(model), nodes)
+
+
+@st.composite
+def households(draw: st.DrawFn, max_machines: int) -> PlanInputs:
+    nodes = []
+    for index in range(draw(st.integers(2, max_machines))):
+        machine = find_machine(draw(st.sampled_from(MACHINES)))
+        num_gpus = draw(st.sampled_from((1, 1, 2))) if machine.device == "cuda" else 1
+        nodes.append(
+            imagined_node(str(index), machine, num_gpus, draw(st.sampled_from((0, 16, 64))))
+        )
+    links = (Link(a.id, b.id, *draw(st.sampled_from(LINKS))) for a, b in combinations(nodes, 2))
+    cost = gguf_cost(draw(st.sampled_from(MODELS)))
+    context = draw(st.sampled_from((8192, 65_536)))
+    return replace(inputs_for("", cost, nodes, context), links=tuple(links))
+
+
+def session_s(inputs: PlanInputs) -> float:
+    estimate = forecast(inputs).plan.fastest
+    return estimate.session_s if estimate else math.inf
+
+
+def brute_force(inputs: PlanInputs) -> float:
+    """The shortest session of all orders of all devices, with all cuts."""
+    problem = Problem(inputs)
+    timer = SessionTimer(problem)
+    best = math.inf
+    for count in range(1, problem.last + 1):
+        for inner in combinations(range(1, problem.last), count - 1):
+            ends = (*inner, problem.last)
+            for order in permutations(range(len(problem.nodes)), count):
+                stages = zip(order, (0, *inner), ends, strict=True)
+                if all(problem.fits(problem.kinds[node])[a, b] for node, a, b in stages):
+                    best = min(best, timer.seconds(order, ends))
+    return best
+
+
+@FEW_EXAMPLES
+@given(households(max_machines=6), st.data())
+def test_another_machine_never_lengthens_the_session(
+    inputs: PlanInputs, data: st.DataObject
+) -> None:
+    added = data.draw(st.sampled_from(inputs.offers)).node
+    assert session_s(inputs) <= session_s(without_machine(inputs, added)) * (1 + 1e-9)
+
+
+@FEW_EXAMPLES
+@given(households(max_machines=3), st.data())
+def test_the_plan_is_within_five_percent_of_brute_force(
+    inputs: PlanInputs, data: st.DataObject
+) -> None:
+    splits = data.draw(st.sets(st.sampled_from(inputs.model.splits), min_size=4, max_size=4))
+    inputs = replace(inputs, model=replace(inputs.model, splits=tuple(sorted(splits))))
+    best = brute_force(inputs)
+    assert best <= session_s(inputs) <= best * 1.05
+
+
+@pytest.mark.parametrize(
+    ("model", "machines", "layers_elsewhere", "seconds"),
+    [
+        ("qwen3.6:35b", ("rtx-3060-12", "cpu"), 0, 250),
+        ("qwen3.6:35b", ("rtx-5070-ti", "m4-16"), 0, 140),
+        ("qwen3.6:35b", ("rtx-3060-12", "m4-24"), 0, 250),
+        ("qwen3.6:35b", ("rtx-4090", "m4-pro-24"), 0, 72),
+        ("qwen3.8:27b", ("rtx-4090", "m4-pro-24"), 1, 230),
+    ],
+)
+def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
+    model: str, machines: tuple[str, str], layers_elsewhere: int, seconds: float
+) -> None:
+    inputs = household(model, *machines)
+    [pipeline] = forecast(inputs).plan.pipelines
+    assert (
+        sum(end - start for node, start, end in pipeline.placement if node != "0")
+        == layers_elsewhere
+    )
+    assert session_s(inputs) == pytest.approx(seconds, rel=0.1)
+
+
+@pytest.mark.parametrize(("machine", "stages"), [("m4-pro-48", 2), ("dgx-spark", 1)])
+def test_an_equal_machine_is_used_only_where_prompts_gain_enough(machine: str, stages: int) -> None:
+    [pipeline] = forecast(household("qwen3.8:27b", machine, machine)).plan.pipelines
+    assert len(pipeline.stages) == stages
+
+
+def test_a_large_cluster_uses_its_fast_machines() -> None:
+    inputs = household("qwen3.8:27b", *["m4-max-64"] * 20, "rtx-5080", "rtx-5080")
+    assert {stage.node for stage in forecast(inputs).plan.pipelines[0].stages} == {"20", "21"}
