@@ -4,7 +4,7 @@ from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import inputs_of
 from pxd.models.errors import ModelError
-from pxd.planning.fallbacks import holds_model, with_fallbacks
+from pxd.planning.context import holds_model
 from pxd.planning.shortage import find_shortage
 from pxd.views.shortage import explain_shortage, in_gib
 
@@ -21,7 +21,7 @@ def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Member
     """Raise `ModelError` if a model cannot be split, and none of the `members` holds all of it."""
     if not spec.cost.is_unsplittable_gguf:
         return
-    inputs = with_fallbacks(inputs_of(name, spec.cost, members, context))
+    inputs = inputs_of(name, spec.cost, members, context)
     if inputs.offers and not holds_model(inputs):
         shortage = explain_shortage(find_shortage(inputs), {})
         raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")
