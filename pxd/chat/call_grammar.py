@@ -20,6 +20,16 @@ _TRACKED_KEYS = 64
 _ANY_KEY = "/[A-Za-z0-9_$][A-Za-z0-9_.-]{0,63}/"
 _VARIABLES = {"{id}": "/[A-Za-z0-9_-]{1,40}/", "{number}": "/[0-9]{1,4}/"}
 _SINGLE_QUOTED = r"""/'([^'\\]|\\[\\'"nrt])*'/"""
+_DATE = r"\d{4}-(0[1-9]|1[0-2])-(0[1-9]|[12]\d|3[01])"
+_TIME = r"([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d+)?(Z|[+-]\d\d:\d\d)"
+_FORMATS = {
+    "date": f"^{_DATE}$",
+    "time": f"^{_TIME}$",
+    "date-time": f"^{_DATE}T{_TIME}$",
+    "email": r"^[\w.+-]+@[\w-]+(\.[\w-]+)+$",
+    "uri": r"^[A-Za-z][A-Za-z0-9+.-]*:[!#-;=?-~]+$",
+    "uuid": "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$",
+}
 _STRING_KEYWORDS = frozenset({"format", "maxLength", "minLength", "pattern"})
 
 
@@ -144,8 +154,9 @@ class CallGrammar:
         terms = []
         if schema.keys() & {"minLength", "maxLength"}:
             terms.append(f"/(?s:.){{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}/")
-        if pattern := _search_pattern(schema.get("pattern", "")):
-            terms.append(pattern)
+        for pattern in (schema.get("pattern"), _FORMATS.get(schema.get("format", ""))):
+            if pattern and (terminal := _search_pattern(pattern)):
+                terms.append(terminal)
         if not terms:
             return self._rules.up_to(end.lstrip() or end)
         terms.append(f"~/(?s:.*){escaped(end.strip() or end)}(?s:.*)/")
@@ -215,9 +226,9 @@ def _item_schema(array: Schema) -> Any:
 
 
 def _search_pattern(pattern: str) -> str:
-    """Return a terminal for the texts in which `pattern` is found; empty if there is none."""
+    """Return a terminal for the texts in which `pattern` is found; empty if it is invalid."""
     before = "" if pattern.startswith("^") else "(?s:.*)"
     inner, num_anchors = re.subn(r"(?<!\\)\$$", "", pattern.removeprefix("^"))
     after = "" if num_anchors else "(?s:.*)"
     terminal = f"/{before}({regex_to_lark(inner, 'dw')}){after}/"
-    return "" if not pattern or LLMatcher.validate_grammar(f"start: {terminal}") else terminal
+    return "" if LLMatcher.validate_grammar(f"start: {terminal}") else terminal

@@ -210,6 +210,7 @@ PLANT = Tool(
             "code": {"type": "string", "pattern": "^[a-z]+/\\d$"},
             "note": {"type": ["string", "null"], "maxLength": 4},
             "n": NUMBERS,
+            "at": {"type": "string", "format": "date-time"},
             "tree": {"$ref": "#/$defs/tree"},
         },
         "required": ["code"],
@@ -233,6 +234,8 @@ def test_schemas_are_enforced_in_other_notations_than_json(family: str) -> None:
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 
     assert allows(n=9, note=None, tree={"kids": [{"kids": []}]}, code="a/1")
+    assert allows(code="a/1", at="2026-01-31T10:00:00Z")
+    assert not allows(code="a/1", at="today")
     assert not allows(n=9)
     assert not allows(code="a/b")
     for wrong in ({"n": 10}, {"note": "longer"}, {"other": 1}, {"tree": {"kids": [{}, {}]}}):

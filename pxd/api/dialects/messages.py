@@ -229,7 +229,12 @@ def _chat(request: CountRequest) -> tuple[Message, ...]:
     )
     chat = [system] if system.content or system.images else []
     for number, turn in enumerate(request.messages):
-        chat += _turn(turn, f"messages[{number}].content")
+        for message in _turn(turn, f"messages[{number}].content"):
+            if chat and chat[-1].role == "tool" and _is_reminder(message):
+                # As a user's turn, it would make templates drop the reasoning of the whole task.
+                chat[-1] = replace(chat[-1], content=f"{chat[-1].content}\n\n{message.content}")
+            else:
+                chat.append(message)
     return tuple(chat)
 
 
@@ -251,9 +256,6 @@ def _turn(turn: Turn, param: str) -> list[Message]:
                 result = _pieces(block.content, f"{param}[{number}].content")
                 message = message_of("tool", result, tool_call_id=block.tool_use_id)
                 results.append(_as_error(message) if block.is_error else message)
-            case "text" if results and _is_reminder(block.text):
-                # As a user's turn, it would make templates drop the reasoning of the whole task.
-                results[-1] = replace(results[-1], content=f"{results[-1].content}\n\n{block.text}")
             case _:
                 pieces += _pieces([block], param, number)
     own = message_of(role, pieces, reasoning=joined(reasonings), calls=tuple(calls))
@@ -261,10 +263,12 @@ def _turn(turn: Turn, param: str) -> list[Message]:
     return [*results, own] if said else results
 
 
-def _is_reminder(text: str) -> bool:
-    """Whether a text is a note of Claude Code itself, and not of its user."""
-    text = text.strip()
-    return text.startswith("<system-reminder>") and text.endswith("</system-reminder>")
+def _is_reminder(message: Message) -> bool:
+    """Whether a message has only notes of Claude Code itself, and nothing from its user."""
+    if message.role not in ("user", "system") or message.images:
+        return False
+    *notes, rest = map(str.strip, message.content.split("</system-reminder>"))
+    return bool(notes) and not rest and all(note.startswith("<system-reminder>") for note in notes)
 
 
 def _as_error(result: Message) -> Message:
