@@ -262,7 +262,7 @@ def _format_parameters(values: dict[str, Any]) -> str:
     }
     lines = []
     for field, value in values.items():
-        if field in ("reasoning", "truncate", "kv_bits", "vision"):
+        if field in ("reasoning", "truncate", "kv_bits", "vision", "replicas"):
             continue
         if field == "context" and not value:
             continue
