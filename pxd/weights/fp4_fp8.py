@@ -1,7 +1,7 @@
-"""Reads floats of 4 and 8 bits: FP8 with scales for blocks, and MXFP4, MXFP8 and NVFP4."""
+"""Reads floats of 4 and 8 bits: FP8 with scales for blocks, and MXFP4 and NVFP4."""
 
 import math
-from typing import Any
+from typing import Literal
 
 import numpy as np
 
@@ -63,17 +63,19 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
     )
 
 
-def read_microscaled(mode: Any, parts: tuple[str, ...], tensors: UnclaimedTensors) -> StoredWeight:
-    """Read one of `FLOAT_MODES`. `parts` are the packed rows in bytes or uint32, and one byte of
+def read_microscaled(
+    mode: Literal["mxfp4", "nvfp4"], parts: tuple[str, ...], tensors: UnclaimedTensors
+) -> StoredWeight:
+    """Read MXFP4 or NVFP4. `parts` are the packed rows in bytes, and one byte of
     scale for each group, ``(..., rows, groups)``."""
     bits, group_size = FLOAT_MODES[mode]
     *rows, groups = tensors.claim(parts[1], ("U8", "F8_E4M3") if mode == "nvfp4" else EXPONENTS)
     check(bool(rows), parts[1])
-    size = groups * group_size * bits // (32 if tensors[parts[0]][0] == "U32" else 8)
-    tensors.claim(parts[0], ("U8", "I8", "U32"), (*rows, size))
+    size = groups * group_size * bits // 8
+    tensors.claim(parts[0], ("U8", "I8"), (*rows, size))
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
-        table = namespace(codes).array(E2M1 if bits == 4 else _E4M3)
+        table = namespace(codes).array(E2M1)
         scales = _look_up(_E4M3 if mode == "nvfp4" else _E8M0, scales)
         return QuantizedWeight(as_bytes(codes), scales, bits, group_size, table=table)
 

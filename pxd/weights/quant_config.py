@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from pxd.weights.errors import ModelError
 from pxd.weights.quantized_weight import MLX_BITS, MLX_GROUP_SIZES
 
-METHODS = ("awq", "bitsandbytes", "compressed-tensors", "fbgemm_fp8", "fp8", "gptq", "modelopt")
+METHODS = ("awq", "compressed-tensors", "fbgemm_fp8", "fp8", "gptq", "modelopt")
 """Those for which the tensors of a weight show its format."""
 GPTQ_BITS = (2, 3, 4, 8)
 FLOAT_MODES = {"mxfp4": (4, 32), "mxfp8": (8, 32), "nvfp4": (4, 16)}
@@ -15,30 +15,27 @@ FLOAT_MODES = {"mxfp4": (4, 32), "mxfp8": (8, 32), "nvfp4": (4, 16)}
 
 class QuantConfig(NamedTuple):
     method: str
-    """One of `METHODS`, "mlx", or gpt-oss's "mxfp4"."""
+    """One of `METHODS`, or gpt-oss's "mxfp4"."""
     group_size: int = 0
     zero_offset: int = 0
     """Added to stored zero points: those of the original GPTQ format are one too small."""
     block: tuple[int, int] | None = None
     """The rows and columns of an FP8 weight that share a scale."""
-    packings: Mapping[str, tuple[str, int, int]] = {}
-    """MLX's mode, bits and group size by module; "" has the default."""
 
 
-def mlx_config(settings: Mapping[str, Any]) -> QuantConfig:
-    """Read mlx-lm's `quantization`. Raises `ModelError`."""
-    modules = {name: value for name, value in settings.items() if isinstance(value, Mapping)}
-    packings = {name: _packing(value) for name, value in (modules | {"": settings}).items()}
-    return QuantConfig("mlx", packings=packings)
+def mlx_group_sizes(settings: Mapping[str, Any]) -> set[int]:
+    """Return all group sizes in mlx-lm's `quantization`. Raises `ModelError` for an invalid one."""
+    per_module = [value for value in settings.values() if isinstance(value, Mapping)]
+    return {_mlx_group_size(packing) for packing in (*per_module, settings)}
 
 
-def _packing(settings: Mapping[str, Any]) -> tuple[str, int, int]:
+def _mlx_group_size(settings: Mapping[str, Any]) -> int:
     mode = str(settings.get("mode", "affine"))
     bits, group = FLOAT_MODES.get(mode, (settings.get("bits", 0), settings.get("group_size", 0)))
     affine = mode == "affine" and bits in MLX_BITS and group in MLX_GROUP_SIZES
     if not affine and mode not in FLOAT_MODES:
         raise ModelError(f"MLX has no {mode} quantization of {bits} bits in groups of {group}")
-    return mode, int(bits), int(group)
+    return int(group)
 
 
 def method_of(settings: Mapping[str, Any]) -> str:
@@ -50,7 +47,9 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
     """Read transformers' `quantization_config`. Raises `ModelError` for what pxd cannot read."""
     method = method_of(settings)
     if method not in (*METHODS, "mxfp4"):
-        raise ModelError(f"it is quantized with {method}, which pxd cannot read")
+        raise ModelError(
+            f"it is quantized with {method}, which pxd cannot read; pull a GGUF version instead"
+        )
     if settings.get("transform_config"):
         raise ModelError("its weights are rotated, which needs code that pxd lacks")
     if method not in ("gptq", "awq"):

@@ -20,7 +20,6 @@ class QuantizedWeight(NamedTuple):
     """A weight ``(..., rows, columns)``. Each element has a code of `bits` bits, and `group_size`
     neighbours in a row share a scale; the last group may be smaller. An element is one of
 
-        code * scale + bias
         (code - zero_point) * scale
         table[code] * scale * global_scale
     """
@@ -28,10 +27,9 @@ class QuantizedWeight(NamedTuple):
     codes: Array
     """uint8 ``(..., rows, columns * bits / 8)``: a row is one stream of bits, the lowest first."""
     scales: Array
-    """float32 ``(..., rows, groups)``, like `biases` and `zero_points`."""
+    """float32 ``(..., rows, groups)``, like `zero_points`."""
     bits: int
     group_size: int
-    biases: Array = None
     zero_points: Array = None
     table: Array = None
     """float32 ``(2 ** bits,)``."""
@@ -45,12 +43,12 @@ class QuantizedWeight(NamedTuple):
         return *self.codes.shape[:-1], self.codes.shape[-1] * 8 // self.bits
 
     def affine_biases(self) -> Array:
-        """float32 ``(..., rows, groups)``: the biases, also of a weight that has zero points."""
-        return -self.zero_points * self.scales if self.biases is None else self.biases
+        """Return the zero points as MLX's biases, float32 ``(..., rows, groups)``."""
+        return -self.zero_points * self.scales
 
     def take(self, index: Any) -> "QuantizedWeight":
         """Index the first axis."""
-        parts = {name: getattr(self, name) for name in ("codes", "scales", "biases", "zero_points")}
+        parts = {name: getattr(self, name) for name in ("codes", "scales", "zero_points")}
         return self._replace(**{name: a[index] for name, a in parts.items() if a is not None})
 
     def dequantize(self) -> Array:
@@ -69,8 +67,6 @@ class QuantizedWeight(NamedTuple):
         if self.zero_points is not None:
             values -= expand(self.zero_points)
         values *= expand(self.scales)
-        if self.biases is not None:
-            values += expand(self.biases)
         if self.global_scale is not None:
             values *= self.global_scale
         return values.reshape(self.shape)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from pxd.weights import bitsandbytes, compressed_tensors, fp4_fp8, gptq_awq, mlx_format
+from pxd.weights import compressed_tensors, fp4_fp8, gptq_awq
 from pxd.weights.errors import ModelError
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.quantized_weight import Array
@@ -29,17 +29,10 @@ def find_quantized(
 
 def _read(name: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWeight | None:
     (module, _, part), (dtype, _) = name.rpartition("."), tensors[name]
-    if config.method == "mlx":
-        quantized = part == "weight" and f"{module}.scales" in tensors
-        return mlx_format.read(module, tensors, config) if quantized else None
     if config.method == "mxfp4":
         return fp4_fp8.read_gpt_oss(name, tensors) if part.endswith("_blocks") else None
     if part == "qweight":
         return gptq_awq.read(module, tensors, config)
-    if part == "weight" and f"{module}.SCB" in tensors:
-        return bitsandbytes.read_8bit(module, tensors)
-    if any(name + state in tensors for state in bitsandbytes.STATES):
-        return bitsandbytes.read_4bit(name, tensors)
     if part == "weight" and dtype in ("I8", "U8") and f"{module}.scale" in tensors:  # DeepSeek V4
         return fp4_fp8.read_microscaled("mxfp4", (name, f"{module}.scale"), tensors)
     if part in ("weight", "weight_packed") and dtype in ("I8", "I32"):

@@ -18,7 +18,7 @@ class StoredWeight(NamedTuple):
     """`decode` takes the tensors named in `parts`, with floats of 8 bits as uint8, and computes
     nothing on the host. `group_size` is 0 unless all rows consist of equal groups."""
 
-    format: Literal["mlx", "gptq", "int", "fp8", "mxfp4", "mxfp8", "nvfp4", "bnb4", "bnb8"]
+    format: Literal["gptq", "int", "fp8", "mxfp4", "nvfp4"]
     shape: tuple[int, ...]
     bits: int
     group_size: int

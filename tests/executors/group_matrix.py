@@ -108,9 +108,7 @@ def formats() -> Iterator[Model]:
     for name, forms in FORMATS.items():
         for number, form in enumerate(forms, 1):
             yield Model(f"{name} ({number})", partial(make, "qwen3", form))
-            # mlx-lm stores all experts of a layer in one tensor, as below.
-            if not name.startswith("MLX"):
-                yield Model(f"{name} ({number}), experts", partial(make, "qwen3_moe", form))
+            yield Model(f"{name} ({number}), experts", partial(make, "qwen3_moe", form))
     for name, bits in itertools.product(("qwen3_moe", "qwen3_5_moe", "gpt_oss"), QUANTIZATIONS):
         # With seed 0, a router scores two experts equally, and rounding chooses between them.
         made = partial(shard_cases.make_model, name, quantize=bits, seed=1)

@@ -1,11 +1,9 @@
 """Stores a model's projections as other libraries do, and says which values that stands for."""
 
-import json
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-import mlx.core as mx
 import numpy as np
 import torch
 
@@ -162,72 +160,6 @@ def mxfp4(weight: Any) -> tuple[Tensors, Any]:
     return {"weight_packed": halves, "weight_scale": (exponents + 127).to(torch.uint8)}, meant
 
 
-def eight_bits(weight: Any) -> tuple[Tensors, Any]:
-    """As bitsandbytes does."""
-    greatest = weight.abs().amax(1)
-    codes = (weight * 127 / greatest[:, None]).round()
-    stored = {
-        "weight": codes.to(torch.int8),
-        "SCB": greatest,
-        "weight_format": torch.tensor(0, dtype=torch.uint8),
-    }
-    return stored, codes * greatest[:, None] / 127
-
-
-NORMAL_FLOAT4 = torch.tensor([
-    -1.0, -0.6961928, -0.52507305, -0.39491749, -0.28444138, -0.18477343, -0.09105004, 0.0,
-    0.0795803, 0.1609302, 0.2461123, 0.33791524, 0.44070983, 0.5626170, 0.72295684, 1.0,
-])  # fmt: skip
-
-
-def four_bits(weight: Any, kind: str, *, nested: bool) -> tuple[Tensors, Any]:
-    """As bitsandbytes does."""
-    values = NORMAL_FLOAT4 if kind == "nf4" else FLOAT4 / 6
-    blocks = weight.reshape(-1, 64)
-    scales = blocks.abs().amax(-1)
-    state: dict[str, Any] = {
-        "quant_type": kind, "blocksize": 64, "dtype": "float32", "shape": list(weight.shape),
-    }  # fmt: skip
-    made: Tensors = {"weight.quant_map": values}
-    if nested:
-        own, offset = torch.linspace(-1, 1, 256), float(scales.mean())
-        shifted = torch.nn.functional.pad(scales - offset, (0, -len(scales) % 256))
-        greatest = shifted.reshape(-1, 256).abs().amax(-1)
-        wide = greatest.repeat_interleave(256)[: len(scales)]
-        codes = ((scales - offset) / wide)[:, None].sub(own).abs().argmin(-1)
-        scales = own[codes] * wide + offset
-        state |= {"nested_blocksize": 256, "nested_offset": offset, "nested_dtype": "float32"}
-        made |= {
-            "weight.absmax": codes.to(torch.uint8),
-            "weight.nested_absmax": greatest,
-            "weight.nested_quant_map": own,
-        }
-    else:
-        made["weight.absmax"] = scales
-    chosen = (blocks[..., None] / scales[:, None, None] - values).abs().argmin(-1)
-    flat = chosen.flatten().to(torch.uint8)
-    made["weight"] = (flat[::2] << 4 | flat[1::2])[:, None]
-    made[f"weight.quant_state.bitsandbytes__{kind}"] = torch.tensor(
-        list(json.dumps(state).encode()), dtype=torch.uint8
-    )
-    return made, (values[chosen] * scales[:, None]).reshape(weight.shape)
-
-
-def of_mlx(weight: Any, **packing: Any) -> tuple[Tensors, Any]:
-    parts = mx.quantize(mx.array(weight.numpy()), **packing)
-    meant = mx.dequantize(*parts, **packing).astype(mx.float32)
-    names = ("weight", "scales", "biases")
-    stored = {
-        name: torch.from_numpy(np.array(part)) for name, part in zip(names, parts, strict=False)
-    }
-    return stored, torch.from_numpy(np.array(meant))
-
-
-def _mlx(mode: str, bits: int, group: int) -> Format:
-    packing = {"mode": mode, "bits": bits, "group_size": group}
-    return Format(partial(of_mlx, **packing), packing)
-
-
 def _gptq(
     bits: int, name: str = "gptq", *, ordered: bool = False, symmetric: bool = False
 ) -> Format:
@@ -257,9 +189,6 @@ _OF_FLOAT4 = {"num_bits": 4, "type": "float", "symmetric": True}
 _POINT8 = "float-quantized"
 
 FORMATS = {
-    "MLX: 2, 3, 4, 5, 6 and 8 bits": [_mlx("affine", bits, 64) for bits in (2, 3, 4, 5, 6, 8)],
-    "MLX: mxfp4, nvfp4": [_mlx("mxfp4", 4, 32), _mlx("nvfp4", 4, 16)],
-    "MLX: mxfp8": [_mlx("mxfp8", 8, 32)],
     "FP8, with a scale for all, for each row or for blocks": [
         Format(
             partial(float8, form="all", scale="weight_scale_inv"),
@@ -343,16 +272,6 @@ FORMATS = {
     ],
     "MXFP4 of compressed-tensors": [
         _compressed("mxfp4-pack-quantized", mxfp4, strategy="group", group_size=32, **_OF_FLOAT4),
-    ],
-    "bitsandbytes: 8 bits": [
-        Format(eight_bits, {"quant_method": "bitsandbytes", "load_in_8bit": True})
-    ],
-    "bitsandbytes: nf4 and fp4": [
-        Format(
-            partial(four_bits, kind=kind, nested=nested),
-            {"quant_method": "bitsandbytes", "load_in_4bit": True, "bnb_4bit_quant_type": kind},
-        )
-        for kind, nested in (("nf4", False), ("nf4", True), ("fp4", False))
     ],
 }
 """By their rows in the table."""

@@ -19,12 +19,9 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.mlx import attention_pieces, vlm
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import check_weights, load_runner
-from pxd.executors.mlx.quantize import quantize
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
 from pxd.models.describe import describe_files
-from pxd.models.template_files import read_templates
-from pxd.models.vision import is_vision_tensor
 from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.image_matrix import TOLERANCE, ImageReference, load, run
 from tests.executors.scheduled import ScheduledPipeline
@@ -99,33 +96,23 @@ def test_little_memory_and_samples_inside_an_image_change_no_logits(
     assert np.abs(np.array(logits) - wanted).max() < TOLERANCE
 
 
-def converted_by_pxd(source: Path, target: Path) -> None:
-    source = shutil.copytree(source, target.with_name("source"))
-    if (source / "chat_template.json").exists():  # The tokenizer may have one for text alone.
-        path, text = source / "tokenizer_config.json", {"chat_template": "{{ messages }}"}
-        path.write_text(json.dumps(json.loads(path.read_text()) | text))
-    list(quantize(source, target, 4))
-    assert read_templates(target) == read_templates(source)
-    before, after = (mx.load(str(path / "model.safetensors")) for path in (source, target))
-    for name in filter(is_vision_tensor, before):
-        assert mx.array_equal(before[name], after[name])
-
-
-def converted_by_mlx_vlm(source: Path, target: Path) -> None:
-    """With the names and layouts of its modules, and with the encoder quantised, too."""
+def convert_like_mlx_vlm(source: Path, target: Path, *, quantized: bool) -> None:
+    """Copy a model with the names and layouts of mlx-vlm's modules."""
     shutil.copytree(source, target)
     weights = {}
     for model in (
         check_weights(source, describe_files(source)),
         runner_of(source)._encoder._model,
     ):
-        nn.quantize(model, 32, 4, class_predicate=lambda _, module: _can_quantize(module))
+        if quantized:
+            nn.quantize(model, 32, 4, class_predicate=lambda _, module: _can_quantize(module))
         weights |= dict(tree_flatten(model.parameters()))
     config = json.loads((source / "config.json").read_text())
     if config["model_type"] in ("idefics3", "smolvlm"):
         weights = {name.replace(".model.", "."): value for name, value in weights.items()}
     mx.save_safetensors(str(target / "model.safetensors"), weights, {"format": "mlx"})
-    config["quantization"] = {"group_size": 32, "bits": 4}
+    if quantized:
+        config["quantization"] = {"group_size": 32, "bits": 4}
     (target / "config.json").write_text(json.dumps(config))
 
 
@@ -134,21 +121,32 @@ def _can_quantize(module: Any) -> bool:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.parametrize("convert", [converted_by_pxd, converted_by_mlx_vlm])
-@pytest.mark.extended("pxd-idefics3")
-def test_a_quantised_copy_sees_what_it_sees_on_pytorch(
-    models: Models, tmp_path: Path, family: str, convert: Callable[[Path, Path], None]
-) -> None:
-    convert(models(family), tmp_path / "copy")
-    prompt, logprobs = reference_prompt(models(family)), []
-    assert reference_prompt(tmp_path / "copy").inputs == prompt.inputs
-    for kind in ("mlx", "torch"):
-        pipeline = load(tmp_path / "copy", [kind])
+@pytest.mark.extended("idefics3")
+def test_a_copy_by_mlx_vlm_sees_the_same(models: Models, tmp_path: Path, family: str) -> None:
+    original = models(family)
+    prompt = reference_prompt(original)
+    images = [(span, prompt.inputs[span.digest]) for span in prompt.spans]
+
+    def logprobs(path: Path) -> list[float]:
+        assert reference_prompt(path).inputs == prompt.inputs
+        pipeline = load(path, ["mlx"])
         pipeline.start()
-        images = [(span, prompt.inputs[span.digest]) for span in prompt.spans]
         [output] = pipeline.run([prompt.tokens], 1, images=[images])
-        logprobs.append([logprob for _, logprob in output.top[0]])
-    assert np.allclose(*logprobs, rtol=0, atol=10 * TOLERANCE)
+        return [logprob for _, logprob in output.top[0]]
+
+    plain = tmp_path / "plain"
+    convert_like_mlx_vlm(original, plain, quantized=False)
+    assert logprobs(plain) == pytest.approx(logprobs(original), abs=10 * TOLERANCE)
+
+    quantized = tmp_path / "quantized"
+    convert_like_mlx_vlm(original, quantized, quantized=True)
+    weights = mx.load(str(quantized / "model.safetensors"))
+    for module in [name.removesuffix(".scales") for name in weights if name.endswith(".scales")]:
+        parts = [weights.pop(f"{module}.{part}") for part in ("weight", "scales", "biases")]
+        weights[f"{module}.weight"] = mx.dequantize(*parts, 32, 4)
+    dequantized = shutil.copytree(plain, tmp_path / "dequantized")
+    mx.save_safetensors(str(dequantized / "model.safetensors"), weights, {"format": "mlx"})
+    assert logprobs(quantized) == pytest.approx(logprobs(dequantized), abs=10 * TOLERANCE)
 
 
 def test_text_is_served_where_images_cannot_be(

@@ -34,7 +34,12 @@ def pipeline(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Schedule
     architecture, *kinds = request.param.split()
     for kind in kinds:
         pytest.importorskip(kind)
-    path = make_tiny_model(architecture, directory / "model")
+    if "torch" in kinds:
+        from tests.torch_models import make_torch_model
+
+        path = make_torch_model(architecture, directory / "model")
+    else:
+        path = make_tiny_model(architecture, directory / "model")
     offloading = {"offload_bytes": 1 << 24, "offload_directory": str(directory / "kv")}
     return ScheduledPipeline.load(path, MODELS[request.param], kinds, **offloading)
 

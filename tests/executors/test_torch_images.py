@@ -133,30 +133,9 @@ def test_steps_go_on_during_an_encoding(
     assert error < TOLERANCE
 
 
-def test_mlx_vlms_names_and_convolutions_are_read(references: References, tmp_path: Path) -> None:
-    def as_mlx_vlm(tensors: dict[str, Any]) -> dict[str, Any]:
-        names = {"model.language_model.": "language_model.model.", "model.visual.": "vision_tower."}
-        names |= {"lm_head.": "language_model.lm_head."}
-        return {
-            new + name.removeprefix(old): one.permute(0, 2, 3, 4, 1) if one.ndim == 5 else one
-            for name, one in tensors.items()
-            for old, new in names.items()
-            if name.startswith(old)
-        }
-
-    reference = references("qwen3_vl")
-    path = edited(reference.path, tmp_path / "mlx", as_mlx_vlm)
-    assert error_of(reference, load(path, ["torch"])) < TOLERANCE
-
-
-@pytest.mark.extended("MLX")
-@pytest.mark.parametrize("name", ["MLX: mxfp8", "AWQ", "bitsandbytes: nf4 and fp4"])
-def test_a_quantised_vision_encoder_is_dequantised(
-    references: References, tmp_path: Path, name: str
-) -> None:
-    source, (change, said) = references("idefics3").path, FORMATS[name][0]
-    # The embedding has the rows of the tokens between tiles.
-    which = rf"(vision.*_proj|\.proj{'|embed_tokens' * ('MLX' in name)})\.weight$"
+def test_a_quantised_vision_encoder_is_dequantised(references: References, tmp_path: Path) -> None:
+    source, (change, said) = references("idefics3").path, FORMATS["AWQ"][0]
+    which = r"(vision.*_proj|\.proj)\.weight$"
 
     def parts(module: str, weight: Any) -> dict[str, Any]:
         return {f"{module}.{part}": one for part, one in change(weight)[0].items()}

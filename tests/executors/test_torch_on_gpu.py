@@ -17,7 +17,7 @@ from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.wire import Row
 from tests.executors.cuda_double import CUDA, pretend_cuda
 from tests.executors.rewritten import scores
-from tests.tiny_models import make_tiny_model
+from tests.torch_models import make_torch_model
 
 pytestmark = pytest.mark.slow
 
@@ -67,8 +67,8 @@ def test_rows_attend_to_their_own_blocks(
 
 
 @pytest.mark.parametrize("architecture", ["gpt_oss", "qwen3_5", "qwen3_moe"])
-def test_quantised_experts_and_recurrent_layers(architecture: str, tmp_path: Path) -> None:
-    path = make_tiny_model(architecture, tmp_path, quantize="4")
-    wanted = scores(path, ["mlx"], [])
+def test_experts_and_recurrent_layers(architecture: str, tmp_path: Path) -> None:
+    path = make_torch_model(architecture, tmp_path)
+    wanted = scores(path, ["torch"], [])
     with pretend_cuda():
         assert scores(path, ["torch"], []) == pytest.approx(wanted, abs=2e-3)

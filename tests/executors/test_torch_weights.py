@@ -1,6 +1,5 @@
 """Quantised weights on PyTorch: dequantised to the intended values, or refused."""
 
-import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.stage_memory import RESERVE
 from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.weights.quant_config import hub_config, mlx_config
+from pxd.weights.quant_config import hub_config
 from pxd.wire import Shard
 
 torch = pytest.importorskip("torch")
@@ -22,7 +21,6 @@ import numpy as np  # noqa: E402
 from pxd.executors.backends import Backend  # noqa: E402
 from pxd.executors.torch import loader, repack  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
-from pxd.executors.torch.mlx_layout import split_experts  # noqa: E402
 from pxd.executors.torch.stage_tensors import StageTensors  # noqa: E402
 from tests.executors.pipeline import Pipeline, new_engine  # noqa: E402
 from tests.executors.rewritten import (  # noqa: E402
@@ -32,7 +30,6 @@ from tests.executors.rewritten import (  # noqa: E402
     save_changed,
     scores,
 )
-from tests.tiny_models import make_tiny_model  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
 
 
@@ -57,7 +54,7 @@ class InMemory:
 
 
 def read(tensors: Tensors, said: dict[str, Any]) -> dict[str, Any]:
-    config = hub_config(said) if "quant_method" in said else mlx_config(said)
+    config = hub_config(said)
     lazy = {name: InMemory(tensor) for name, tensor in tensors.items()}
     return repack.with_quantized(lazy, config, torch.float32)
 
@@ -65,52 +62,6 @@ def read(tensors: Tensors, said: dict[str, Any]) -> dict[str, Any]:
 def random_codes(*shape: int, below: int) -> Any:
     source = torch.Generator().manual_seed(1)
     return torch.randint(0, below, shape, generator=source, dtype=torch.int32)
-
-
-@pytest.mark.parametrize("bits", [2, 3, 4, 5, 6, 8])
-@pytest.mark.parametrize("group", [32, 128])
-def test_mlx_weights_are_those_of_mlx(
-    bits: int, group: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(repack, "CHUNK", 700)  # a few rows at a time
-    values = mx.random.normal((3, 7, 256), key=mx.random.key(bits))
-    parts = mx.quantize(values, group_size=group, bits=bits)
-    wanted = np.array(mx.dequantize(*parts, group_size=group, bits=bits))
-    codes, scales, biases = (torch.from_numpy(np.array(part)) for part in parts)
-
-    def dequantized(scales: Any, biases: Any) -> Any:
-        tensors = {"m.weight": codes, "m.scales": scales, "m.biases": biases}
-        return read(tensors, {"bits": bits, "group_size": group})["m.weight"][...]
-
-    assert np.array_equal(dequantized(scales, biases).numpy(), wanted)
-    # Rounded once, where the stored scales are of a smaller type.
-    halves = scales.bfloat16(), biases.bfloat16()
-    assert torch.equal(dequantized(*halves), dequantized(*(t.float() for t in halves)).bfloat16())
-
-
-def test_stages_of_either_kind_compute_the_same_of_mlx_weights(tmp_path: Path) -> None:
-    path = make_tiny_model("qwen3", tmp_path / "four", quantize="4")
-    alone = scores(path, ["mlx"], [])
-    assert scores(path, ["mlx", "torch"], [3]) == pytest.approx(alone, abs=1e-3)
-
-
-def test_experts_of_mlx_lm_are_given_one_by_one_under_their_original_names() -> None:
-    values = mx.random.normal((2, 3, 64))
-    parts = [torch.from_numpy(np.array(p)) for p in mx.quantize(values, group_size=32, bits=8)]
-    names = ("weight", "scales", "biases")
-    wanted = torch.tensor(np.array(mx.dequantize(*(mx.array(p.numpy()) for p in parts), 32, 8)))
-    for module, first in [
-        ("l.0.mlp.switch_mlp.up_proj", "l.0.mlp.experts.0.up_proj.weight"),
-        ("l.0.mlp.experts.up_proj", "l.0.mlp.experts.0.up_proj.weight"),
-        ("l.0.block_sparse_moe.switch_mlp.up_proj", "l.0.block_sparse_moe.experts.0.w3.weight"),
-    ]:
-        tensors = {f"{module}.{name}": p for name, p in zip(names, parts, strict=True)}
-        said = {"bits": 4, "group_size": 64, module: {"bits": 8, "group_size": 32}}
-        made = split_experts(read(tensors, said))
-        assert list(made) == [first, first.replace("0.up", "1.up").replace("0.w3", "1.w3")]
-        for expert, weight in zip(wanted, made.values(), strict=True):
-            assert weight.get_shape() == [3, 64]
-            assert torch.equal(weight[...], expert)
 
 
 BLOCK = (48, 32)
@@ -154,7 +105,8 @@ def test_a_quantised_model_is_that_of_its_plain_weights(
     )
 
 
-def test_fp8_blocks_at_the_ends_may_be_smaller() -> None:
+def test_fp8_blocks_at_the_ends_may_be_smaller(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(repack, "CHUNK", 700)  # a few rows at a time
     weight, scales = random(100, 70).to(torch.float8_e4m3fn), random(3, 3, seed=1)
     got = read({"w": weight, "w_scale_inv": scales}, FP8)["w"][...]
     for row, column in [(0, 0), (47, 31), (48, 32), (99, 69)]:
@@ -211,34 +163,6 @@ def test_gptq_weights_follow_their_groups_and_zero_points(bits: int, form: str) 
     assert torch.equal(made["m.weight"][...], ((values - zeros[chosen]) * scales[chosen]).t())
 
 
-def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
-    state = {"blocksize": 64, "shape": [4, 96], "nested_blocksize": 4, "nested_offset": 0.5}
-    values, own, nested = random(16), random(256, seed=1), random(2, seed=2)
-    halves = random_codes(4 * 96, below=16)
-    scales = random_codes(6, below=256)
-    tensors = {
-        "m.weight": (halves[::2] << 4 | halves[1::2]).to(torch.uint8)[:, None],
-        "m.weight.absmax": scales.to(torch.uint8),
-        "m.weight.quant_map": values,
-        "m.weight.nested_absmax": nested,
-        "m.weight.nested_quant_map": own,
-        "m.weight.quant_state.bitsandbytes__nf4": torch.tensor(
-            list(json.dumps(state).encode()), dtype=torch.uint8
-        ),
-    }
-    made = read(tensors, {"quant_method": "bitsandbytes"})
-    assert list(made) == ["m.weight"]
-    got = made["m.weight"][...].flatten()
-    for place in (0, 1, 63, 64, 383):
-        block = place // 64
-        scale = own[scales[block]] * nested[block // 4] + 0.5
-        assert got[place] == values[halves[place]] * scale
-    eight = {"m.weight": random_codes(4, 8, below=127).to(torch.int8), "m.SCB": random(4)}
-    [weight] = read(eight, {"quant_method": "bitsandbytes"}).values()
-    wanted = eight["m.weight"].float() * eight["m.SCB"][:, None] / 127
-    assert torch.allclose(weight[...], wanted)
-
-
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
@@ -247,8 +171,8 @@ def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
         ({"quant_method": "gptq", "bits": 5}, "to 5 bits"),
         ({"quant_method": "compressed-tensors", "transform_config": {"a": 1}}, "are rotated"),
         ({"quant_method": "fp8", "weight_block_size": [0, 1]}, "invalid block size"),
-        ({"mode": "fp3", "bits": 3, "group_size": 32}, "no fp3 quantization"),
-        ({"bits": 4, "group_size": 48}, "quantization of 4 bits in groups of 48"),
+        ({"quant_method": "bitsandbytes"}, "with bitsandbytes, .* pull a GGUF"),
+        ({"bits": 4, "group_size": 64}, "MLX's format, .* pull a GGUF"),
     ],
 )
 def test_other_kinds_are_refused_before_anything_is_read(
@@ -324,11 +248,3 @@ def test_a_file_that_is_replaced_meanwhile_counts_as_it_was(tmp_path: Path) -> N
     engine = new_engine("torch")
     engine.load(LoadSpec(path=str(path), start=0, end=LAYERS, kv_bytes=1 << 24), replace)
     assert Pipeline([engine]).generate([1, 2, 3], 4) == wanted
-
-
-def test_a_tied_quantised_embedding_also_projects(tmp_path: Path) -> None:
-    path = make_tiny_model("gemma3_text", tmp_path, dtype="bfloat16", quantize="4")
-    wanted = scores(path, ["mlx"], [])
-    best = max(wanted, key=wanted.__getitem__)
-    for cuts in ([], [3]):
-        assert scores(path, ["torch"], cuts)[best] == pytest.approx(wanted[best], abs=0.1)

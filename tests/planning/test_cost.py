@@ -67,18 +67,6 @@ def test_published_active_parameters(name: str) -> None:
             {"quantization_config": {"quant_method": "awq", "bits": 4, "group_size": 128}},
             5.73e9,
         ),
-        # unsloth/Meta-Llama-3.1-8B-bnb-4bit
-        (
-            "llama-3.1-8b",
-            {
-                "quantization_config": {
-                    "quant_method": "bitsandbytes",
-                    "load_in_4bit": True,
-                    "bnb_4bit_use_double_quant": True,
-                }
-            },
-            5.70e9,
-        ),
         # neuralmagic/Meta-Llama-3.1-8B-Instruct-FP8
         ("llama-3.1-8b", {"quantization_config": {"quant_method": "fbgemm_fp8"}}, 9.08e9),
     ],

@@ -56,8 +56,6 @@ def test_mxfp4_is_for_experts_only() -> None:
         (hub("gptq", bits=4, group_size=128), 4 / 8 + 2.5 / 128),
         (hub("awq", bits=4, group_size=64), 4 / 8 + 2.5 / 64),
         (hub("gptq", bits=8, group_size=-1), 1),
-        (hub("bitsandbytes", load_in_8bit=True), 1),
-        (hub("bitsandbytes", load_in_4bit=True), 4 / 8 + 4 / 64),
         (hub("fp8", weight_block_size=[128, 128]), 1 + 4 / 128**2),
         (hub("modelopt", quant_algo="NVFP4"), 4 / 8 + 1 / 16),
         (hub("hqq", bits=4, group_size=64), 4 / 8 + 4 / 64),

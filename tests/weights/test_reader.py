@@ -13,7 +13,7 @@ from pxd.planning.cost.fields import ConfigFields  # noqa: E402
 from pxd.planning.cost.formats import WeightSizes  # noqa: E402
 from pxd.planning.cost.tensors import StoredTensor, count_parameters  # noqa: E402
 from pxd.weights.errors import ModelError  # noqa: E402
-from pxd.weights.quant_config import hub_config, mlx_config  # noqa: E402
+from pxd.weights.quant_config import hub_config  # noqa: E402
 from pxd.weights.quantized_weight import MLX_BITS, unpack  # noqa: E402
 from pxd.weights.reader import find_quantized  # noqa: E402
 from pxd.weights.stored_weight import StoredWeight  # noqa: E402
@@ -40,7 +40,7 @@ def array(tensor: Any) -> Any:
 
 
 def find(tensors: dict[str, Any], form: Format) -> dict[str, StoredWeight]:
-    config = hub_config(form.said) if "quant_method" in form.said else mlx_config(form.said)
+    config = hub_config(form.said)
     headers = {name: (DTYPES[t.dtype], tuple(t.shape)) for name, t in tensors.items()}
     return find_quantized(headers, lambda name: array(tensors[name]), config)[0]
 
@@ -92,9 +92,8 @@ def test_a_g_idx_without_a_scale_is_refused(group: int) -> None:
         find(tensors, form)
 
 
-@pytest.mark.parametrize("name", ["bitsandbytes: nf4 and fp4", "compressed-tensors: integers"])
-def test_layers_whose_data_is_not_downloaded_are_still_found(name: str) -> None:
-    form = FORMATS[name][1]
+def test_layers_whose_data_is_not_downloaded_are_still_found() -> None:
+    form = FORMATS["compressed-tensors: integers"][1]
     holes = {name: torch.zeros_like(tensor) for name, tensor in quantize(form)[0].items()}
     assert math.prod(find(holes, form)["m.weight"].shape) == math.prod(SHAPE)
 
@@ -103,15 +102,11 @@ def test_layers_whose_data_is_not_downloaded_are_still_found(name: str) -> None:
 def test_the_planner_counts_the_bytes_that_the_reader_reads(form: Format) -> None:
     tensors, _ = quantize(form)
     stored = find(tensors, form)["m.weight"]
-    said = form.said | {"bnb_4bit_use_double_quant": "m.weight.nested_absmax" in tensors}
-    key = "quantization_config" if "quant_method" in said else "quantization"
-    formats = WeightSizes(ConfigFields({key: said}))
+    formats = WeightSizes(ConfigFields({"quantization_config": form.said}))
     headers = {n: StoredTensor(DTYPES[t.dtype], t.shape, t.nbytes) for n, t in tensors.items()}
     assert sum(count_parameters(*each, formats) for each in headers.items()) == math.prod(SHAPE)
     planned = formats.default
-    # The planner takes the scales and biases of integers to have 16 bits, as in real models.
-    halved = stored.parts[1:] if stored.format == "mlx" else ()
-    size = sum(tensors[part].nbytes // (2 if part in halved else 1) for part in stored.parts)
+    size = sum(tensors[part].nbytes for part in stored.parts)
     assert planned.bits == stored.bits
     # It leaves out what is small: scales for whole rows, and compressed-tensors' zero points.
     assert planned.size(math.prod(SHAPE)) == pytest.approx(size, rel=0.03)

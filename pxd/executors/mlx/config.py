@@ -80,8 +80,8 @@ def _check_quantization(config: Config) -> None:
     method = quantization.get("quant_method") if isinstance(quantization, dict) else quantization
     if method not in _READ_BY_MLX_LM and not is_mxfp8(quantization):
         raise ExecutorError(
-            f"it is quantized with {method}, which the mlx engine cannot read; use the "
-            "original model with `pxd pull --quantize 4`"
+            f"it is quantized with {method}, which the mlx engine cannot read; "
+            "pull a GGUF or MLX version instead"
         )
 
 

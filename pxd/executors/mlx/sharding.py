@@ -24,7 +24,7 @@ from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.planning.model import Sharding
-from pxd.weights.quant_config import mlx_config
+from pxd.weights.quant_config import mlx_group_sizes
 from pxd.weights.quantized_weight import MLX_GROUP_SIZES
 
 log = logging.getLogger("pxd.executors.mlx")
@@ -120,7 +120,7 @@ def _replicated_bytes(before: Sequence[Any], layer: nn.Module, stored_bytes: int
 def _group_sizes(config: Config) -> set[int]:
     """Return the sizes that groups of quantized weights may have once they are loaded."""
     if isinstance(config.get("quantization"), dict):
-        return {size for _, _, size in mlx_config(config["quantization"]).packings.values()}
+        return mlx_group_sizes(config["quantization"])
     if (settings := config.get("quantization_config")) is None:
         return set()
     is_mx = format_of(config) is None or settings.get("quant_method") == "mxfp4"

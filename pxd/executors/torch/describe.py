@@ -16,7 +16,7 @@ from pxd.executors.protocol import ModelDescription
 from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes
-from pxd.executors.torch.repack import quantization_of
+from pxd.executors.torch.repack import quantization_of, refuse_mlx_layout
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
@@ -36,6 +36,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     quantization_of(config)  # refuses what could not be loaded
     skeleton = make_skeleton(config)
     plan = plan_stages(skeleton, model_files)
+    refuse_mlx_layout(config, model_files.shards)
     dtype, layers = getattr(torch, model_files.dtype), range(model_files.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))

@@ -36,10 +36,9 @@ from pxd.executors.torch.kv_cache import (
     elements_per_token,
 )
 from pxd.executors.torch.linear import use_linear
-from pxd.executors.torch.mlx_layout import from_mlx
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
-from pxd.executors.torch.repack import quantization_of
+from pxd.executors.torch.repack import quantization_of, refuse_mlx_layout
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import remembered_plan
@@ -119,11 +118,11 @@ def load_stage(
     a range that is not allowed."""
     config = read_config(directory, model_files.yarn, tied=model_files.tied)
     quantization = quantization_of(config)
+    refuse_mlx_layout(config, model_files.shards)
     skeleton = make_skeleton(config)
     known = skeleton.state_dict().keys()
     tensors = StageTensors(directory, model_files, start, end, quantization, progress)
     tensors.named = language_model_names(tensors.named, known)
-    tensors.named = from_mlx(tensors.named, skeleton, model_files.shards)
     plan = remembered_plan(skeleton, model_files)
     check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
     if end < plan.layers:

@@ -1,14 +1,15 @@
 """Reads quantised weights for PyTorch, which computes with their dequantised values."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 
 from pxd.executors.model_files import as_executor_error
-from pxd.weights.quant_config import QuantConfig, hub_config, mlx_config
+from pxd.executors.protocol import ModelRefused
+from pxd.weights.quant_config import QuantConfig, hub_config
 from pxd.weights.reader import find_quantized
 from pxd.weights.stored_weight import StoredWeight
 
@@ -19,6 +20,10 @@ DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 """By their names in safetensors."""
 _NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
+MLX_ONLY = "it is in MLX's format, which PyTorch cannot read; pull a GGUF version instead"
+_MLX_MODULES = (".switch_mlp.", ".switch_glu.", ".experts.gate_proj.", ".embed_q.")
+"""Parts of tensor names that only mlx-lm writes, for stacked experts and latent attention."""
+
 
 class LazyTensor(Protocol):
     """A tensor that is read when it is indexed, like safetensors' slices of a file."""
@@ -28,7 +33,7 @@ class LazyTensor(Protocol):
     def get_dtype(self) -> str: ...
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        """`index` is ``...``, an expert's index, or a tensor of rows, which may be read often."""
+        """`index` is ``...`` or a tensor of rows, which may be read often."""
 
 
 LazyTensors = Mapping[str, LazyTensor]
@@ -38,10 +43,23 @@ LazyTensors = Mapping[str, LazyTensor]
 def quantization_of(config: Any) -> QuantConfig | None:
     """Read how a model is quantised, and take that out of transformers' `config`. Raises
     `ExecutorError` for a format that pxd cannot read."""
-    mlx, hub = _take(config, "quantization"), _take(config, "quantization_config")
-    if mlx is not None:  # mlx-lm writes it under both names.
-        return mlx_config(mlx)
-    return None if hub is None else hub_config(hub)
+    if _take(config, "quantization") is not None:
+        raise ModelRefused(MLX_ONLY)
+    settings = _take(config, "quantization_config")
+    return None if settings is None else hub_config(settings)
+
+
+def refuse_mlx_layout(config: Any, tensor_names: Iterable[str]) -> None:
+    """Raise `ModelRefused` for unquantized files whose tensors mlx-lm has rearranged.
+
+    Pass the names from all stages. mlx-lm adds 1 to the norms of Qwen3.5, so a stage without a
+    rearranged tensor would load and compute wrong values.
+    """
+    markers: tuple[str, ...] = _MLX_MODULES
+    if config.model_type.startswith("qwen3_5"):
+        markers += ("language_model.model.",)
+    if any(marker in name for name in tensor_names for marker in markers):
+        raise ModelRefused(MLX_ONLY)
 
 
 def _take(config: Any, name: str) -> Mapping[str, Any] | None:
@@ -72,7 +90,7 @@ class QuantizedTensor:
 
     def __init__(self, stored: StoredWeight, parts: list[LazyTensor], dtype: torch.dtype) -> None:
         self._stored, self._parts = stored, parts
-        self._dtype = DTYPES[parts[1].get_dtype()] if stored.format == "mlx" else dtype
+        self._dtype = dtype
 
     def get_shape(self) -> list[int]:
         shape = self._stored.shape
@@ -85,7 +103,7 @@ class QuantizedTensor:
         return len(part.get_shape()) > 1 and part.get_shape()[0] == self._stored.shape[0]
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        by_rows = self._stored.format in ("mlx", "mxfp4", "nvfp4")
+        by_rows = self._stored.format in ("mxfp4", "nvfp4")
         if isinstance(index, torch.Tensor) and not by_rows:
             return self[...][index]
         parts = (part[index if self._has_first_axis(part) else ...] for part in self._parts)
@@ -100,34 +118,6 @@ class QuantizedTensor:
             some = slice(start, start + step)
             as_stored[some] = torch.from_numpy(weight.take(some).dequantize())
         return values
-
-
-def read_experts(read: Callable[[int], torch.Tensor], count: int, index: Any) -> torch.Tensor:
-    """Index a tensor ``(count, ...)`` of which `read` gives one expert. Unlike `torch.stack`, this
-    does not hold all of them twice."""
-    if isinstance(index, int):
-        return read(index)
-    first = read(0)
-    experts = first.new_empty(count, *first.shape)
-    for number in range(count):
-        experts[number] = read(number) if number else first
-    return experts[index]
-
-
-class Expert:
-    """One expert of a tensor that holds all experts of a layer."""
-
-    def __init__(self, stacked: LazyTensor, index: int) -> None:
-        self._stacked, self._index = stacked, index
-
-    def get_shape(self) -> list[int]:
-        return self._stacked.get_shape()[1:]
-
-    def get_dtype(self) -> str:
-        return self._stacked.get_dtype()
-
-    def __getitem__(self, index: Any) -> torch.Tensor:
-        return self._stacked[self._index][index]
 
 
 def _numpy(tensor: torch.Tensor) -> np.ndarray:

@@ -8,7 +8,6 @@ that crosses a cut.
 
 import inspect
 import math
-from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -207,29 +206,6 @@ def _dry_run(model: nn.Module, backend: UncachedAttention) -> Any:
         return model(
             input_ids=tokens, position_ids=positions, past_key_values=backend, use_cache=True
         ).logits
-
-
-class _Finished(Exception):
-    """Ends a dry run early."""
-
-
-def dry_run_each_kind(model: Any, count: int) -> UncachedAttention:
-    """Dry-run a skeleton again after `plan_split`, up to the first layer of each kind. Returns what
-    these layers store. Raises what the model raises."""
-
-    def finish(*_: Any) -> None:
-        raise _Finished
-
-    layers = find_layers(model, count)[1]
-    types = getattr(model.config.get_text_config(), "layer_types", None) or [""] * count
-    kinds = {
-        (types[number], *((name, w.shape) for name, w in layer.named_parameters())): number
-        for number, layer in reversed([*enumerate(layers)])
-    }
-    with layers[max(kinds.values())].register_forward_hook(finish), suppress(_Finished):
-        _dry_run(model, backend := UncachedAttention())
-    _keep_windows_as_state(backend)
-    return backend
 
 
 def _keep_windows_as_state(backend: UncachedAttention) -> None:

@@ -73,8 +73,7 @@ class StageTensors:
                     stored[tensor] = lazy = _FileTensor(file, tensor, self._read)
                     kinds[lazy.get_dtype()] += layer is not None
         common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
-        is_foreign = quantization and quantization.method != "mlx"
-        if common is None or model_files.upcast or is_foreign:
+        if common is None or model_files.upcast or quantization is not None:
             self.dtype: torch.dtype = getattr(torch, model_files.dtype)
         else:
             self.dtype = DTYPES[common]
@@ -153,11 +152,8 @@ class _FileTensor:
         if isinstance(index, torch.Tensor):  # rows of an embedding, while the stage serves
             self._file.check_unchanged()
             return self._rows(index)
-        if isinstance(index, int):
-            tensor = self._rows(torch.tensor(index))
-        else:
-            data = self._file.read(self._info.data_offsets[:1], self._info.nbytes)
-            tensor = self._typed(data, self._info.shape)[index]
+        data = self._file.read(self._info.data_offsets[:1], self._info.nbytes)
+        tensor = self._typed(data, self._info.shape)[index]
         self._read(tensor.nbytes)
         return tensor
 

@@ -27,8 +27,7 @@ from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.linear import is_slow, linear
-from pxd.executors.torch.mlx_layout import Derived
-from pxd.executors.torch.repack import LazyTensor, quantization_of
+from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.skeleton import read_whole_config
 from pxd.executors.torch.stage_tensors import StageTensors
 from pxd.models.describe import ModelFiles
@@ -54,9 +53,9 @@ class TorchVisionEncoder:
         )
         self._device, self._dtype = device, tensors.dtype
         skeleton = _skeleton(config, tensors.dtype)
-        shapes = {name: [*tensor.shape] for name, tensor in skeleton.state_dict().items()}
+        known = skeleton.state_dict().keys()
         weights = {
-            (own := _own_name(name, shapes)): _channels_first(tensor, shapes.get(own))
+            _own_name(name, known): tensor
             for name, tensor in tensors.named.items()
             if is_vision_tensor(name)
         }
@@ -175,14 +174,6 @@ def _own_name(stored: str, known: Collection[str]) -> str:
     """The name in transformers' model of a tensor from its makers' or mlx-vlm's files."""
     tower = next(found[0] for name in known if (found := _TOWER.match(name)))
     return "model." + _TOWER.sub(tower, stored).removeprefix("model.")
-
-
-def _channels_first(tensor: LazyTensor, shape: list[int] | None) -> LazyTensor:
-    """Undo MLX's layout of a convolution's weight, ``(out, ..., in)``, if that gives `shape`."""
-    stored = tensor.get_shape()
-    if len(stored) > 3 and stored != shape == [stored[0], stored[-1], *stored[1:-1]]:
-        return Derived([tensor], shape, lambda weight: weight.movedim(-1, 1))
-    return tensor
 
 
 def _stop(_decoder: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:

@@ -81,12 +81,6 @@ def _by_method(method: Any, config: Mapping[str, Any]) -> WeightSize | None:
     if method in ("gptq", "awq", "auto-round", "autoround", "intel/auto-round"):
         bits = _bits(config, "bits") if "bits" in config else _bits(config, "w_bit")
         return _grouped(bits, config, 2.0 + bits / 8, 128)
-    if method == "bitsandbytes":
-        if config.get("load_in_4bit", config.get("_load_in_4bit")):
-            # blocks of 64 with a float32 each, or, of those, blocks of 256 in one byte
-            double = bool(config.get("bnb_4bit_use_double_quant"))
-            return WeightSize(4, (1 + 4 / 256) / 64 if double else 4 / 64)
-        return WeightSize(8)
     if method in _FLOAT8 or method == "eetq":
         block = config.get("weight_block_size")
         sides = block[:2] if isinstance(block, list | tuple) else ()

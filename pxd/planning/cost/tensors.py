@@ -26,10 +26,7 @@ EMBEDDING = re.compile(
 )
 LM_HEAD = re.compile(r"(^|\.)(lm_head|output|embed_out|head|ff_out)\.")
 _EXPERTS = re.compile(r"\.(experts|switch_mlp|switch_glu)\.")
-_SCALES = re.compile(
-    r"[._](scales?|scale_inv|scale_2|biases|qzeros|zero_point|g_idx|shape|absmax|quant_map|SCB)$"
-    r"|\.weight_format$|\.quant_state\."
-)
+_SCALES = re.compile(r"[._](scales?|scale_inv|scale_2|biases|qzeros|zero_point|g_idx|shape)$")
 """What a quantisation stores beside the weights."""
 
 
