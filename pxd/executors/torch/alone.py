@@ -13,15 +13,18 @@ CHUNK = 1024
 
 
 def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
+    """Load the model in `path`, and return `_score` bound to that model."""
     model: Any = AutoModelForCausalLM.from_pretrained(path, dtype="auto")
     return partial(_score, model.to("cuda" if torch.cuda.is_available() else "cpu").eval())
 
 
 @torch.inference_mode()
 def _score(model: Any, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator[np.ndarray]:
+    """Yield the float32 logits ``(vocab,)`` that precede each of the `tokens` after `prompt`."""
     cache = None
-    for new in (prompt, *([token] for token in tokens[:-1])):
-        for chunk in torch.tensor([new], device=model.device).split(CHUNK, dim=1):
+    decode_steps = [[token] for token in tokens[:-1]]
+    for step_tokens in (prompt, *decode_steps):
+        for chunk in torch.tensor([step_tokens], device=model.device).split(CHUNK, dim=1):
             output = model(chunk, past_key_values=cache, use_cache=True, logits_to_keep=1)
             cache = output.past_key_values
         yield output.logits[0, -1].float().cpu().numpy()

@@ -19,6 +19,7 @@ from pxd.executors.torch.recurrent import LayerState, Mixer, MixerCache
 from pxd.executors.torch.sparse import Indexer, extra_key
 
 NAME = "pxd"
+"""The `attn_implementation` under which transformers finds `_attend`."""
 MASKED = -1e30
 """Added to the scores of keys that a query must not see. Unlike -inf, it gives no NaN if those are
 all keys of a piece of the context."""
@@ -28,10 +29,15 @@ Expand = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor
 
 
 class AttentionParams(NamedTuple):
-    """How a layer attends. `window` is the number of positions it sees, including its own; None is
-    all. `expand` makes keys and values from a smaller form that is stored (MLA). `chosen` has
-    the only positions that each token attends to, int32 ``(1, tokens, k)`` (sparse attention).
-    `ahead` is how many later positions each token sees too, int64 ``(tokens,)`` (in an image)."""
+    """How a layer attends.
+
+    Attributes:
+        window: How many positions a token sees, including its own. None means all.
+        sinks: One extra score per head, which only adds to the softmax's denominator.
+        expand: For latent attention (MLA), makes keys and values from the stored latents.
+        chosen: For sparse attention, the positions that each token sees, int32 ``(1, tokens, k)``.
+        ahead: Within an image, how many later positions each token sees, int64 ``(tokens,)``.
+    """
 
     scale: float | None = None
     window: int | None = None
@@ -42,7 +48,7 @@ class AttentionParams(NamedTuple):
     ahead: torch.Tensor | None = None
 
     def is_causal(self, seq_len: int) -> bool:
-        """Whether so long a sequence needs only PyTorch's causal kernel, which keeps no scores."""
+        """Whether PyTorch's causal kernel, which stores no scores, suffices for `seq_len`."""
         plain = all(part is None for part in (self.softcap, self.sinks, self.chosen, self.ahead))
         return plain and (self.window is None or self.window >= seq_len)
 
@@ -98,7 +104,7 @@ _backend: ContextVar[AttentionBackend | None] = ContextVar("attention_backend")
 
 @contextmanager
 def attention_backend(backend: AttentionBackend | None) -> Iterator[None]:
-    """Make models compute attention with `backend` meanwhile; None means their own attention."""
+    """Route attention to `backend` within the context. None means the model's own code."""
     token = _backend.set(backend)
     try:
         yield
@@ -119,6 +125,7 @@ def _attend(
     indices: torch.Tensor | None = None,
     **_kwargs: Any,
 ) -> tuple[torch.Tensor, None]:
+    """Pass a call from transformers to the current backend, which already has the KV."""
     backend = _backend.get()
     if backend is None:
         raise RuntimeError("no attention backend is set for this pass")
@@ -128,8 +135,11 @@ def _attend(
 
 
 def _kv_layer(module: Any) -> int:
-    """The layer whose KV an attention module reads. The last layers of the small Gemma 4 store
-    none, and read that of the last layer of their type that does."""
+    """Return the layer whose KV an attention module reads.
+
+    The last layers of the small Gemma 4 store no KV. Each reads the KV of the last storing layer of
+    the same type.
+    """
     if not getattr(module, "is_kv_shared_layer", False):
         return int(module.layer_idx)
     config = module.config
@@ -153,12 +163,14 @@ def attention(
     Each query sees the keys up to its entry in `positions`, int64 ``(rows, n)``. Returns ``(rows,
     heads, n, head_dim)`` of the queries' dtype.
     """
-    return _masked(queries, keys, values, params, visible(positions, 0, keys.shape[2], params))
+    return _masked_attention(
+        queries, keys, values, params, visible(positions, 0, keys.shape[2], params)
+    )
 
 
 def visible(positions: torch.Tensor, begin: int, end: int, params: AttentionParams) -> torch.Tensor:
-    """Which keys in [begin, end) the queries at int64 `positions` ``(rows, n)`` attend to, as bool
-    ``(rows, n, end - begin)``."""
+    """Return which keys in [begin, end) the queries at int64 `positions` ``(rows, n)`` attend to,
+    as bool ``(rows, n, end - begin)``."""
     key_positions = torch.arange(begin, end, device=positions.device)
     last = positions if params.ahead is None else positions + params.ahead
     mask = key_positions <= last[..., None]
@@ -176,14 +188,14 @@ def causal(
     queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, params: AttentionParams
 ) -> torch.Tensor:
     """Like `attention`, with the same shapes and dtypes, for n = m queries from position 0 on."""
-    count = queries.shape[2]
-    if params.is_causal(count):
-        return _plain(queries, keys, values, params)
-    positions = torch.arange(count, device=keys.device).expand(queries.shape[0], count)
+    num_queries = queries.shape[2]
+    if params.is_causal(num_queries):
+        return _plain_attention(queries, keys, values, params)
+    positions = torch.arange(num_queries, device=keys.device).expand(queries.shape[0], num_queries)
     return attention(queries, keys, values, params, positions)
 
 
-def _plain(
+def _plain_attention(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
@@ -191,14 +203,18 @@ def _plain(
     mask: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Compute attention without softcap and sinks. Without `mask`, it is causal."""
-    kind = queries.dtype
+    dtype = queries.dtype
     if is_slow(keys, queries.shape[2]):
-        queries, keys, values = queries.float(), keys.float(), values.float()
+        queries = queries.float()
+        keys = keys.float()
+        values = values.float()
     if keys.is_cuda and len(keys) == 1 and queries.shape[1] != keys.shape[1]:
         # With `enable_gqa` and a mask, a GPU has only the math kernel. So KV heads pose as a batch.
         grouped = queries[0].unflatten(0, (keys.shape[1], -1))
-        kv = (part[0, :, None].expand(-1, grouped.shape[1], -1, -1) for part in (keys, values))
-        return _plain(grouped, next(kv), next(kv), params, mask).flatten(0, 1)[None]
+        group_size = grouped.shape[1]
+        keys = keys[0, :, None].expand(-1, group_size, -1, -1)
+        values = values[0, :, None].expand(-1, group_size, -1, -1)
+        return _plain_attention(grouped, keys, values, params, mask).flatten(0, 1)[None]
     return F.scaled_dot_product_attention(
         queries,
         keys,
@@ -207,10 +223,10 @@ def _plain(
         is_causal=mask is None,
         scale=params.scale,
         enable_gqa=queries.shape[1] != keys.shape[1],
-    ).to(kind)
+    ).to(dtype)
 
 
-def _masked(
+def _masked_attention(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
@@ -219,23 +235,25 @@ def _masked(
 ) -> torch.Tensor:
     """Compute attention; `mask` ``(rows, n, m)`` says which keys each query may attend to."""
     if params.softcap is None and params.sinks is None:
-        return _plain(queries, keys, values, params, mask[:, None])
+        return _plain_attention(queries, keys, values, params, mask[:, None])
     only_sinks = params.sinks if params.softcap is None else None
     if only_sinks is not None and keys.device.type == "cpu" and keys.shape == values.shape:
         return _with_sinks_on_cpu(queries, keys, values, mask, only_sinks, params.scale)
-    rows, heads, count = queries.shape[:3]
-    grouped = rows, keys.shape[1], heads // keys.shape[1] * count, -1
+    rows, heads, num_queries = queries.shape[:3]
+    grouped_shape = rows, keys.shape[1], heads // keys.shape[1] * num_queries, -1
     scores = scores_of(queries, keys, params).masked_fill_(~mask[:, None], -torch.inf)
     if params.sinks is not None:
         sinks = params.sinks.float().reshape(1, heads, 1, 1)
         scores = torch.cat([scores, sinks.expand(*scores.shape[:-1], 1)], dim=-1)
     probabilities = scores.softmax(dim=-1)[..., : keys.shape[2]]
-    return (probabilities.to(values.dtype).reshape(grouped) @ values).view(rows, heads, count, -1)
+    return (probabilities.to(values.dtype).reshape(grouped_shape) @ values).view(
+        rows, heads, num_queries, -1
+    )
 
 
 def scores_of(queries: torch.Tensor, keys: torch.Tensor, params: AttentionParams) -> torch.Tensor:
-    """The float32 scores ``(rows, heads, n, m)`` of float queries ``(rows, heads, n, head_dim)``
-    and keys ``(rows, kv_heads, m, head_dim)``."""
+    """Return the float32 scores ``(rows, heads, n, m)`` of float queries ``(rows, heads, n,
+    head_dim)`` and keys ``(rows, kv_heads, m, head_dim)``."""
     # The query heads of one KV head pose as a sequence, so that no key is copied for them.
     grouped = queries.reshape(*keys.shape[:2], -1, queries.shape[3])
     scale = queries.shape[-1] ** -0.5 if params.scale is None else params.scale
@@ -251,12 +269,16 @@ def _with_sinks_on_cpu(
     sinks: torch.Tensor,
     scale: float | None,
 ) -> torch.Tensor:
-    """Like `_masked`, with float `sinks` ``(heads,)``. A sink only adds to the softmax's
-    denominator, so it scales plain attention. PyTorch's kernel gives the denominator's logarithm.
+    """Compute masked attention with float `sinks` ``(heads,)``, using the flash kernel.
+
+    A sink only adds to the softmax's denominator, so it scales plain attention. The kernel returns
+    the logarithm of that denominator.
     """
     seen = mask.flatten(0, 1).any(dim=0).nonzero()
     span = slice(int(seen[0]), int(seen[-1]) + 1)
-    keys, values, mask = keys[:, :, span], values[:, :, span], mask[:, None, :, span]
+    keys = keys[:, :, span]
+    values = values[:, :, span]
+    mask = mask[:, None, :, span]
     output, log_sum = flash_on_cpu(queries, keys, values, mask, scale)
     return (output * torch.sigmoid(log_sum - sinks.float()[:, None])[..., None]).to(queries.dtype)
 
@@ -270,25 +292,30 @@ def flash_on_cpu(
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Plain attention with the shapes of `attention`, and a bool `mask` ``(rows, 1, n, m)``. Also
     returns the logarithm of the softmax's denominator, float32 ``(rows, heads, n)``."""
-    shape, added = queries.shape, None
+    shape = queries.shape
+    additive_mask = None
     if shape[2] == 1:  # The heads pose as a sequence, so that each key is read once.
         queries = queries.reshape(shape[0], keys.shape[1], -1, shape[3])
     if is_slow(keys, shape[2]):
-        queries, keys, values = queries.float(), keys.float(), values.float()
+        queries = queries.float()
+        keys = keys.float()
+        values = values.float()
     if mask is not None:
         lowest = max(MASKED, torch.finfo(queries.dtype).min)
-        added = torch.zeros(mask.shape, dtype=queries.dtype).masked_fill_(~mask, lowest)
+        additive_mask = torch.zeros(mask.shape, dtype=queries.dtype).masked_fill_(~mask, lowest)
     output, log_sum = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
-        queries, keys, values, attn_mask=added, scale=scale
+        queries, keys, values, attn_mask=additive_mask, scale=scale
     )
     return output.reshape(shape), log_sum.reshape(shape[:3])
 
 
 class UncachedAttention(TransformersCacheShim):
-    """Computes one sequence in one pass, and remembers only the shape of a token's KV.
+    """The `AttentionBackend` of a dry run. It computes one sequence, and records what layers store.
 
-    `shapes` has (kv_heads, key head_dim, value head_dim) for each layer that attends, `params`
-    how it does, and `states` the state of each recurrent one.
+    Attributes:
+        shapes: (kv_heads, key head_dim, value head_dim) of each attention layer.
+        params: The parameters of each attention layer.
+        states: The state of each recurrent layer.
     """
 
     def __init__(self) -> None:

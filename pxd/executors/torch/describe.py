@@ -37,7 +37,8 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     skeleton = make_skeleton(config)
     plan = plan_stages(skeleton, model_files)
     refuse_mlx_layout(config, model_files.shards)
-    dtype, layers = getattr(torch, model_files.dtype), range(model_files.layers)
+    dtype = getattr(torch, model_files.dtype)
+    layers = range(model_files.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
     vision = vision_to_run(path, variant)

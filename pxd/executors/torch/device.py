@@ -8,7 +8,7 @@ from pxd.executors.unusable_gpu import is_gpu_required, refuse_cpu
 
 
 def choose_device() -> torch.device:
-    """An NVIDIA or AMD GPU if there is one (PyTorch calls both cuda), otherwise the CPU.
+    """Return an NVIDIA or AMD GPU if there is one (PyTorch calls both cuda), otherwise the CPU.
     Raises `GpuUnusable` if the daemon counts on a GPU."""
     if torch.cuda.is_available():
         return torch.device("cuda", 0)
@@ -22,13 +22,14 @@ def choose_device() -> torch.device:
 
 
 def free_memory(device: torch.device) -> int:
-    """Bytes that this process could still allocate on the device."""
+    """Return how many bytes this process could still allocate on the device."""
     if device.type != "cuda":
         return host_memory()
     cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     free, total = torch.cuda.mem_get_info(device)
     if is_integrated(device):
-        if torch.version.hip and (carve_out := hardware.carve_out(total)):
+        carve_out = hardware.carve_out(total) if torch.version.hip else 0
+        if carve_out:
             free = min(free, hardware.memory_available() + carve_out)
         else:
             free = hardware.memory_available()  # CUDA counts the page cache as used.

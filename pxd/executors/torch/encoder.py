@@ -19,52 +19,59 @@ from pxd.models.encoders import task_of
 
 
 class TorchEncoder:
-    """An `EncoderModel`."""
+    """Implements `EncoderModel` for an embedding model or a reranker."""
 
     def __init__(self, model: Any, *, reranks: bool) -> None:
-        self._model, self._reranks = model, reranks
+        self._model = model
+        self._reranks = reranks
         self._takes_types = "token_type_ids" in signature(model.forward).parameters
 
     @torch.inference_mode()
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
         inputs = {"input_ids": tokens, "attention_mask": mask}
-        inputs |= {"token_type_ids": types} if self._takes_types else {}
+        if self._takes_types:
+            inputs["token_type_ids"] = types
         device = self._model.device
         output = self._model(**{k: torch.from_numpy(v).to(device) for k, v in inputs.items()})
-        found: Floats = (output.logits if self._reranks else output.last_hidden_state).cpu().numpy()
-        return found
+        values: Floats = (
+            (output.logits if self._reranks else output.last_hidden_state).cpu().numpy()
+        )
+        return values
 
 
 def check_encoder(path: Path) -> None:
-    """Raises `ExecutorError` if transformers cannot read the configuration."""
+    """Check that transformers can read the configuration. Raises `ExecutorError`."""
     read_config(path)
 
 
 def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderModel:
-    """See `LoadEncoder`."""
-    path, device = Path(spec.path), choose_device()
+    """Load an encoder that takes `size` bytes of memory. Implements `LoadEncoder`."""
+    path = Path(spec.path)
+    device = choose_device()
     limit_memory(device, spec.memory_limit)
     check_fits(size, free_memory(device), ADVICE)
-    config, reranks = read_config(path), task_of(path) == "rerank"
+    config = read_config(path)
+    reranks = task_of(path) == "rerank"
     config.update({"return_dict": True, "output_hidden_states": False, "output_attentions": False})
-    made = (AutoModelForSequenceClassification if reranks else AutoModel)._model_mapping
+    auto_class = AutoModelForSequenceClassification if reranks else AutoModel
     weights = read_weights(path, model_files, reranks=reranks)
-    model, found = made[type(config)].from_pretrained(
+    model_class = auto_class._model_mapping[type(config)]
+    model, loading_info = model_class.from_pretrained(
         None,
         config=config,
         state_dict={name: torch.from_numpy(values) for name, values in weights},
         dtype=torch.float32,
         # A configuration may name an attention kernel to be fetched from the hub.
-        attn_implementation="sdpa" if made[type(config)]._supports_sdpa else "eager",
+        attn_implementation="sdpa" if model_class._supports_sdpa else "eager",
         ignore_mismatched_sizes=True,
         output_loading_info=True,
     )
     check_tensors(
         "transformers",
         model_files,
-        misshapen=[name for name, *_ in found["mismatched_keys"]],
-        lacking=[name for name in found["missing_keys"] if is_needed(name, reranks=reranks)],
-        unused=found["unexpected_keys"],
+        misshapen=[name for name, *_ in loading_info["mismatched_keys"]],
+        lacking=[name for name in loading_info["missing_keys"] if is_needed(name, reranks=reranks)],
+        unused=loading_info["unexpected_keys"],
     )
     if not reranks and hasattr(model, "pooler"):
         model.pooler = None  # Its weights are random, and its output is not used.

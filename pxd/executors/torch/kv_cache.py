@@ -23,16 +23,16 @@ MIN_GPU_BLOCKS = 16
 
 
 def elements_per_token(shapes: KVShapes) -> int:
-    """How many elements the KV of one token has in all layers."""
+    """Return how many elements the KV of one token has in all layers."""
     return sum(heads * (key_dim + value_dim) for heads, key_dim, value_dim in shapes.values())
 
 
 class TorchKVCache(PagedKVCache):
-    """`keys` and `values` have a tensor ``(slots, kv_heads, head_dim)`` of `dtype` for each layer.
-    A token has the same slot in all of them.
+    """The paged KV of one stage.
 
-    On a GPU, they double whenever a block beyond them is needed. On a CPU, they have the full size,
-    but slots take memory only when they are written.
+    `keys` and `values` hold one tensor ``(slots, kv_heads, head_dim)`` per layer. A token has the
+    same slot in all of them. On a GPU, the tensors double whenever a block beyond their end is
+    needed. On a CPU they start at full size, but a slot takes memory only once it is written.
     """
 
     def __init__(
@@ -42,7 +42,9 @@ class TorchKVCache(PagedKVCache):
         if device.type != "cpu":
             self.num_allocated = min(num_blocks, MIN_GPU_BLOCKS)
         self._num_used = 0  # no block from here on was written
-        self._shapes, self.dtype, self.device = dict(shapes), dtype, device
+        self._shapes = dict(shapes)
+        self.dtype = dtype
+        self.device = device
         self.states: dict[int, State] = {}  # by request, if there are recurrent layers or windows
         self.quantized = False  # whether attention's rows are those of `quantized_kv.pack`
         self.state_layout: State = {}  # on the meta device
@@ -56,7 +58,7 @@ class TorchKVCache(PagedKVCache):
         }
 
     def _empty(self, num_blocks: int, *token_shape: int) -> torch.Tensor:
-        """``(slots, *token_shape)`` of the cache's dtype, with a block more for health checks."""
+        """Allocate ``(slots, *token_shape)``, with one extra block for health checks."""
         shape = (num_blocks + 1) * BLOCK_TOKENS, *token_shape
         if self.device.type != "cpu" or not math.prod(shape):
             return torch.empty(shape, dtype=self.dtype, device=self.device)
@@ -77,7 +79,7 @@ class TorchKVCache(PagedKVCache):
         )
 
     def _reallocate(self, num_blocks: int) -> None:
-        """Move to tensors of another size. One at a time, so that only one is there twice."""
+        """Move the KV to tensors of a new size, one tensor at a time to limit peak memory."""
         used = self._num_used * BLOCK_TOKENS
         for tensors in (self.keys, self.values):
             for layer in tensors:
@@ -90,7 +92,7 @@ class TorchKVCache(PagedKVCache):
         self.num_allocated = num_blocks
 
     def free_memory(self) -> int:
-        """Includes the blocks that have memory, but no longer any KV."""
+        """Return the free bytes, including allocated blocks that no longer hold any KV."""
         taken = self._num_used if self.device.type == "cpu" else self.num_allocated
         idle = max(0, taken - sum(self.usage()))
         return free_memory(self.device) + idle * self.block_format().nbytes
@@ -102,20 +104,23 @@ class TorchKVCache(PagedKVCache):
             blocks[targets] = blocks[sources]
 
     def block_format(self) -> BlockFormat:
-        """A block holds the keys of all layers, then the values."""
+        """Describe a serialized block: the keys of all layers, then the values."""
         nbytes = elements_per_token(self._shapes) * self.dtype.itemsize * BLOCK_TOKENS
         return BlockFormat(nbytes, f"torch {self.dtype} {self._shapes}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[memoryview]:
         # Pinned memory is copied without an extra buffer in the driver.
-        pinned, parts = self.device.type == "cuda", self._as_bytes()
+        pinned = self.device.type == "cuda"
+        parts = self._as_bytes()
         widths = [part.shape[1] for part in parts]
-        found = [torch.empty(sum(widths), dtype=torch.uint8, pin_memory=pinned) for _ in blocks]
-        for block, data in zip(blocks, found, strict=True):
+        host_blocks = [
+            torch.empty(sum(widths), dtype=torch.uint8, pin_memory=pinned) for _ in blocks
+        ]
+        for block, data in zip(blocks, host_blocks, strict=True):
             for part, target in zip(parts, data.split(widths), strict=True):
                 target.copy_(part[block], non_blocking=True)
         wait_for(self.device)
-        return [data.numpy().data for data in found]
+        return [data.numpy().data for data in host_blocks]
 
     def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
         parts = self._as_bytes()
@@ -126,7 +131,8 @@ class TorchKVCache(PagedKVCache):
                 part[block].copy_(source)
 
     def _as_bytes(self) -> list[torch.Tensor]:
-        """Views of uint8 ``(blocks, bytes)``: the keys and then the values of every layer."""
+        """Return views of uint8 ``(blocks, bytes)``: the keys and then the values of every
+        layer."""
         return [
             tensor.view(torch.uint8).view(len(tensor) // BLOCK_TOKENS, -1)
             for tensor in (*self.keys.values(), *self.values.values())
@@ -135,7 +141,10 @@ class TorchKVCache(PagedKVCache):
 
 
 class StatefulTorchKVCache(TorchKVCache):
-    """Implements `pxd.executors.runner.StatefulKVCache`. `layout` is a state on the meta device."""
+    """Adds each request's recurrent state and sliding windows. Implements `StatefulKVCache`.
+
+    `layout` is an example state on the meta device, which gives the shapes and dtypes.
+    """
 
     def __init__(
         self,
@@ -173,7 +182,8 @@ class StatefulTorchKVCache(TorchKVCache):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
-        states, self.states = self.states, {}
+        states = self.states
+        self.states = {}
         try:
             with super().scratch() as block:
                 yield block
@@ -181,31 +191,34 @@ class StatefulTorchKVCache(TorchKVCache):
             self.states = states
 
     def block_format(self) -> BlockFormat:
-        found = super().block_format()
-        return found._replace(layout=f"{found.layout} {self.state_layout}")
+        kv_format = super().block_format()
+        return kv_format._replace(layout=f"{kv_format.layout} {self.state_layout}")
 
     def read_state(self, request: int) -> Buffer:
-        """Zeros stand for the rest of a window that is not full, and for skipped layers."""
-        data, state = torch.zeros(self.spec.state_bytes, dtype=torch.uint8), self.states[request]
-        for layer, name, like, part in self._parts_of(data):
+        """Serialize a request's state. Skipped layers and unfilled windows are padded with 0."""
+        data = torch.zeros(self.spec.state_bytes, dtype=torch.uint8)
+        state = self.states[request]
+        for layer, name, template, part in self._parts_of(data):
             if layer in state:
-                own = state[layer][name].to(like.dtype).flatten().view(torch.uint8)
-                part[: len(own)].copy_(own)
+                tensor_bytes = state[layer][name].to(template.dtype).flatten().view(torch.uint8)
+                part[: len(tensor_bytes)].copy_(tensor_bytes)
         return data.numpy().data
 
     def write_state(self, request: int, data: Buffer) -> None:
-        for layer, name, like, part in self._parts_of(torch.frombuffer(data, dtype=torch.uint8)):
-            own = part.to(self.device, copy=True).view(like.dtype).view(like.shape)
-            self.states[request].setdefault(layer, {})[name] = own
+        for layer, name, template, part in self._parts_of(
+            torch.frombuffer(data, dtype=torch.uint8)
+        ):
+            tensor = part.to(self.device, copy=True).view(template.dtype).view(template.shape)
+            self.states[request].setdefault(layer, {})[name] = tensor
 
     def _parts_of(
         self, data: torch.Tensor
     ) -> Iterator[tuple[int, str, torch.Tensor, torch.Tensor]]:
-        """Each tensor of the layout, with its part of uint8 ``(bytes,)``."""
+        """Yield (layer, name, template, slice of uint8 `data`) for each tensor of a state."""
         for layer, tensors in self.state_layout.items():
-            for name, like in tensors.items():
-                yield layer, name, like, data[: like.nbytes]
-                data = data[like.nbytes :]
+            for name, template in tensors.items():
+                yield layer, name, template, data[: template.nbytes]
+                data = data[template.nbytes :]
 
     def snapshot(self, request: int) -> object:
         return dict(self.states[request])

@@ -31,18 +31,18 @@ def linear(
 def _in_float32(
     inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None
 ) -> torch.Tensor:
-    wide = inputs.float()
+    float_inputs = inputs.float()
     outputs = inputs.new_empty(*inputs.shape[:-1], len(weight))
-    rows = max(1, CHUNK // weight.shape[1])
-    for begin in range(0, len(weight), rows):
-        part = slice(begin, begin + rows)
-        added = None if bias is None else bias[part].float()
-        outputs[..., part] = F.linear(wide, weight[part].float(), added)
+    rows_per_chunk = max(1, CHUNK // weight.shape[1])
+    for begin in range(0, len(weight), rows_per_chunk):
+        part = slice(begin, begin + rows_per_chunk)
+        part_bias = None if bias is None else bias[part].float()
+        outputs[..., part] = F.linear(float_inputs, weight[part].float(), part_bias)
     return outputs
 
 
 def is_slow(tensor: torch.Tensor, positions: int) -> bool:
-    """Whether to convert a `tensor` of any shape to float32, to multiply `positions` by it."""
+    """Whether multiplying `positions` rows by `tensor` is slower in its dtype than in float32."""
     if positions < MIN_POSITIONS or tensor.dtype == torch.float32 or tensor.device.type != "cpu":
         return False
     return _float32_is_faster(tensor.dtype)
@@ -50,10 +50,12 @@ def is_slow(tensor: torch.Tensor, positions: int) -> bool:
 
 @cache
 def _float32_is_faster(dtype: torch.dtype) -> bool:
-    """Measure both with a small matrix."""
-    inputs, weight = (torch.ones(rows, 1024, dtype=dtype) for rows in (4 * MIN_POSITIONS, 1024))
-    wide, own = (partial(times, inputs, weight) for times in (_in_float32, F.linear))
-    return min(map(seconds, [wide] * 3)) < min(map(seconds, [own] * 3))
+    """Time a small product in `dtype` and in float32, and return whether float32 wins."""
+    inputs = torch.ones(4 * MIN_POSITIONS, 1024, dtype=dtype)
+    weight = torch.ones(1024, 1024, dtype=dtype)
+    float32_s = min(seconds(partial(_in_float32, inputs, weight)) for _ in range(3))
+    native_s = min(seconds(partial(F.linear, inputs, weight)) for _ in range(3))
+    return float32_s < native_s
 
 
 class Linear(nn.Linear):

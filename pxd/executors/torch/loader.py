@@ -62,7 +62,8 @@ def load_runner(
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
     with explained():
-        directory, encoder = Path(spec.path), None
+        directory = Path(spec.path)
+        encoder = None
         vision = vision_to_run(directory, spec.variant)
         if vision is not None and spec.start == 0:
             try:
@@ -81,12 +82,13 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
     """Share the planned bytes between blocks and the state of running requests."""
     shapes: KVShapes = stage.shapes
     itemsize = stage.dtype.itemsize
-    if quantized := spec.variant.kv_bits == 8:
+    quantized = spec.variant.kv_bits == 8
+    if quantized:
         shapes = packed_shapes(shapes, stage.dtype, whole_model=stage.first and stage.last)
     token_bytes = elements_per_token(shapes) * itemsize
     sizes = CacheSizes(token_bytes, state_bytes(stage.state_layout), stage.hidden_size)
-    free = free_memory(stage.device) - spec.min_working_bytes
-    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, context)
+    free_bytes = free_memory(stage.device) - spec.min_working_bytes
+    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, context)
     # Without attention, blocks only hold checkpoints.
     shapes = shapes or {0: (1, sizes.block_bytes // BLOCK_TOKENS // itemsize, 0)}
     if not max_requests:
@@ -95,13 +97,16 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
         cache = StatefulTorchKVCache(
             shapes, num_blocks, stage.dtype, stage.device, stage.state_layout, max_requests
         )
-    cache.spec, cache.quantized = cache.spec._replace(sizes=sizes), quantized
+    cache.spec = cache.spec._replace(sizes=sizes)
+    cache.quantized = quantized
     return cache
 
 
 def _is_elsewhere(unused: str, known: Collection[str]) -> bool:
-    """Whether a tensor belongs to another stage of the model with the `known` names. transformers
-    completes names only for modules that are present."""
+    """Whether an `unused` tensor belongs to another stage of a model with the `known` names.
+
+    transformers adds the prefix `model.` only for modules that are present.
+    """
     return unused in known or f"model.{unused}" in known
 
 
@@ -114,32 +119,36 @@ def load_stage(
     progress: Progress,
     vision: Vision | None = None,
 ) -> TorchStage:
-    """Load layers [start, end), and dequantise what is quantised. Raises `ExecutorError`, also for
-    a range that is not allowed."""
+    """Load layers [start, end), dequantize their weights, and validate the stage.
+
+    Raises:
+        ExecutorError: The model cannot be cut there, does not fit, has tensors that do not match
+            transformers' model, or fails validation.
+    """
     config = read_config(directory, model_files.yarn, tied=model_files.tied)
     quantization = quantization_of(config)
     refuse_mlx_layout(config, model_files.shards)
     skeleton = make_skeleton(config)
-    known = skeleton.state_dict().keys()
+    known_names = skeleton.state_dict().keys()
     tensors = StageTensors(directory, model_files, start, end, quantization, progress)
-    tensors.named = language_model_names(tensors.named, known)
+    tensors.named = language_model_names(tensors.named, known_names)
     plan = remembered_plan(skeleton, model_files)
     check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
     if end < plan.layers:
         # Without the last layer, there is no `lm_head` to share the embedding with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    made: Any = stage_class(model_class(config), plan, start, end)
-    needed = stage_bytes(model_files, start, end)
+    stage_type: Any = stage_class(model_class(config), plan, start, end)
+    needed_bytes = stage_bytes(model_files, start, end)
     if quantization is not None:
         log.info("quantized weights are dequantized to %s", tensors.dtype)
         with torch.device("meta"):
-            model = made._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)
-        needed = sum(weight.nbytes for weight in model.parameters())
-    check_fits(needed, free_memory(device), ADVICE)
-    # Else transformers reads all tensors before it joins the first ones, such as experts.
+            model = stage_type._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)
+        needed_bytes = sum(weight.nbytes for weight in model.parameters())
+    check_fits(needed_bytes, free_memory(device), ADVICE)
+    # Otherwise transformers reads all tensors before it joins the first ones, such as experts.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    model, found = made.from_pretrained(
+    model, loading_info = stage_type.from_pretrained(
         None,
         config=config,
         state_dict=tensors.named,
@@ -151,9 +160,11 @@ def load_stage(
     check_tensors(
         "transformers",
         model_files,
-        misshapen=[name for name, *_ in found["mismatched_keys"]],
-        lacking=found["missing_keys"],
-        unused=[name for name in found["unexpected_keys"] if not _is_elsewhere(name, known)],
+        misshapen=[name for name, *_ in loading_info["mismatched_keys"]],
+        lacking=loading_info["missing_keys"],
+        unused=[
+            name for name in loading_info["unexpected_keys"] if not _is_elsewhere(name, known_names)
+        ],
     )
     use_linear(model)
     stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
@@ -164,6 +175,6 @@ def load_stage(
         # cuDNN's attention, which PyTorch prefers on an H100, makes a plan for every new length.
         torch.backends.cuda.enable_cudnn_sdp(False)
     validate(stage)
-    torch.cuda.empty_cache()  # which would not count as free
+    torch.cuda.empty_cache()  # Cached memory would not count as free.
     progress(1.0)
     return stage

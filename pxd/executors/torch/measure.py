@@ -15,12 +15,17 @@ from pxd.hardware import device_name, gpu_memory_free, memory_available
 def measure(executor: str = "torch") -> Device:
     """Measure the device for one to two seconds."""
     device = choose_device()
-    kind, name, memory = "cpu", device_name(), int(psutil.virtual_memory().total)
-    integrated, uuid, free_before = False, "", 0
+    kind = "cpu"
+    name = device_name()
+    memory = int(psutil.virtual_memory().total)
+    integrated = False
+    uuid = ""
+    free_before = 0
     if device.type == "cuda":
         kind = "cuda" if torch.version.hip is None else "rocm"
         name = torch.cuda.get_device_name(device)
-        properties, integrated = torch.cuda.get_device_properties(device), is_integrated(device)
+        properties = torch.cuda.get_device_properties(device)
+        integrated = is_integrated(device)
         memory = int(properties.total_memory)
         uuid = f"GPU-{properties.uuid}" if kind == "cuda" and not integrated else ""
         # CUDA itself can only tell once it has made its context.
@@ -39,13 +44,15 @@ def measure(executor: str = "torch") -> Device:
         return run
 
     tflops, bandwidth = measure_speed(product, memory, on_cpu=kind == "cpu")
-    if kind == "cpu" and (threads := torch.get_num_threads()) > 1:
+    num_threads = torch.get_num_threads()
+    if kind == "cpu" and num_threads > 1:
         # On a busy machine, threads wait for each other so long that one alone is far faster.
         torch.set_num_threads(1)
-        alone = measure_speed(product, memory, on_cpu=True, once=True)
-        torch.set_num_threads(threads)
-        tflops, bandwidth = max(tflops, alone[0]), max(bandwidth, alone[1])
-    context = 0 if kind == "cpu" else context_bytes(free_before - free_memory(device))
+        single_tflops, single_bandwidth = measure_speed(product, memory, on_cpu=True, once=True)
+        torch.set_num_threads(num_threads)
+        tflops = max(tflops, single_tflops)
+        bandwidth = max(bandwidth, single_bandwidth)
+    overhead_bytes = 0 if kind == "cpu" else context_bytes(free_before - free_memory(device))
     return Device(
         kind=kind,
         name=name[:128],
@@ -53,7 +60,7 @@ def measure(executor: str = "torch") -> Device:
         tflops=tflops,
         bandwidth=bandwidth,
         executors=(executor,),
-        overhead=context,
+        overhead=overhead_bytes,
         integrated=integrated,
         uuid=uuid,
     )

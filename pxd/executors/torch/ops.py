@@ -18,7 +18,8 @@ class TorchOps:
     where: Any = staticmethod(torch.where)
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self.on_cpu = device, device.type == "cpu"
+        self._device = device
+        self.on_cpu = device.type == "cpu"
 
     def peak_bytes(self, run: Callable[[], None]) -> int:
         if self.on_cpu:
@@ -32,7 +33,7 @@ class TorchOps:
         return torch.from_numpy(values).to(self._device, non_blocking=True)
 
     def arange(self, n: int) -> torch.Tensor:
-        """int32 ``(n,)``."""
+        """Return 0 to n - 1 as int32 ``(n,)``."""
         return torch.arange(n, dtype=torch.int32, device=self._device)
 
     def to_numpy(self, *arrays: torch.Tensor) -> list[NDArray[Any]]:
@@ -56,15 +57,15 @@ class TorchOps:
         return x.to(torch.int32, copy=True)
 
     def max(self, x: torch.Tensor) -> torch.Tensor:
-        """``(rows, n)`` to ``(rows, 1)`` of the same type."""
+        """Return the maximum of each row: ``(rows, n)`` to ``(rows, 1)``."""
         return x.amax(dim=-1, keepdim=True)
 
     def sum(self, x: torch.Tensor) -> torch.Tensor:
-        """float32 ``(rows, n)`` to ``(rows, 1)``."""
+        """Sum each row: float32 ``(rows, n)`` to ``(rows, 1)``."""
         return x.sum(dim=-1, keepdim=True)
 
     def argmax(self, x: torch.Tensor) -> torch.Tensor:
-        """Float ``(rows, n)`` to integer ``(rows, 1)``."""
+        """Return the index of each row's maximum: ``(rows, n)`` to ``(rows, 1)``."""
         if x.is_cpu:
             # NumPy's argmax uses SIMD, and PyTorch's does not.
             return torch.from_numpy(x.float().numpy().argmax(-1, keepdims=True))
@@ -73,10 +74,10 @@ class TorchOps:
     greedy = argmax
 
     def topk(self, x: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """float32 ``(rows, n)`` to sorted values and int32 indices, both ``(rows, k)``."""
+        """Return each row's `k` largest values, sorted, and their int32 indices: ``(rows, k)``."""
         values, indices = x.topk(k)
         return values, indices.int()
 
     def gather(self, x: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
-        """``(rows, n)`` and integer ``(rows, m)`` to ``(rows, m)``."""
+        """Pick from each row of ``(rows, n)`` the columns in `indices` ``(rows, m)``."""
         return x.gather(-1, indices.long())

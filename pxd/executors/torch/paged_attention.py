@@ -1,4 +1,13 @@
-"""Computes the attention of a batch over the blocks of the KV cache, and over windows."""
+"""Computes the attention of a batch over the blocks of the KV cache, and over windows.
+
+The model sees the rows of a batch as one long sequence. Each attention layer first calls `update`,
+which stores the new KV, and then `attend`, which lets each row attend only to its own request.
+A layer takes one of three paths:
+
+- Full attention reads the request's blocks. A slot is a token's index in the pool of blocks.
+- A small sliding window reads a ring buffer in the request's state; see `windows.py`.
+- Sparse attention sees only the positions that an indexer has chosen; see `sparse.py`.
+"""
 
 from collections.abc import Iterator
 from functools import cached_property, partial
@@ -23,7 +32,7 @@ from pxd.executors.torch.windows import WindowBatch, window_key
 from pxd.models.vision import Vision
 
 INDEX_BYTES = 512
-"""What a pair of a token and a position takes in an indexer of 64 heads."""
+"""The scratch memory per pair of query and key, in an indexer with 64 heads."""
 
 Slots: TypeAlias = torch.Tensor | slice
 """The slots of whole sequences: int64 ``(rows, max_seq_len)``, or a slice for one whose blocks are
@@ -34,7 +43,7 @@ _Part: TypeAlias = tuple[torch.Tensor | slice, torch.Tensor]
 
 
 def _index(numbers: Indices, device: torch.device) -> torch.Tensor | slice:
-    """Ascending numbers as an index. A slice needs no copy to the device."""
+    """Turn ascending numbers into an index: if possible a slice, which needs no upload."""
     if numbers[-1] - numbers[0] == len(numbers) - 1:
         return slice(int(numbers[0]), int(numbers[-1]) + 1)
     return upload([numbers], device)[0]
@@ -55,27 +64,29 @@ class _Decodes:
         values: torch.Tensor,
         params: AttentionParams,
     ) -> _Part:
-        """Attend with their part of `queries` ``(tokens, heads, head_dim)`` to keys and values
-        ``(rows, kv_heads, seq_len, head_dim)``."""
+        """Attend to keys and values ``(rows, kv_heads, seq_len, head_dim)``.
+
+        `queries` ``(tokens, heads, head_dim)`` are those of the whole batch.
+        """
         queries = queries[self._tokens]
         if params.softcap is not None or params.sinks is not None:
             output = attention(queries[:, :, None], keys, values, params, self._positions)
             return self._tokens, output[:, :, 0]
-        kind = keys.shape[2], params.window
-        if kind not in self._masks:
-            self._masks[kind] = self._mask(*kind, queries.dtype)
+        mask_key = keys.shape[2], params.window
+        if mask_key not in self._masks:
+            self._masks[mask_key] = self._mask(*mask_key, queries.dtype)
         # The query heads of one KV head pose as a sequence, so that no key is copied for them.
         output = F.scaled_dot_product_attention(
             queries.view(len(queries), keys.shape[1], -1, queries.shape[2]),
             keys,
             values,
-            self._masks[kind],
+            self._masks[mask_key],
             scale=params.scale,
         )
         return self._tokens, output.flatten(1, 2)
 
     def _mask(self, seq_len: int, window: int | None, dtype: torch.dtype) -> torch.Tensor | None:
-        """The additive mask, ``(rows, 1, 1, seq_len)``, if they need one."""
+        """Return the additive mask ``(rows, 1, 1, seq_len)``, or None if nothing is masked."""
         if len(self._positions) == 1 and (window is None or window >= seq_len):
             return None
         positions = torch.arange(seq_len, device=self._positions.device)
@@ -103,25 +114,33 @@ class PagedAttention(TransformersCacheShim):
         scratch_bytes: int = DEFAULT_SCRATCH,
         vision: Vision | None = None,
     ) -> None:
-        self.kv_cache, self.batch = kv_cache, batch
-        self._vision, self._ahead = vision, None
-        if batch.images is not None and (ends := batch.images.attention_ends) is not None:
-            self._ahead = ends - batch.positions
+        self.kv_cache = kv_cache
+        self.batch = batch
+        self._vision = vision
+        self._ahead = None
+        if batch.images is not None and batch.images.attention_ends is not None:
+            self._ahead = batch.images.attention_ends - batch.positions
         self._scratch_bytes = scratch_bytes
-        query_lens, seq_lens = np.diff(batch.query_start_loc), batch.seq_lens
-        self._key_dim = 0  # of the latest window
+        query_lens = np.diff(batch.query_start_loc)
+        seq_lens = batch.seq_lens
+        self._key_dim = 0  # The key head_dim of the window that was updated last.
         self._prefills = np.flatnonzero(query_lens > 1).tolist()
         self._decodes = np.flatnonzero(query_lens == 1)
         self._groups: dict[int, list[tuple[Indices, _Decodes, Slots]]] = {}
         self._row_slots: dict[int, Slots] = {}
         arrays: list[NDArray[Any]] = [as_bytes(batch.body), batch.logits_indices, batch.positions]
         arrays += [batch.slot_mapping, batch.block_tables, seq_lens]
-        sent = upload(arrays, kv_cache.device)
-        self.body, self.logits_indices, self.positions, self._slot_mapping, *sent = sent
-        self._block_tables, self._seq_lens = sent
+        (
+            self.body,
+            self.logits_indices,
+            self.positions,
+            self._slot_mapping,
+            self._block_tables,
+            self._seq_lens,
+        ) = upload(arrays, kv_cache.device)
 
     def _params_of(self, tokens: slice, params: AttentionParams) -> AttentionParams:
-        """How the `tokens` of one row attend."""
+        """Return `params` for one row's `tokens`, with bidirectional attention in its images."""
         if self._ahead is None or self._vision is None:
             return params
         ahead = self._ahead[tokens]
@@ -138,19 +157,23 @@ class PagedAttention(TransformersCacheShim):
         return self._row_slots[row]
 
     def _as_slice(self, row: int) -> slice | None:
-        """The slots of a row's sequence, if its blocks are consecutive."""
+        """Return the slots of a row's sequence, if its blocks are consecutive."""
         seq_len = int(self.batch.seq_lens[row])
         used = self.batch.block_tables[row, : blocks_for(seq_len)]
         first = int(used[0]) * BLOCK_TOKENS
         return slice(first, first + seq_len) if (np.diff(used) == 1).all() else None
 
     def _slots(self, rows: Indices) -> Slots:
-        """Padding repeats a row's first slot: an unwritten slot could hold anything, even NaN."""
-        if len(rows) == 1 and (whole := self._as_slice(rows[0])):
-            return whole
+        """Return the slots of the rows' sequences, padded to the longest.
+
+        Padding repeats a row's first slot, because an unwritten slot could hold NaN.
+        """
+        if len(rows) == 1 and (consecutive := self._as_slice(rows[0])):
+            return consecutive
         device = self.kv_cache.device
         positions = torch.arange(int(self.batch.seq_lens[rows].max()), device=device)
-        blocks = self._block_tables[index := _index(rows, device)]
+        index = _index(rows, device)
+        blocks = self._block_tables[index]
         slots = blocks[:, positions // BLOCK_TOKENS] * BLOCK_TOKENS + positions % BLOCK_TOKENS
         if len(rows) == 1:
             return slots
@@ -167,7 +190,8 @@ class PagedAttention(TransformersCacheShim):
             return keys, values
         for pool, new in ((self.kv_cache.keys, keys), (self.kv_cache.values, values)):
             rows = new[0].transpose(0, 1)
-            rows = pack(rows) if self.kv_cache.quantized else rows
+            if self.kv_cache.quantized:
+                rows = pack(rows)
             pool[layer].index_copy_(0, self._slot_mapping, rows)
         return keys, values
 
@@ -189,14 +213,15 @@ class PagedAttention(TransformersCacheShim):
     def _attend_to_blocks(
         self, layer: int, queries: torch.Tensor, params: AttentionParams
     ) -> Iterator[_Part]:
-        alone = [*self._prefills]
-        limit = max_keys(self._scratch_bytes, queries[:1], self._sizes_of(layer), params)
-        for rows, decodes, slots in self._decode_groups(limit):
-            if self.batch.seq_lens[rows[0]] > limit:
-                alone.append(int(rows[0]))
+        """Attend with the decodes in groups, then with prefills and very long rows one by one."""
+        separate_rows = [*self._prefills]
+        key_limit = max_keys(self._scratch_bytes, queries[:1], self._sizes_of(layer), params)
+        for rows, decodes, slots in self._decode_groups(key_limit):
+            if self.batch.seq_lens[rows[0]] > key_limit:
+                separate_rows.append(int(rows[0]))
             else:
                 yield decodes.attend(queries, *self._gather(layer, slots, params), params)
-        for row in alone:
+        for row in separate_rows:
             tokens = self._tokens_of(row)
             yield (
                 tokens,
@@ -206,11 +231,13 @@ class PagedAttention(TransformersCacheShim):
     def _decode_groups(self, limit: int) -> list[tuple[Indices, _Decodes, Slots]]:
         """Divide the decodes by length into groups of one row, or of at most `limit` slots."""
         if limit not in self._groups:
-            batch, groups = self.batch, self._groups.setdefault(limit, [])
+            batch = self.batch
+            groups = self._groups.setdefault(limit, [])
             rest = self._decodes[np.argsort(-batch.seq_lens[self._decodes], kind="stable")]
             while len(rest):
                 size = max(1, limit // int(batch.seq_lens[rest[0]]))
-                rows, rest = np.sort(rest[:size]), rest[size:]
+                rows = np.sort(rest[:size])
+                rest = rest[size:]
                 decodes = _Decodes(self.positions, batch.query_start_loc[rows])
                 groups.append((rows, decodes, self._slots(rows)))
         return self._groups[limit]
@@ -239,43 +266,48 @@ class PagedAttention(TransformersCacheShim):
     ) -> torch.Tensor:
         """Attend with `queries` ``(n, heads, head_dim)``, which are at the last n of `seq_len`
         positions, to keys and values of `sizes` elements. Returns their shape and dtype."""
-        limit = max_keys(self._scratch_bytes, queries, sizes, params)
-        own, first = queries.transpose(0, 1)[None], seq_len - len(queries)
-        if seq_len > limit and (first or not params.is_causal(seq_len)):
-            output = split_attention(own, read, params, first, limit)
-        elif first:
-            positions = torch.arange(first, seq_len, device=own.device)
-            output = attention(own, *read(0, seq_len), params, positions[None])
+        key_limit = max_keys(self._scratch_bytes, queries, sizes, params)
+        head_queries = queries.transpose(0, 1)[None]
+        first_position = seq_len - len(queries)
+        if seq_len > key_limit and (first_position > 0 or not params.is_causal(seq_len)):
+            output = split_attention(head_queries, read, params, first_position, key_limit)
+        elif first_position > 0:
+            positions = torch.arange(first_position, seq_len, device=head_queries.device)
+            output = attention(head_queries, *read(0, seq_len), params, positions[None])
         else:
-            output = causal(own, *read(0, seq_len), params)
+            output = causal(head_queries, *read(0, seq_len), params)
         return output[0].transpose(0, 1)
 
     def _sizes_of(self, layer: int) -> tuple[int, int]:
-        """How many elements a token's keys and values have; if packed, with their unpacked copy."""
-        keys, values = self.kv_cache.keys[layer], self.kv_cache.values[layer]
-        factor = 1 + keys.itemsize * self.kv_cache.quantized
+        """Count the elements of a token's keys and of its values, including any unpacked copy."""
+        keys = self.kv_cache.keys[layer]
+        values = self.kv_cache.values[layer]
+        factor = 1 + keys.itemsize if self.kv_cache.quantized else 1
         return factor * keys.shape[1:].numel(), factor * values.shape[1:].numel()
 
     def _attend_to_windows(
         self, layer: int, queries: torch.Tensor, params: AttentionParams
     ) -> Iterator[_Part]:
-        windows, dim = self._windows, self._key_dim
+        windows = self._windows
+        key_dim = self._key_dim
         if layer != windows.layer:
             raise ValueError(f"a later layer attends to the window of layer {layer}")
         # A ring holds just the window, and the order of its positions does not matter.
-        whole = params._replace(window=None)
+        unwindowed = params._replace(window=None)
         if windows.decodes:
-            kv = params.expanded(windows.of_decodes[..., :dim], windows.of_decodes[..., dim:])
-            yield self._window_decodes.attend(queries, *kv, whole)
-        for (first, row), both in zip(windows.others.items(), windows.of_others, strict=True):
-            tokens = slice(first, first + row.count)
-            sizes = both.shape[1] * dim, both.shape[1] * (both.shape[3] - dim)
-            read = partial(_read_window, both, dim, params)
-            of_row = self._params_of(tokens, params)
-            yield tokens, self._prefill(queries[tokens], read, both.shape[2], sizes, of_row)
+            kv = params.expanded(windows.decode_kv[..., :key_dim], windows.decode_kv[..., key_dim:])
+            yield self._window_decodes.attend(queries, *kv, unwindowed)
+        for (first_token, row), row_kv in zip(
+            windows.others.items(), windows.other_kv, strict=True
+        ):
+            tokens = slice(first_token, first_token + row.count)
+            sizes = row_kv.shape[1] * key_dim, row_kv.shape[1] * (row_kv.shape[3] - key_dim)
+            read = partial(_read_window, row_kv, key_dim, params)
+            row_params = self._params_of(tokens, params)
+            yield tokens, self._prefill(queries[tokens], read, row_kv.shape[2], sizes, row_params)
 
     def is_window(self, layer: int) -> bool:
-        """Whether a layer's KV is state, and in no block."""
+        """Whether a layer keeps its KV in the request's state instead of in blocks."""
         return window_key(layer) in self.kv_cache.state_layout
 
     @cached_property
@@ -296,10 +328,14 @@ class PagedAttention(TransformersCacheShim):
 
     @cached_property
     def _sequences(self) -> list[tuple[slice, torch.Tensor]]:
-        """The batch's tokens in short runs, each with the slots of the sequence that it ends."""
+        """The batch's tokens in runs that an indexer can process within the scratch memory.
+
+        Each run comes with the slots of its sequence, up to the run's last token.
+        """
         runs = []
         for index, row in enumerate(self.batch.rows):
-            tokens, slots = self._tokens_of(index), self._slots_of(index)
+            tokens = self._tokens_of(index)
+            slots = self._slots_of(index)
             if isinstance(slots, slice):
                 slots = torch.arange(slots.start, slots.stop, device=self.kv_cache.device)[None]
             size = max(1, self._scratch_bytes // INDEX_BYTES // (row.position + row.count))
@@ -320,7 +356,7 @@ class PagedAttention(TransformersCacheShim):
             indexer(tokens, len(slots), partial(store, tokens, slots))
             for tokens, slots in self._sequences
         ]
-        # Only a short sequence has fewer, and all of its positions are chosen: so is position 0.
+        # Padding with position 0 is safe: a part is narrower only if it chose all its positions.
         width = max(part.shape[2] for part in parts)
         return torch.cat([F.pad(part, (0, width - part.shape[2])) for part in parts], dim=1)
 
@@ -330,31 +366,38 @@ class PagedAttention(TransformersCacheShim):
         """Like `attend`, a row at a time. A decode reads and expands only the chosen KV."""
         parts = []
         for index, row in enumerate(self.batch.rows):
-            tokens, slots = self._tokens_of(index), self._slots_of(index)
-            own = queries[:, :, tokens]
+            tokens = self._tokens_of(index)
+            slots = self._slots_of(index)
+            row_queries = queries[:, :, tokens]
             if row.count > 1:
                 sparse = params._replace(chosen=chosen[:, tokens])
-                parts.append(self._attend_alone(layer, own[0].transpose(0, 1), index, sparse))
+                parts.append(
+                    self._attend_alone(layer, row_queries[0].transpose(0, 1), index, sparse)
+                )
                 continue
             picked = chosen[:, tokens.start, : row.position + 1].long()
-            some = picked + slots.start if isinstance(slots, slice) else slots[0, picked]
-            dense, kv = params._replace(chosen=None), self._gather(layer, some, params)
-            parts.append(attention(own, *kv, dense, self.positions[None, tokens])[0, :, 0][None])
+            picked_slots = picked + slots.start if isinstance(slots, slice) else slots[0, picked]
+            dense = params._replace(chosen=None)
+            kv = self._gather(layer, picked_slots, params)
+            output = attention(row_queries, *kv, dense, self.positions[None, tokens])
+            parts.append(output[0, :, 0][None])
         return torch.cat(parts)
 
     def _gather(
         self, layer: int, slots: Slots, params: AttentionParams
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """The keys and values of sequences, each ``(rows, kv_heads, seq_len, head_dim)``."""
-        both = (_select(pool[layer], slots) for pool in (self.kv_cache.keys, self.kv_cache.values))
-        return params.expanded(*(map(unpack, both) if self.kv_cache.quantized else both))
+        """Return the keys and values of sequences, each ``(rows, kv_heads, seq_len, head_dim)``."""
+        kv = (_select(pool[layer], slots) for pool in (self.kv_cache.keys, self.kv_cache.values))
+        if self.kv_cache.quantized:
+            return params.expanded(*map(unpack, kv))
+        return params.expanded(*kv)
 
 
 def _read_window(
-    both: torch.Tensor, key_dim: int, params: AttentionParams, begin: int, end: int
+    kv: torch.Tensor, key_dim: int, params: AttentionParams, begin: int, end: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """A `ReadKV` for keys and values that lie side by side in ``(1, kv_heads, m, dims)``."""
-    return params.expanded(both[:, :, begin:end, :key_dim], both[:, :, begin:end, key_dim:])
+    return params.expanded(kv[:, :, begin:end, :key_dim], kv[:, :, begin:end, key_dim:])
 
 
 def _select(cached: torch.Tensor, slots: Slots) -> torch.Tensor:

@@ -1,5 +1,7 @@
-"""All that pxd replaces in PyTorch and in transformers' models, and the private names of theirs
-that it uses. Importing this imports neither."""
+"""pxd's patches to PyTorch and transformers, and the private names that pxd uses from them.
+
+Importing this module imports neither library.
+"""
 
 from functools import cache
 from typing import Any
@@ -40,6 +42,9 @@ def _decorate(function: Any = None, *_: object, **__: object) -> Any:
 
 @cache
 def without_library_kernels() -> None:
-    """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
-    installed, unless it exports a model. They fail on a CPU, and pxd cannot test them."""
+    """Keep transformers from using the kernels of `fla`, `causal_conv1d` and `mamba_ssm`.
+
+    They fail on a CPU, and pxd cannot test them. transformers skips them only while it exports a
+    model, so this pretends that an export is running.
+    """
     _IS_EXPORTING.apply(lambda: True)

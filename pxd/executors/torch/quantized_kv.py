@@ -1,7 +1,7 @@
 """Stores KV as int8 with a scale for each 32 values, like llama.cpp's Q8_0.
 
 A head's integers and scales are packed into one row of the model's dtype, so that the pool copies
-and offloads them like any KV. A layer dequantises its KV for each pass.
+and offloads them like any KV. A layer dequantizes its KV for each pass.
 """
 
 import torch
@@ -11,20 +11,29 @@ from pxd.executors.torch.kv_cache import KVShapes
 
 
 def packed_shapes(shapes: KVShapes, dtype: torch.dtype, *, whole_model: bool) -> KVShapes:
-    """The shapes that `pack` makes of these; what lies under an `extra_key` is not packed. Raises
-    `ExecutorError`."""
-    head_dims = [dim for key, (_, *dims) in shapes.items() if key >= 0 for dim in dims]
+    """Return the KV shapes after `pack`. Entries under an `extra_key` are not packed.
+
+    Raises `ExecutorError` if `check_kv_dims` refuses the head sizes.
+    """
+    head_dims: list[int] = []
+    for key, (_, key_dim, value_dim) in shapes.items():
+        if key >= 0:
+            head_dims += [key_dim, value_dim]
     check_kv_dims(head_dims, whole_model=whole_model)
-    size = KV_GROUP // dtype.itemsize + 1
+    packed_group_size = KV_GROUP // dtype.itemsize + 1
     return dict(shapes) | {
-        key: (heads, key_dim // KV_GROUP * size, value_dim // KV_GROUP * size)
+        key: (
+            heads,
+            key_dim // KV_GROUP * packed_group_size,
+            value_dim // KV_GROUP * packed_group_size,
+        )
         for key, (heads, key_dim, value_dim) in shapes.items()
         if key >= 0
     }
 
 
 def pack(floats: torch.Tensor) -> torch.Tensor:
-    """Quantise ``(..., head_dim)`` to the bits of ``(..., n)``, which has the same dtype."""
+    """Quantize ``(..., head_dim)`` to the bits of ``(..., n)``, which has the same dtype."""
     groups = floats.float().unflatten(-1, (-1, KV_GROUP))
     scales = (groups.abs().amax(-1) / 127).to(floats.dtype)
     integers = (groups / scales[..., None]).nan_to_num_().round_().clamp_(-127, 127)
@@ -34,7 +43,8 @@ def pack(floats: torch.Tensor) -> torch.Tensor:
 
 def unpack(packed: torch.Tensor) -> torch.Tensor:
     """Undo `pack`: floats ``(..., head_dim)`` of the same dtype."""
-    groups = packed.shape[-1] // (KV_GROUP // packed.dtype.itemsize + 1)
-    integers, scales = packed[..., :-groups].view(torch.int8), packed[..., -groups:]
-    floats = integers.to(packed.dtype).unflatten(-1, (groups, KV_GROUP))
+    num_groups = packed.shape[-1] // (KV_GROUP // packed.dtype.itemsize + 1)
+    integers = packed[..., :-num_groups].view(torch.int8)
+    scales = packed[..., -num_groups:]
+    floats = integers.to(packed.dtype).unflatten(-1, (num_groups, KV_GROUP))
     return floats.mul_(scales[..., None]).flatten(-2)

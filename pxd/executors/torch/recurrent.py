@@ -20,10 +20,10 @@ from pxd.executors.torch.patches import without_library_kernels
 from pxd.wire import Row
 
 MAX_TOKENS = 512
-"""Of one call of a mixer. Each token takes about 0.3 MiB meanwhile."""
+"""The max tokens per call of a mixer, which needs about 0.3 MiB for each while it runs."""
 
 MAX_DECODES = 16
-"""Of one call of a mixer, which copies their states several times."""
+"""The max decodes per call of a mixer, which copies their states several times."""
 
 LayerState = dict[str, torch.Tensor]
 """The state of one mixer: float tensors ``(requests, ...)`` by name."""
@@ -47,12 +47,14 @@ class MixerCache:
         self.state = state
 
     def has_previous_state(self, *_args: int, **_kwargs: int) -> bool:
-        """With `layers`, how transformers 5.19 reads the state. SGLang needs that release."""
+        """Whether there is any state. SGLang needs transformers 5.19, which uses this and
+        `layers`."""
         return bool(self.state)
 
     @property
     def layers(self) -> Mapping[int, SimpleNamespace]:
-        conv, recurrent = [self.get_conv_state(0)], [self.get_recurrent_state(0)]
+        conv = [self.get_conv_state(0)]
+        recurrent = [self.get_recurrent_state(0)]
         layer = SimpleNamespace(record_past=False, conv_states=conv, recurrent_states=recurrent)
         return defaultdict(lambda: layer)
 
@@ -60,17 +62,18 @@ class MixerCache:
         return False
 
     def get_conv_state(self, _layer: int, state_idx: int = 0) -> torch.Tensor | None:
-        """The convolution's last inputs, float ``(requests, channels, kernel)``."""
+        """Return the convolution's last inputs, float ``(requests, channels, kernel)``."""
         return self.state.get(f"conv {state_idx}")
 
     def get_recurrent_state(self, _layer: int, state_idx: int = 0) -> torch.Tensor | None:
-        """Float ``(requests, ...)``."""
+        """Return the recurrent state, float ``(requests, ...)``, or None before any token."""
         return self.state.get(f"recurrent {state_idx}")
 
     def update_conv_state(
         self, inputs: torch.Tensor, layer_idx: int, state_idx: int = 0, *, conv_kernel_size: int
     ) -> torch.Tensor:
-        """Return float `inputs` ``(requests, channels, tokens)`` after those that came before."""
+        """Prepend the earlier inputs to float ``(requests, channels, tokens)``, and keep the
+        tail."""
         before = self.get_conv_state(layer_idx, state_idx)
         if before is None:
             inputs = F.pad(inputs, (conv_kernel_size, 0))
@@ -91,7 +94,7 @@ class MixerCache:
 
 
 class _Call(NamedTuple):
-    """One call of a mixer: as many `tokens` of the batch for each of `states`."""
+    """One call of a mixer. `tokens` index the batch, and are divided evenly among `states`."""
 
     states: list[State]
     tokens: slice | list[int]
@@ -103,9 +106,11 @@ class RecurrentBatch:
     def __init__(self, rows: Sequence[Row], states: Mapping[int, State]) -> None:
         self._calls: list[_Call] = []
         decodes: dict[int, State] = {}
-        num_rows, begin = Counter(row.request for row in rows), 0
+        num_rows = Counter(row.request for row in rows)
+        begin = 0
         for row in rows:
-            state, end = states[row.request], begin + row.count
+            state = states[row.request]
+            end = begin + row.count
             if row.count == 1 and row.position > 0 and num_rows[row.request] == 1:
                 decodes[begin] = state
             else:
@@ -116,21 +121,25 @@ class RecurrentBatch:
             begin = end
         tokens = list(decodes)
         for first in range(0, len(tokens), MAX_DECODES):
-            some = tokens[first : first + MAX_DECODES]
-            # A GPU would be waited for to get a list of indices, in every layer.
-            run = slice(some[0], some[-1] + 1) if some[-1] - some[0] < len(some) else some
-            self._calls.append(_Call([decodes[token] for token in some], run))
+            group = tokens[first : first + MAX_DECODES]
+            # Prefer a slice: a list of indices makes every layer wait for a copy to the GPU.
+            is_consecutive = group[-1] - group[0] < len(group)
+            run = slice(group[0], group[-1] + 1) if is_consecutive else group
+            self._calls.append(_Call([decodes[token] for token in group], run))
 
     def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
         """See `AttentionBackend.mix` for shapes and dtypes."""
         output = torch.empty_like(hidden)
         for states, tokens in self._calls:
-            before = [state.get(layer, {}) for state in states]
+            layer_states = [state.get(layer, {}) for state in states]
             cache = MixerCache(
-                {name: torch.cat([one[name] for one in before]) for name in before[0]}
+                {
+                    name: torch.cat([layer_state[name] for layer_state in layer_states])
+                    for name in layer_states[0]
+                }
             )
-            some = hidden[0, tokens].unflatten(0, (len(states), -1))
-            output[0, tokens] = mixer(some, cache).flatten(0, 1).to(output.dtype)
+            inputs = hidden[0, tokens].unflatten(0, (len(states), -1))
+            output[0, tokens] = mixer(inputs, cache).flatten(0, 1).to(output.dtype)
             for index, state in enumerate(states):
                 # A view would keep the memory of all requests, or of all chunks of a row.
                 state[layer] = {
@@ -140,7 +149,7 @@ class RecurrentBatch:
 
 
 def mixers_of(layer: nn.Module) -> list[Any]:
-    """A decoder layer's mixers. Each has a convolution, and knows its place in the cache."""
+    """Return a decoder layer's mixers: its modules with a convolution and a `layer_idx`."""
     return [
         module
         for module in layer.modules()
@@ -167,11 +176,12 @@ def route_mixers(layer: nn.Module) -> None:
 
 def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
     kwargs |= zip(_parameters(type(module).forward), args, strict=False)
-    # It needs no mask, as nothing is padded.
-    hidden, backend = kwargs["hidden_states"], kwargs[_cache_argument(module)]
+    # The mixer needs no mask, as nothing is padded.
+    hidden = kwargs["hidden_states"]
+    backend = kwargs[_cache_argument(module)]
 
-    def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
-        return type(module).forward(module, some, **{_cache_argument(module): cache})
+    def mixer(inputs: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
+        return type(module).forward(module, inputs, **{_cache_argument(module): cache})
 
     return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
 

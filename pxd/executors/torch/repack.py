@@ -1,4 +1,4 @@
-"""Reads quantised weights for PyTorch, which computes with their dequantised values."""
+"""Reads quantized weights for PyTorch, which computes with their dequantized values."""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -14,11 +14,11 @@ from pxd.weights.reader import find_quantized
 from pxd.weights.stored_weight import StoredWeight
 
 CHUNK = 1 << 20
-"""How many elements to dequantise at a time, which limits memory for intermediate results."""
+"""How many elements to dequantize at a time, which limits memory for intermediate results."""
 
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-"""By their names in safetensors."""
-_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+"""The float dtypes by their names in safetensors."""
+_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 MLX_ONLY = "it is in MLX's format, which PyTorch cannot read; pull a GGUF version instead"
 _MLX_MODULES = (".switch_mlp.", ".switch_glu.", ".experts.gate_proj.", ".embed_q.")
@@ -33,7 +33,7 @@ class LazyTensor(Protocol):
     def get_dtype(self) -> str: ...
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        """`index` is ``...`` or a tensor of rows, which may be read often."""
+        """Read the whole tensor for the index ``...``, or only some rows for a tensor index."""
 
 
 LazyTensors = Mapping[str, LazyTensor]
@@ -41,11 +41,11 @@ LazyTensors = Mapping[str, LazyTensor]
 
 @as_executor_error()
 def quantization_of(config: Any) -> QuantConfig | None:
-    """Read how a model is quantised, and take that out of transformers' `config`. Raises
+    """Read how a model is quantized, and take that out of transformers' `config`. Raises
     `ExecutorError` for a format that pxd cannot read."""
-    if _take(config, "quantization") is not None:
+    if _pop_settings(config, "quantization") is not None:
         raise ModelRefused(MLX_ONLY)
-    settings = _take(config, "quantization_config")
+    settings = _pop_settings(config, "quantization_config")
     return None if settings is None else hub_config(settings)
 
 
@@ -62,12 +62,12 @@ def refuse_mlx_layout(config: Any, tensor_names: Iterable[str]) -> None:
         raise ModelRefused(MLX_ONLY)
 
 
-def _take(config: Any, name: str) -> Mapping[str, Any] | None:
+def _pop_settings(config: Any, name: str) -> Mapping[str, Any] | None:
     for part in (config, config.get_text_config()):
-        found = getattr(part, name, None)
-        if isinstance(found, dict):
+        settings = getattr(part, name, None)
+        if isinstance(settings, dict):
             delattr(part, name)
-            return found
+            return settings
     return None
 
 
@@ -75,10 +75,10 @@ def _take(config: Any, name: str) -> Mapping[str, Any] | None:
 def with_quantized(
     tensors: LazyTensors, config: QuantConfig, dtype: torch.dtype
 ) -> dict[str, LazyTensor]:
-    """Replace the parts of each quantised weight with a `QuantizedTensor`, for a model that
+    """Replace the parts of each quantized weight with a `QuantizedTensor`, for a model that
     computes in `dtype`. Raises `ExecutorError` if they do not match."""
     headers = {name: (t.get_dtype(), tuple(t.get_shape())) for name, t in tensors.items()}
-    quantized, others = find_quantized(headers, lambda name: _numpy(tensors[name][...]), config)
+    quantized, others = find_quantized(headers, lambda name: _to_numpy(tensors[name][...]), config)
     return {name: tensors[name] for name in others} | {
         name: QuantizedTensor(stored, [tensors[part] for part in stored.parts], dtype)
         for name, stored in quantized.items()
@@ -86,42 +86,46 @@ def with_quantized(
 
 
 class QuantizedTensor:
-    """A quantised weight in its files. Indexing reads and dequantises it."""
+    """A quantized weight in its files. Indexing reads and dequantizes it."""
 
     def __init__(self, stored: StoredWeight, parts: list[LazyTensor], dtype: torch.dtype) -> None:
-        self._stored, self._parts = stored, parts
+        self._stored = stored
+        self._parts = parts
         self._dtype = dtype
 
     def get_shape(self) -> list[int]:
         shape = self._stored.shape
-        return [shape[0], *shape[:0:-1]] if self._stored.transposed else [*shape]
+        if self._stored.transposed:
+            return [shape[0], *reversed(shape[1:])]
+        return list(shape)
 
     def get_dtype(self) -> str:
-        return _NAMES[self._dtype]
+        return _DTYPE_NAMES[self._dtype]
 
     def _has_first_axis(self, part: LazyTensor) -> bool:
         return len(part.get_shape()) > 1 and part.get_shape()[0] == self._stored.shape[0]
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        by_rows = self._stored.format in ("mxfp4", "nvfp4")
-        if isinstance(index, torch.Tensor) and not by_rows:
+        can_read_rows = self._stored.format in ("mxfp4", "nvfp4")
+        if isinstance(index, torch.Tensor) and not can_read_rows:
             return self[...][index]
         parts = (part[index if self._has_first_axis(part) else ...] for part in self._parts)
-        weight = self._stored.decode(*map(_numpy, parts))
-        *first, rows, columns = weight.shape
+        weight = self._stored.decode(*map(_to_numpy, parts))
+        *leading_dims, rows, columns = weight.shape
         if self._stored.transposed:
-            as_stored = (values := torch.empty(*first, columns, rows, dtype=self._dtype)).mT
+            values = torch.empty(*leading_dims, columns, rows, dtype=self._dtype)
+            as_stored = values.mT
         else:
             as_stored = values = torch.empty(weight.shape, dtype=self._dtype)
         step = max(1, CHUNK // max(1, math.prod(weight.shape[1:])))
         for start in range(0, len(as_stored), step):
-            some = slice(start, start + step)
-            as_stored[some] = torch.from_numpy(weight.take(some).dequantize())
+            chunk = slice(start, start + step)
+            as_stored[chunk] = torch.from_numpy(weight.take(chunk).dequantize())
         return values
 
 
-def _numpy(tensor: torch.Tensor) -> np.ndarray:
-    """The same shape; floats of 8 bits become their bytes, and other floats float32."""
+def _to_numpy(tensor: torch.Tensor) -> np.ndarray:
+    """Convert to NumPy. 8-bit floats become their raw bytes, and other floats become float32."""
     if tensor.is_floating_point():
         tensor = tensor.view(torch.uint8) if tensor.itemsize == 1 else tensor.float()
     return tensor.numpy()

@@ -24,9 +24,12 @@ class TorchRunner:
         vision: Vision | None = None,
         vision_encoder: TorchVisionEncoder | None = None,
     ) -> None:
-        """It takes images if it has a `vision`; a first stage then needs the `vision_encoder`."""
-        self._scratch_bytes, self._vision = scratch_bytes, vision
-        self.stage, self.kv_cache, self.ops = stage, kv_cache, TorchOps(stage.device)
+        """Wrap a loaded stage. Images need `vision`, and on a first stage `vision_encoder`."""
+        self._scratch_bytes = scratch_bytes
+        self._vision = vision
+        self.stage = stage
+        self.kv_cache = kv_cache
+        self.ops = TorchOps(stage.device)
         # No `max_model_len`: transformers also computes positions beyond the trained context.
         self.config = RunnerConfig(
             first=stage.first,

@@ -27,19 +27,22 @@ _KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention", *FEED_FORWARD}
 
 
 def read_config(path: Path, yarn: Yarn | None = None, *, tied: bool = False) -> Any:
-    """transformers' configuration of what runs the text of the model in `path`, whose files have no
-    `lm_head` if it is `tied`. Raises `ExecutorError`."""
+    """Read transformers' configuration for running the model in `path` on text.
+
+    `tied` means that the files have no `lm_head`. Raises `ExecutorError`.
+    """
     config = read_whole_config(path, yarn)
     text = config.get_text_config()
     if text is not config:
-        # Multimodal models say it in either place.
-        own, outer = (getattr(part, "tie_word_embeddings", False) for part in (text, config))
-        config.tie_word_embeddings = text.tie_word_embeddings = own or (tied and outer)
+        # Multimodal models have this setting in either place.
+        text_ties = getattr(text, "tie_word_embeddings", False)
+        outer_ties = getattr(config, "tie_word_embeddings", False)
+        config.tie_word_embeddings = text.tie_word_embeddings = text_ties or (tied and outer_ties)
     return _language_model(config)
 
 
 def read_whole_config(path: Path, yarn: Yarn | None = None) -> Any:
-    """transformers' configuration of the model in `path`. Raises `ExecutorError`."""
+    """Read the configuration including its vision part. Raises `ExecutorError`."""
     try:
         raw = read_json(path / "config.json")
     except ModelError as error:
@@ -60,17 +63,21 @@ def read_whole_config(path: Path, yarn: Yarn | None = None) -> Any:
         _settle_longrope(text)
     except UNREADABLE as error:
         kind = raw.get("model_type")
-        raise ExecutorError(f"transformers cannot run {kind} models: {_short(error)}") from error
+        raise ExecutorError(
+            f"transformers cannot run {kind} models: {_first_line(error)}"
+        ) from error
     return config
 
 
 def _language_model(config: Any) -> Any:
-    """The configuration of the language model inside a multimodal one, if it can run alone."""
-    text, mapping = config.get_text_config(), AutoModelForCausalLM._model_mapping
+    """Return the configuration of the language model inside a multimodal one, if it can run
+    alone."""
+    text = config.get_text_config()
+    mapping = AutoModelForCausalLM._model_mapping
     if text is config or type(text) not in mapping:
         return config
-    listed = type(config) in mapping and mapping[type(config)] is mapping[type(text)]
-    if not listed and family_of(config.model_type).torch_runs != "language model":
+    has_same_class = type(config) in mapping and mapping[type(config)] is mapping[type(text)]
+    if not has_same_class and family_of(config.model_type).torch_runs != "language model":
         return config
     for name in ("quantization", "quantization_config"):
         if getattr(config, name, None) is not None:
@@ -86,14 +93,19 @@ def _settle_longrope(text: Any) -> None:
     """
     rotary = getattr(text, "rope_parameters", None) or {}
     for settings in (rotary, *rotary.values()):
-        long = isinstance(settings, dict) and settings.get("rope_type") == "longrope"
-        if long and text.max_position_embeddings > settings["original_max_position_embeddings"]:
+        is_longrope = isinstance(settings, dict) and settings.get("rope_type") == "longrope"
+        if (
+            is_longrope
+            and text.max_position_embeddings > settings["original_max_position_embeddings"]
+        ):
             settings["short_factor"] = settings["long_factor"]
 
 
 def model_class(config: Any) -> type[nn.Module]:
-    """Raises `ExecutorError` if there is no language model of this kind, or if its layers use
-    attention that this executor does not support."""
+    """Return transformers' model class for a configuration.
+
+    Raises `ExecutorError` if there is none, or if this executor does not support its attention.
+    """
     text = config.get_text_config()
     kinds = {*(getattr(text, "layer_types", None) or ())}
     indexed = {"indexed_attention"} if family_of(text.model_type).indexes_tokens else set()
@@ -108,29 +120,30 @@ def model_class(config: Any) -> type[nn.Module]:
         mapping = AutoModelForImageTextToText._model_mapping
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")
-    found: type[nn.Module] = mapping[type(config)]
-    # Few hybrids say that they allow it. The dry run and validation find out, except about windows.
-    hybrid = kinds & _RECURRENT_LAYERS and not getattr(text, "sliding_window", None)
-    if not hybrid and not getattr(found, "_supports_attention_backend", False):
+    model_cls: type[nn.Module] = mapping[type(config)]
+    # Few hybrids declare that they allow custom attention. The dry run and validation check that
+    # instead, but they would miss a wrong sliding window.
+    hybrid = bool(kinds & _RECURRENT_LAYERS) and not getattr(text, "sliding_window", None)
+    if not hybrid and not getattr(model_cls, "_supports_attention_backend", False):
         raise ExecutorError(f"transformers' {config.model_type} allows no other attention code")
-    return found
+    return model_cls
 
 
 def make_skeleton(config: Any) -> nn.Module:
     """Build the model without memory for its weights. Raises `ExecutorError`."""
-    found = model_class(config)
+    model_cls = model_class(config)
     try:
         with torch.device("meta"), no_init_weights():
             # Grouped matrix products of experts need bfloat16 on the meta device.
-            model: nn.Module = found._from_config(
+            model: nn.Module = model_cls._from_config(
                 config, attn_implementation=NAME, dtype=torch.bfloat16
             )
     except (ValueError, TypeError, KeyError, AttributeError, ImportError, RuntimeError) as error:
         raise ExecutorError(
-            f"transformers cannot build the {config.model_type} model: {_short(error)}"
+            f"transformers cannot build the {config.model_type} model: {_first_line(error)}"
         ) from error
     return model.requires_grad_(False).eval()
 
 
-def _short(error: Exception) -> str:
+def _first_line(error: Exception) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0][:300]

@@ -23,13 +23,15 @@ _PARTS_APART = 1 << 20
 
 
 def extra_key(layer: int, part: int = 0) -> int:
-    """The number under which a layer stores something else than its plain KV or state, such as the
-    keys of its indexer."""
+    """Return the key for a layer's extra data, such as its indexer's keys or its window.
+
+    Extra keys are negative, so they can share a dictionary with plain layer numbers.
+    """
     return ~(layer + part * _PARTS_APART)
 
 
 def layer_of(key: int) -> int:
-    """The layer that stores something under its own number or an `extra_key`."""
+    """Return the layer of a key, which is a layer number or an `extra_key`."""
     return key if key >= 0 else ~key % _PARTS_APART
 
 
@@ -50,7 +52,7 @@ def route_indexers(layer: nn.Module) -> None:
 
 
 def _with_mask(_module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
-    """The model makes no mask for pxd's attention, but takes a part of it for the indexer."""
+    """Supply an empty mask. The model makes none for pxd's attention, but slices it anyway."""
     if kwargs["attention_mask"] is None:
         kwargs["attention_mask"] = torch.empty(1, 1, 0, 0)
     return args, kwargs
@@ -65,13 +67,13 @@ def _forward(
     positions: torch.Tensor,
     past_key_values: Any,
 ) -> torch.Tensor:
-    own: Callable[..., torch.Tensor] = partial(type(module).forward, module)
+    original_forward: Callable[..., torch.Tensor] = partial(type(module).forward, module)
     if past_key_values is None:
-        return own(hidden, queries, rotation, mask, positions)
+        return original_forward(hidden, queries, rotation, mask, positions)
 
     def indexer(tokens: slice, seq_len: int, store: Store) -> torch.Tensor:
         causal = torch.arange(seq_len, device=hidden.device) <= positions[:, tokens, None]
-        return own(
+        return original_forward(
             hidden[:, tokens],
             queries[:, tokens],
             tuple(part[:, tokens] for part in rotation),

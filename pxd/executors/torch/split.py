@@ -41,25 +41,26 @@ class TorchSplitPlan(NamedTuple):
     front: list[str]  # modules with weights that run before the last layer
     back: list[str]  # modules with weights that run after the last layer
     idle: list[str]  # modules with weights that never run
-    tuples: int  # the length of the tuple that begins with a layer's hidden state; 0 if it has none
+    tuples: int  # the length of the tuple that a layer returns; 0 if it returns a bare tensor
     states: State  # on the meta device
-    per_layer_size: int  # of the input that the embedding gives each layer besides; often 0
+    per_layer_size: int  # the size of each layer's extra embedding, as in Gemma 4; else 0
 
     @property
     def hidden_size(self) -> int:
-        """The max of `width` over all cuts."""
+        """The largest `width` of any cut."""
         return self.width(min(self.splits, default=self.layers))
 
     def width(self, cut: int) -> int:
-        """What crosses a cut for a token: its hidden state, then the inputs of later layers."""
+        """Count the values per token that cross a cut: hidden state and later per-layer inputs."""
         return math.prod(self.hidden_shape) + (self.layers - cut) * self.per_layer_size
 
     def kv_shapes(self, start: int, end: int) -> dict[int, tuple[int, int, int]]:
-        """The `shapes` that layers [start, end) store, with those of their indexers."""
+        """Return the `shapes` that layers [start, end) store, with those of their indexers."""
         return {key: shape for key, shape in self.shapes.items() if start <= layer_of(key) < end}
 
     def state_layout(self, start: int, end: int, dtype: torch.dtype) -> State:
-        """A request's state in layers [start, end) of a model in `dtype`, on the meta device."""
+        """Return a request's state in layers [start, end) of a model in `dtype`, on the meta
+        device."""
         return {
             layer: {
                 # The dry run computes in bfloat16.
@@ -72,23 +73,23 @@ class TorchSplitPlan(NamedTuple):
 
 
 def route(layer: nn.Module) -> None:
-    """Make the parts of a decoder layer that must see one request at a time ask the backend."""
+    """Route a layer's mixers and indexers through the backend, which separates the requests."""
     route_mixers(layer)
     route_indexers(layer)
 
 
 def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
-    """The list of decoder layers and its name. Raises `ValueError`."""
-    found = [
+    """Return the name and the list of the `count` decoder layers. Raises `ValueError`."""
+    candidates = [
         (name, module)
         for name, module in model.named_modules()
         if isinstance(module, nn.ModuleList)
         and len(module) == count
         and any(hasattr(part, "layer_idx") for part in module.modules())
     ]
-    if len(found) != 1:
+    if len(candidates) != 1:
         raise ValueError("its decoder layers are not one list")
-    return found[0]
+    return candidates[0]
 
 
 def plan_stages(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
@@ -123,7 +124,7 @@ def remembered_plan(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
 
     plan, shapes = once("dry run", tuple[TorchSplitPlan, _StateShapes], dry_run)
     states = {
-        layer: {name: meta(*each) for name, each in tensors.items()}
+        layer: {name: meta(dtype, shape) for name, (dtype, shape) in tensors.items()}
         for layer, tensors in shapes.items()
     }
     return plan._replace(states=states)
@@ -138,7 +139,8 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         raise ValueError("several of their layers share one attention block")
     for layer in layers:
         route(layer)
-    run, backend = _Run(), UncachedAttention()
+    trace = _DryRunTrace()
+    backend = UncachedAttention()
     base: Any = getattr(model, "base_model", model)
     per_layer_size = getattr(base, "hidden_size_per_layer_input", 0)
     if per_layer_size:
@@ -152,49 +154,64 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         and not name.startswith(f"{prefix}.")
         and next(module.parameters(recurse=False), None) is not None
     ]
-    hooks = [layer.register_forward_hook(run.of_layer) for layer in layers]
-    hooks += [module.register_forward_hook(run.of_end) for _, module in weighted]
+    hooks = [layer.register_forward_hook(trace.after_layer) for layer in layers]
+    hooks += [module.register_forward_hook(trace.after_outer_module) for _, module in weighted]
     try:
         logits = _dry_run(model, backend)
     finally:
         for hook in hooks:
             hook.remove()
-    if run.called != list(layers):
+    _check_layers(layers, trace, backend)
+    forbidden = _find_forbidden_cuts(layers, trace, backend, logits)
+    _keep_windows_as_state(backend)
+    return TorchSplitPlan(
+        layers=count,
+        hidden_shape=tuple(trace.hidden[0].shape[2:]),
+        vocab_size=logits.shape[-1],
+        splits=tuple(cut for cut in range(1, count) if cut not in forbidden),
+        shapes=backend.shapes,
+        front=[
+            name for name, module in weighted if trace.num_layers_before.get(module, count) < count
+        ],
+        back=[name for name, module in weighted if trace.num_layers_before.get(module) == count],
+        idle=[name for name, module in weighted if module not in trace.num_layers_before],
+        tuples=trace.tuples,
+        states=backend.states,
+        per_layer_size=per_layer_size,
+    )
+
+
+def _check_layers(layers: nn.ModuleList, trace: "_DryRunTrace", backend: UncachedAttention) -> None:
+    """Raise `ValueError` unless the layers ran as a simple chain, with pxd's attention."""
+    if trace.called != list(layers):
         raise ValueError("its layers are not called once each and in order")
-    hidden = run.hidden[0]
+    hidden = trace.hidden[0]
     if hidden.shape[:2] != (1, DRY_RUN_TOKENS) or any(
-        output.shape != hidden.shape for output in run.hidden
+        output.shape != hidden.shape for output in trace.hidden
     ):
         raise ValueError("its layers do not all return the same kind of hidden state")
     if {layer for layer in backend.shapes if layer >= 0} != backend.params.keys():
         raise ValueError("its layers allow no other attention code")
+
+
+def _find_forbidden_cuts(
+    layers: nn.ModuleList, trace: "_DryRunTrace", backend: UncachedAttention, logits: torch.Tensor
+) -> set[int]:
+    """Return the cuts that something other than the hidden state would have to cross."""
     # A sparse layer without an indexer attends to what an earlier one has chosen.
-    crossed = {
+    forbidden = {
         layer
         for layer, params in backend.params.items()
         if params.chosen is not None and extra_key(layer) not in backend.shapes
     }
     for number, layer in enumerate(layers):
         if _needs_tokens(layer):
-            crossed.update(range(1, number + 1))
-    for user, result in enumerate([*run.hidden, logits]):
-        for source in run.sources(result):
-            # The source is known from its layer's stage on, and must still be known in the user's.
-            crossed.update(range(source + 1, user + 1))
-    _keep_windows_as_state(backend)
-    return TorchSplitPlan(
-        layers=count,
-        hidden_shape=tuple(hidden.shape[2:]),
-        vocab_size=logits.shape[-1],
-        splits=tuple(cut for cut in range(1, count) if cut not in crossed),
-        shapes=backend.shapes,
-        front=[name for name, module in weighted if run.before.get(module, count) < count],
-        back=[name for name, module in weighted if run.before.get(module) == count],
-        idle=[name for name, module in weighted if module not in run.before],
-        tuples=run.tuples,
-        states=backend.states,
-        per_layer_size=per_layer_size,
-    )
+            forbidden.update(range(1, number + 1))
+    for consumer, result in enumerate([*trace.hidden, logits]):
+        for source in trace.sources(result):
+            # The consumer reads the input of layer `source`, so both must be in one stage.
+            forbidden.update(range(source + 1, consumer + 1))
+    return forbidden
 
 
 def _dry_run(model: nn.Module, backend: UncachedAttention) -> Any:
@@ -209,6 +226,7 @@ def _dry_run(model: nn.Module, backend: UncachedAttention) -> Any:
 
 
 def _keep_windows_as_state(backend: UncachedAttention) -> None:
+    """Move small sliding windows from the backend's `shapes` to its `states`."""
     for layer, params in backend.params.items():
         if params.window and params.window <= MAX_STATE_WINDOW and params.chosen is None:
             heads, *dims = backend.shapes.pop(layer)
@@ -222,37 +240,38 @@ def _needs_tokens(layer: nn.Module) -> bool:
     return any(isinstance(part, nn.Embedding) for part in layer.modules())
 
 
-class _Run:
+class _DryRunTrace:
     """Records what happens in a dry run."""
 
     def __init__(self) -> None:
         self.called: list[nn.Module] = []  # layers
         self.hidden: list[torch.Tensor] = []  # what each of them returned
         self.tuples = 0
-        self.before: dict[nn.Module, int] = {}  # how many layers had run before a module did
+        self.num_layers_before: dict[nn.Module, int] = {}  # at the first call of each module
         self._leaves: dict[torch.Tensor, int] = {}  # fresh tensors, and the layer that gets each
 
-    def of_layer(self, layer: nn.Module, _args: Any, output: Any) -> Any:
+    def after_layer(self, layer: nn.Module, _args: Any, output: Any) -> Any:
         self.tuples = 0 if isinstance(output, torch.Tensor) else len(output)
         hidden = output[0] if self.tuples else output
         self.called.append(layer)
         self.hidden.append(hidden)
-        fresh = self._fresh(hidden, len(self.called))
+        fresh = self._new_leaf(hidden, len(self.called))
         return (fresh, *output[1:]) if self.tuples else fresh
 
-    def of_end(self, module: nn.Module, _args: Any, output: Any) -> Any:
-        self.before.setdefault(module, len(self.called))
-        return self._fresh(output, 0) if isinstance(module, nn.Embedding) else None
+    def after_outer_module(self, module: nn.Module, _args: Any, output: Any) -> Any:
+        self.num_layers_before.setdefault(module, len(self.called))
+        return self._new_leaf(output, 0) if isinstance(module, nn.Embedding) else None
 
-    def _fresh(self, like: torch.Tensor, user: int) -> torch.Tensor:
+    def _new_leaf(self, like: torch.Tensor, consumer: int) -> torch.Tensor:
         leaf = like.detach().requires_grad_()
-        self._leaves[leaf] = user
+        self._leaves[leaf] = consumer
         return leaf
 
     def sources(self, result: torch.Tensor) -> set[int]:
-        """The layers from whose fresh inputs `result`, of any shape, is computed."""
-        found: set[int] = set()
-        open_nodes, seen = [result.grad_fn], set()
+        """Return the layers from whose fresh inputs `result`, of any shape, is computed."""
+        source_layers: set[int] = set()
+        open_nodes = [result.grad_fn]
+        seen = set()
         while open_nodes:
             node = open_nodes.pop()
             if node is None or node in seen:
@@ -260,6 +279,6 @@ class _Run:
             seen.add(node)
             variable = getattr(node, "variable", None)
             if variable in self._leaves:
-                found.add(self._leaves[variable])
+                source_layers.add(self._leaves[variable])
             open_nodes.extend(following for following, _ in node.next_functions)
-        return found
+        return source_layers

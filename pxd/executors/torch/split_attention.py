@@ -11,8 +11,10 @@ import torch
 from pxd.executors.torch.attention import MASKED, AttentionParams, flash_on_cpu, scores_of, visible
 
 MIN_KEYS = 64
-MASK_BYTES, SCORE_BYTES = 8, 16
-"""What a pair of query and key takes: in masks, and for each head unless a fused kernel runs."""
+MASK_BYTES = 8
+"""The memory of masks, per pair of query and key."""
+SCORE_BYTES = 16
+"""The memory of scores, per pair and head. A fused kernel needs none."""
 
 ReadKV = Callable[[int, int], tuple[torch.Tensor, torch.Tensor]]
 """Returns the keys and values ``(1, kv_heads, m, head_dim)`` of positions [begin, end)."""
@@ -21,18 +23,27 @@ ReadKV = Callable[[int, int], tuple[torch.Tensor, torch.Tensor]]
 def max_keys(
     scratch_bytes: int, queries: torch.Tensor, sizes: tuple[int, int], params: AttentionParams
 ) -> int:
-    """To how many keys float `queries` ``(n, heads, head_dim)`` can attend at once. `sizes` are the
-    elements of a token's stored keys and values."""
-    (count, heads, head_dim), on_cpu = queries.shape, queries.device.type == "cpu"
+    """Return how many keys float `queries` ``(n, heads, head_dim)`` can attend to at once.
+
+    `sizes` are the numbers of elements in one token's stored keys and values.
+    """
+    num_queries, heads, head_dim = queries.shape
+    on_cpu = queries.device.type == "cpu"
     # With a mask, PyTorch repeats keys for all heads on a GPU, and computes in float32.
-    repeats = params.expand is not None or (count > 1 and not on_cpu)
+    repeats = params.expand is not None or (num_queries > 1 and not on_cpu)
     fused = on_cpu and params.softcap is None and sizes[0] == sizes[1] and not repeats
-    widened = count > 1 or (on_cpu and not fused)
+    widened = num_queries > 1 or (on_cpu and not fused)
     elements = 2 * heads * head_dim if repeats else sum(sizes)
-    key_bytes = elements * (queries.itemsize + 4 * widened + 6 * repeats)
-    key_bytes += count * (MASK_BYTES + (0 if fused else SCORE_BYTES * heads))
+    element_bytes = queries.itemsize
+    if widened:
+        element_bytes += 4  # a float32 copy
+    if repeats:
+        element_bytes += 6
+    pair_bytes = MASK_BYTES if fused else MASK_BYTES + SCORE_BYTES * heads
+    key_bytes = elements * element_bytes + num_queries * pair_bytes
     # glibc does not reuse an aligned block at once, so a CPU holds about two pieces.
-    return max(MIN_KEYS, scratch_bytes // (1 + on_cpu) // key_bytes)
+    num_pieces = 2 if on_cpu else 1
+    return max(MIN_KEYS, scratch_bytes // num_pieces // key_bytes)
 
 
 def split_attention(
@@ -40,17 +51,20 @@ def split_attention(
 ) -> torch.Tensor:
     """Attend with float queries ``(1, heads, n, head_dim)`` at the positions from `first` on, to
     `piece` keys at a time. Returns ``(1, heads, n, head_dim)`` of the queries' dtype."""
-    seq_len, device = first + queries.shape[2], queries.device
+    seq_len = first + queries.shape[2]
+    device = queries.device
     positions = torch.arange(first, seq_len, device=device)[None]
     start = max(0, first + 1 - (params.window or seq_len))
-    output, log_sum = torch.zeros((), device=device), torch.full((), MASKED, device=device)
+    output = torch.zeros((), device=device)
+    log_sum = torch.full((), MASKED, device=device)
     for begin in range(start, seq_len, piece):
         end = min(begin + piece, seq_len)
         sees_all = end <= first + 1 and params.window is None and params.chosen is None
         mask = None if sees_all else visible(positions, begin, end, params)[:, None]
-        own, own_log_sum = _attend(queries, *read(begin, end), params, mask)
-        share = torch.sigmoid(own_log_sum - log_sum)[..., None]
-        output, log_sum = output + share * (own - output), torch.logaddexp(log_sum, own_log_sum)
+        piece_output, piece_log_sum = _attend(queries, *read(begin, end), params, mask)
+        share = torch.sigmoid(piece_log_sum - log_sum)[..., None]
+        output = output + share * (piece_output - output)
+        log_sum = torch.logaddexp(log_sum, piece_log_sum)
     if params.sinks is not None:
         output = output * torch.sigmoid(log_sum - params.sinks.float()[:, None])[..., None]
     return output.to(queries.dtype)

@@ -2,7 +2,7 @@
 
 The model's `forward` still handles positions, masks, scales and layer order. Stand-ins that do
 nothing replace the layers of other stages, each at its own index. The one before `start` inserts
-the incoming hidden state; the last own layer's output is captured.
+the incoming hidden state; the output of the stage's last layer is captured.
 """
 
 from contextlib import nullcontext
@@ -24,7 +24,7 @@ from pxd.models.vision import is_vision_tensor
 
 
 class _Boundary:
-    """The hidden state on its way into and out of the own layers, during one forward pass."""
+    """The hidden state on its way into and out of the stage's layers, during one forward pass."""
 
     incoming: torch.Tensor | None = None
     outgoing: torch.Tensor | None = None
@@ -37,9 +37,10 @@ class _Boundary:
 class _OtherStageLayer(nn.Module):
     """A layer of another stage: passes its input on, or inserts the hidden state."""
 
-    def __init__(self, layer: nn.Module, boundary: _Boundary | None, tuples: int) -> None:
+    def __init__(self, layer: nn.Module, boundary: _Boundary | None, tuple_length: int) -> None:
         super().__init__()
-        self._boundary, self._tuples = boundary, tuples
+        self._boundary = boundary
+        self._tuple_length = tuple_length
         # Models check attributes such as a layer's type.
         for name, value in vars(layer).items():
             if isinstance(value, str | int) and not hasattr(self, name):
@@ -47,14 +48,18 @@ class _OtherStageLayer(nn.Module):
         # Falcon-H1 fills a buffer in the mixer of every layer.
         for name, part in layer.named_children():
             if part in mixers_of(layer):
-                self.add_module(name, shell := nn.Module())
+                shell = nn.Module()
+                self.add_module(name, shell)
                 for key in part._non_persistent_buffers_set:
                     shell.register_buffer(key, part.get_buffer(key), persistent=False)
 
     def forward(self, hidden: Any, *_args: Any, **_kwargs: Any) -> Any:
         if self._boundary is not None:
             hidden = self._boundary.incoming
-        return (hidden, *[None] * (self._tuples - 1)) if self._tuples else hidden
+        if not self._tuple_length:
+            return hidden
+        padding = [None] * (self._tuple_length - 1)
+        return hidden, *padding
 
 
 class _RemovedModule(nn.Module):
@@ -72,12 +77,13 @@ def stage_class(
 
     def make(self: Any, config: Any) -> None:
         base.__init__(self, config)
-        self.stage_boundary = _cut(self, plan, start, end)
+        self.stage_boundary = _cut_model(self, plan, start, end)
 
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
 
 
-def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
+def _cut_model(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
+    """Replace all modules outside layers [start, end) with stand-ins, and hook up both ends."""
     last = end == plan.layers
     prefix, layers = find_layers(model, plan.layers)
     boundary = _Boundary(layers)
@@ -85,11 +91,13 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
         if start <= number < end:
             route(layers[number])
         else:
-            brings_in = boundary if number == start - 1 else None
-            layers[number] = _OtherStageLayer(layers[number], brings_in, plan.tuples)
+            input_boundary = boundary if number == start - 1 else None
+            layers[number] = _OtherStageLayer(layers[number], input_boundary, plan.tuples)
     tied = model.config.get_text_config().tie_word_embeddings
-    # A vision encoder goes as a whole, as transformers would initialise what is left of it.
-    removed = [_outermost(n, prefix) if is_vision_tensor(f"{n}.") else n for n in plan.idle]
+    # Remove a vision encoder as a whole, or transformers would initialize what is left of it.
+    removed = [
+        _outermost(name, prefix) if is_vision_tensor(f"{name}.") else name for name in plan.idle
+    ]
     if start > 0:
         embedding = model.get_input_embeddings()
         removed += [
@@ -99,31 +107,33 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
             if not (last and tied and model.get_submodule(name) is embedding)
         ]
     if not last:
-        # Whole, as the parts of a module that joins residual streams depend on each other's shapes.
+        # Remove whole modules: in one that joins residual streams, the parts' shapes must match.
         removed += {_outermost(name, prefix) for name in plan.back}
-        layers[end - 1].register_forward_hook(_tap(boundary))
+        layers[end - 1].register_forward_hook(_capture_output(boundary))
     elif model.base_model is not model:
-        model.base_model.register_forward_hook(_tap(boundary))
+        model.base_model.register_forward_hook(_capture_output(boundary))
     for name in removed:
         model.set_submodule(name, _RemovedModule())
     if plan.per_layer_size:
         project = model.base_model.project_per_layer_inputs
 
-        def per_layer_inputs(embedded: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
-            boundary.per_layer_inputs = made = given if start else project(embedded, given)
-            return made
+        def per_layer_inputs(embedded: torch.Tensor, inputs: torch.Tensor) -> torch.Tensor:
+            if start == 0:  # Later stages receive them already projected.
+                inputs = project(embedded, inputs)
+            boundary.per_layer_inputs = inputs
+            return inputs
 
         model.base_model.project_per_layer_inputs = per_layer_inputs
     return boundary
 
 
 def _outermost(name: str, layers: str) -> str:
-    """The largest module that contains the module `name`, but not the list of `layers`."""
+    """Return the largest module that contains the module `name`, but not the list of `layers`."""
     parents = accumulate(name.split("."), "{}.{}".format)
-    return next((one for one in parents if not layers.startswith(f"{one}.")), name)
+    return next((parent for parent in parents if not layers.startswith(f"{parent}.")), name)
 
 
-def _tap(boundary: _Boundary) -> Any:
+def _capture_output(boundary: _Boundary) -> Any:
     def hook(_layer: nn.Module, _args: Any, output: Any) -> None:
         boundary.outgoing = output if isinstance(output, torch.Tensor) else output[0]
 
@@ -138,8 +148,10 @@ class TorchStage:
         self.model = model
         self.first = start == 0
         self.last = end == plan.layers
-        self.hidden_size, self.vocab_size = plan.hidden_size, plan.vocab_size
-        self.input_width, self.output_width = plan.width(start), plan.width(end)
+        self.hidden_size = plan.hidden_size
+        self.vocab_size = plan.vocab_size
+        self.input_width = plan.width(start)
+        self.output_width = plan.width(end)
         self.per_layer_size = plan.per_layer_size
         self.shapes = plan.kv_shapes(start, end)
         self._stream_size = plan.hidden_shape[-1]
@@ -147,14 +159,15 @@ class TorchStage:
         self.device: torch.device = model.device
         self.state_layout = plan.state_layout(start, end, self.dtype)
         self._boundary: _Boundary = model.stage_boundary
-        self._plan, self._range = plan, (start, end)
+        self._plan = plan
+        self._range = (start, end)
         self.own_layers = {number: self._boundary.layers[number] for number in range(start, end)}
         self.threads = ThreadCount(torch.get_num_threads())
         self.normed: torch.Tensor | None = None
         """The input of `lm_head` in the latest pass, ``(n, hidden)``; None if unknown."""
 
     def skip_to(self, first: int) -> None:
-        """Run only the own layers from `first` on. Raises `ExecutorError`."""
+        """Run only the stage's layers from `first` on. Raises `ExecutorError`."""
         check_skip(self._plan.splits, *self._range, first)
         self.input_width = self._plan.width(first)
         for number, layer in self.own_layers.items():
@@ -185,25 +198,28 @@ class TorchStage:
         else:
             hidden = inputs[None].to(self.dtype)
             if size := self.per_layer_size:
-                hidden, later = hidden.tensor_split([self._stream_size], dim=2)
-                every = F.pad(later, (self._plan.layers * size - later.shape[2], 0))
-                kwargs["per_layer_inputs"] = every.unflatten(2, (-1, size))
+                hidden, later_inputs = hidden.tensor_split([self._stream_size], dim=2)
+                all_inputs = F.pad(
+                    later_inputs, (self._plan.layers * size - later_inputs.shape[2], 0)
+                )
+                kwargs["per_layer_inputs"] = all_inputs.unflatten(2, (-1, size))
             self._boundary.incoming = hidden.unflatten(2, self._plan.hidden_shape)
             kwargs["inputs_embeds"] = hidden[..., : self._stream_size]
         if not self.last:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None
-        applied = (
+        image_hooks = (
             images_applied(images, self.model, self.own_layers, kwargs) if images else nullcontext()
         )
         with (
             torch.inference_mode(),
             attention_backend(backend),
             adapted(self.threads, torch.set_num_threads),
-            applied,
+            image_hooks,
         ):
             logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits
-        outgoing, per_layer_inputs = self._boundary.outgoing, self._boundary.per_layer_inputs
+        outgoing = self._boundary.outgoing
+        per_layer_inputs = self._boundary.per_layer_inputs
         self._boundary.incoming = self._boundary.outgoing = self._boundary.per_layer_inputs = None
         if self.last:
             self.normed = None if outgoing is None else outgoing[0]
@@ -211,5 +227,6 @@ class TorchStage:
         if outgoing is None:
             raise RuntimeError("the model did not call the last layer of this stage")
         if per_layer_inputs is not None:
-            outgoing = torch.cat([outgoing, per_layer_inputs[:, :, self._range[1] :].flatten(2)], 2)
+            _, end = self._range
+            outgoing = torch.cat([outgoing, per_layer_inputs[:, :, end:].flatten(2)], dim=2)
         return outgoing[0].flatten(1).to(self.dtype)

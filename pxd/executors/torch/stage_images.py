@@ -1,6 +1,6 @@
 """Applies a batch's `BatchImages` to a forward pass of transformers' model.
 
-Attention within an image is `PagedAttention`'s part.
+`PagedAttention` handles the attention within an image.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,9 +19,13 @@ from pxd.executors.torch.tensors import upload
 def images_applied(
     images: BatchImages, model: Any, layers: Mapping[int, nn.Module], kwargs: dict[str, Any]
 ) -> Iterator[None]:
-    """Change the `kwargs` of a pass, and meanwhile the outputs of the model's token embedding and
-    of the stage's `layers`."""
-    device, text = kwargs["position_ids"].device, model.config.get_text_config()
+    """Apply `images` to the forward pass that runs within the context.
+
+    This changes the pass's `kwargs` in place. The first set of image embeddings replaces the token
+    embeddings. Further sets (DeepStack) are added to the outputs of the first `layers`.
+    """
+    device = kwargs["position_ids"].device
+    text = model.config.get_text_config()
     if images.rope_positions is not None:
         kwargs["position_ids"] = upload([images.rope_positions], device)[0][:, None]
     with ExitStack() as hooks:

@@ -29,7 +29,8 @@ MAX_READ = 1 << 30
 """Systems read less than 2 GiB in one call."""
 
 _LANGUAGE_MODEL = r"(model\.)?(language_model|text_model)\.(model\.)?"
-_OF_TEXT, _OF_WHOLE = re.compile(_LANGUAGE_MODEL), re.compile(rf"{_LANGUAGE_MODEL}|model\.")
+_TEXT_MODEL_PREFIX = re.compile(_LANGUAGE_MODEL)
+_WHOLE_MODEL_PREFIX = re.compile(rf"{_LANGUAGE_MODEL}|model\.")
 """What precedes the language model's own names. In Qwen2-VL's files, that is only `model.`."""
 
 _STORED_DTYPES = DTYPES | {
@@ -57,46 +58,58 @@ class StageTensors:
         *,
         vision: bool = False,
     ) -> None:
-        """With `vision`, they include those of the vision encoder. Raises `ExecutorError` if
-        quantised weights do not match the configuration."""
+        """List the tensors of layers [start, end), and with `vision` those of the vision encoder.
+
+        Raises `ExecutorError` if quantized weights do not match the configuration.
+        """
         self._progress = progress
-        self._done, self._total = 0, sum(model_files.layer_bytes[start:end]) or 1
+        self._bytes_read = 0
+        self._total_bytes = sum(model_files.layer_bytes[start:end]) or 1
         stored: dict[str, LazyTensor] = {}
-        kinds: Counter[str] = Counter()
-        for name in sorted({*model_files.shards.values()} - {*model_files.missing, MTP_HEAD}):
-            file = _File(directory / name)
-            for tensor in sorted(file.header):
-                if is_vision_tensor(tensor) and not vision:
+        dtype_counts: Counter[str] = Counter()
+        for file_name in sorted({*model_files.shards.values()} - {*model_files.missing, MTP_HEAD}):
+            file = _File(directory / file_name)
+            for tensor_name in sorted(file.header):
+                if is_vision_tensor(tensor_name) and not vision:
                     continue
-                layer = model_files.layer_of(tensor)
+                layer = model_files.layer_of(tensor_name)
                 if layer is None or start <= layer < end:
-                    stored[tensor] = lazy = _FileTensor(file, tensor, self._read)
-                    kinds[lazy.get_dtype()] += layer is not None
-        common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
-        if common is None or model_files.upcast or quantization is not None:
+                    stored[tensor_name] = lazy = _FileTensor(file, tensor_name, self._report_read)
+                    # A dtype from outside the layers is only a last resort.
+                    dtype_counts[lazy.get_dtype()] += 0 if layer is None else 1
+        common_dtype = next(
+            (kind for kind, _ in dtype_counts.most_common() if kind in DTYPES), None
+        )
+        if common_dtype is None or model_files.upcast or quantization is not None:
             self.dtype: torch.dtype = getattr(torch, model_files.dtype)
         else:
-            self.dtype = DTYPES[common]
+            self.dtype = DTYPES[common_dtype]
         if quantization is not None:
             stored = with_quantized(stored, quantization, self.dtype)
         self.named = stored
 
-    def _read(self, nbytes: int) -> None:
-        self._done += nbytes
-        self._progress(min(0.99, self._done / self._total))
+    def _report_read(self, nbytes: int) -> None:
+        self._bytes_read += nbytes
+        self._progress(min(0.99, self._bytes_read / self._total_bytes))
 
 
 def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[str, LazyTensor]:
-    """Name the tensors of a multimodal checkpoint, from its makers or from mlx-vlm, as the model
-    with the `known` names does. That may be the language model alone. transformers calls Nemotron's
-    `backbone` its `model`."""
+    """Rename a checkpoint's tensors to match the transformers model with the `known` names.
+
+    That model may be only the language model of a multimodal checkpoint. Nemotron's `backbone` is
+    called `model` in transformers.
+    """
     if not any(name.startswith("backbone.") for name in known):
-        tensors = {re.sub(r"^backbone\.", "model.", name): one for name, one in tensors.items()}
-    whole = any("language_model." in name for name in known)
-    body = "model.language_model." if whole else "model."
+        tensors = {
+            re.sub(r"^backbone\.", "model.", name): tensor for name, tensor in tensors.items()
+        }
+    is_multimodal = any("language_model." in name for name in known)
+    body = "model.language_model." if is_multimodal else "model."
 
     def renamed(name: str) -> str:
-        if not (prefix := (_OF_WHOLE if whole else _OF_TEXT).match(name)):
+        pattern = _WHOLE_MODEL_PREFIX if is_multimodal else _TEXT_MODEL_PREFIX
+        prefix = pattern.match(name)
+        if prefix is None:
             return name
         rest = name[prefix.end() :]
         return rest if rest.startswith("lm_head.") else body + rest
@@ -109,11 +122,12 @@ class _File:
     weights would change if somebody wrote into it."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self.header = path, read_header(path)
+        self._path = path
+        self.header = read_header(path)
         self._descriptor = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, self._descriptor)
-        self._before = os.fstat(self._descriptor)
-        self._data_offset = data_offset(self.header, self._before.st_size)
+        self._stat_at_open = os.fstat(self._descriptor)
+        self._data_offset = data_offset(self.header, self._stat_at_open.st_size)
 
     def read(self, offsets: Sequence[int], nbytes: int) -> torch.Tensor:
         """Read uint8 ``(offsets, nbytes)``; offsets count from the header's end. Raises
@@ -122,47 +136,51 @@ class _File:
         for offset, row in zip(offsets, data.numpy(), strict=True):
             for done in range(0, nbytes, MAX_READ):
                 part = row[done : done + MAX_READ].data
-                if os.preadv(self._descriptor, [part], self._data_offset + offset + done) < len(
-                    part
-                ):
-                    raise self._changed()
+                position = self._data_offset + offset + done
+                if os.preadv(self._descriptor, [part], position) < len(part):
+                    raise self._changed_error()
         return data
 
     def check_unchanged(self) -> None:
-        """Raises `ExecutorError` if somebody has written into the file."""
+        """Raise `ExecutorError` if somebody has written into the file."""
         with contextlib.suppress(FileNotFoundError):
-            now, before = self._path.stat(), self._before
+            now = self._path.stat()
+            before = self._stat_at_open
             changed = now.st_ino == before.st_ino and now.st_mtime_ns != before.st_mtime_ns
             # Into its own copies, pxd writes other layers and repaired chunks.
             if changed and not journal_path(self._path).exists():
-                raise self._changed()
+                raise self._changed_error()
 
-    def _changed(self) -> ExecutorError:
+    def _changed_error(self) -> ExecutorError:
         return ExecutorError(f"{self._path} has changed since the model was loaded")
 
 
 class _FileTensor:
     """A tensor in a file, read when it is indexed."""
 
-    def __init__(self, file: _File, name: str, read: Callable[[int], None]) -> None:
-        self._file, self._name, self._read = file, name, read
+    def __init__(self, file: _File, name: str, report_read: Callable[[int], None]) -> None:
+        self._file = file
+        self._name = name
+        self._report_read = report_read
         self._info = file.header[name]
 
     def __getitem__(self, index: Any) -> torch.Tensor:
         if isinstance(index, torch.Tensor):  # rows of an embedding, while the stage serves
             self._file.check_unchanged()
-            return self._rows(index)
+            return self._read_rows(index)
         data = self._file.read(self._info.data_offsets[:1], self._info.nbytes)
         tensor = self._typed(data, self._info.shape)[index]
-        self._read(tensor.nbytes)
+        self._report_read(tensor.nbytes)
         return tensor
 
-    def _rows(self, rows: torch.Tensor) -> torch.Tensor:
+    def _read_rows(self, rows: torch.Tensor) -> torch.Tensor:
         """For int64 `rows` ``(...)``, return ``(..., *shape[1:])``."""
-        (count, *shape), first = self._info.shape, self._info.data_offsets[0]
-        size = self._info.nbytes // count
-        offsets = [first + size * range(count)[row] for row in rows.flatten().tolist()]
-        return self._typed(self._file.read(offsets, size), (*rows.shape, *shape))
+        num_rows, *shape = self._info.shape
+        start = self._info.data_offsets[0]
+        row_bytes = self._info.nbytes // num_rows
+        # Indexing a range checks the bounds.
+        offsets = [start + row_bytes * range(num_rows)[row] for row in rows.flatten().tolist()]
+        return self._typed(self._file.read(offsets, row_bytes), (*rows.shape, *shape))
 
     def _typed(self, data: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
         if (dtype := _STORED_DTYPES.get(self._info.dtype)) is None:

@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pxd.units import cdiv
 from pxd.wire import Buffer, DType, Tensor
 
 _FROM_TORCH: dict[torch.dtype, DType] = {
@@ -27,19 +28,21 @@ def upload(arrays: Sequence[NDArray[Any]], device: torch.device) -> list[torch.T
     for each. On a CPU, the results share their memory."""
     if device.type == "cpu":
         return [torch.from_numpy(array) for array in arrays]
-    starts = np.cumsum([0, *(array.nbytes + -array.nbytes % _ALIGNMENT for array in arrays)])
-    joined, own = np.empty(starts[-1], np.uint8), [torch.from_numpy(array) for array in arrays]
+    padded_sizes = [cdiv(array.nbytes, _ALIGNMENT) * _ALIGNMENT for array in arrays]
+    starts = np.cumsum([0, *padded_sizes])
+    joined = np.empty(starts[-1], np.uint8)
+    host_tensors = [torch.from_numpy(array) for array in arrays]
     for array, start in zip(arrays, starts, strict=False):
         joined[start : start + array.nbytes] = array.ravel().view(np.uint8)
-    sent = torch.from_numpy(joined).to(device, non_blocking=True)
+    uploaded = torch.from_numpy(joined).to(device, non_blocking=True)
     return [
-        sent[start : start + like.nbytes].view(like.dtype).view(like.shape)
-        for like, start in zip(own, starts.tolist(), strict=False)
+        uploaded[start : start + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
+        for tensor, start in zip(host_tensors, starts.tolist(), strict=False)
     ]
 
 
 def as_bytes(body: Buffer) -> NDArray[np.uint8]:
-    """uint8 ``(bytes,)``. PyTorch warns about read-only memory, so that is copied."""
+    """View `body` as uint8 ``(bytes,)``. A read-only one is copied, or PyTorch would warn."""
     return np.frombuffer(bytearray(body) if memoryview(body).readonly else body, np.uint8)
 
 
@@ -49,13 +52,13 @@ def from_wire(tensor: Tensor, body: Buffer | torch.Tensor, device: torch.device)
     memory."""
     if not tensor.nbytes:
         return torch.zeros(tensor.shape, dtype=_TO_TORCH[tensor.dtype], device=device)
-    [data] = [body] if isinstance(body, torch.Tensor) else upload([as_bytes(body)], device)
+    data = body if isinstance(body, torch.Tensor) else upload([as_bytes(body)], device)[0]
     return data.view(_TO_TORCH[tensor.dtype]).reshape(tensor.shape)
 
 
 def dtype_of(array: torch.Tensor) -> DType:
-    """The wire dtype of a float array of any shape. Raises `TypeError` for a type that the wire
-    format does not support."""
+    """Return the wire dtype of a float array of any shape. Raises `TypeError` for a type that the
+    wire format does not support."""
     dtype = _FROM_TORCH.get(array.dtype)
     if dtype is None:
         raise TypeError(f"values of type {array.dtype} cannot be sent")
@@ -64,6 +67,7 @@ def dtype_of(array: torch.Tensor) -> DType:
 
 def to_wire(array: torch.Tensor) -> tuple[Tensor, memoryview]:
     """Encode float ``(tokens, hidden)``. Raises `TypeError` like `dtype_of`."""
-    dtype, shape = dtype_of(array), tuple(array.shape)
+    dtype = dtype_of(array)
+    shape = tuple(array.shape)
     data = array.contiguous().view(torch.uint8).flatten().cpu().numpy()
     return Tensor(dtype, shape), data.data

@@ -35,10 +35,10 @@ log = logging.getLogger("pxd.executors.torch")
 
 OWN_CODE = "comparison with the model's own code"
 CHUNKS = (Span(0, 0, 9), Span(0, 9, 12))
-"""The second is short, as a lost state shows most in the first tokens after it."""
+"""The prefill chunks. The second is short, as a lost state shows most right after a cut."""
 
 LayerOutputs = dict[int, torch.Tensor]
-"""By layer, its hidden states ``(tokens, hidden)`` on the host."""
+"""Each layer's output ``(tokens, hidden)`` on the host."""
 
 
 def validate(stage: TorchStage) -> None:
@@ -65,7 +65,7 @@ class _Reference:
         self.is_finite = bool(np.isfinite(self._outputs[0]).all())
 
     def _validator(self) -> Validator:
-        """With a KV cache of its own, which is never quantised."""
+        """Make a validator with a fresh KV cache, which is never quantized."""
         stage = self._stage
         kv_cache = StatefulTorchKVCache(
             stage.shapes, NUM_BLOCKS, stage.dtype, stage.device, stage.state_layout, 1
@@ -80,8 +80,10 @@ class _Reference:
         return ForwardOutput(self._stage.forward(inputs, positions, None, positions))
 
     def compare(self) -> None:
-        """Compare a step for each of `CHUNKS`. Raises `Mismatch`."""
-        stage, validator, steps = self._stage, self._validator(), [[chunk] for chunk in CHUNKS]
+        """Prefill the prompt in `CHUNKS`, and compare with the reference. Raises `Mismatch`."""
+        stage = self._stage
+        validator = self._validator()
+        steps = [[chunk] for chunk in CHUNKS]
         error = validator.error(validator.run(steps), self._outputs, CHUNKS)
         if error <= validator.tolerance:
             return
@@ -100,39 +102,42 @@ class _Reference:
             # Gemma 4's attention scores reach 50, which bfloat16 holds in steps of a quarter.
             return _distance(nudged_layers()[number], layers[number])
 
-        what = f"on PyTorch, {{}} of {stage.model.config.model_type} differs from its own code"
+        message = f"on PyTorch, {{}} of {stage.model.config.model_type} differs from its own code"
         errors = {number: _distance(layers[number], self._layers[number]) for number in layers}
-        for number, of_layer in errors.items():
-            part = what.format(f"layer {number}")
-            judge(part, of_layer, validator.tolerance, partial(rounding, number))
-        # Of its whole size, as for layers: logits with a large mean are rounded coarsely.
-        of_output = _distance(torch.from_numpy(outputs[0]), torch.from_numpy(self._outputs[0]))
-        judge(what.format("the output"), of_output, validator.tolerance)
+        for number, layer_error in errors.items():
+            part = message.format(f"layer {number}")
+            judge(part, layer_error, validator.tolerance, partial(rounding, number))
+        # Relative to the output's magnitude: logits with a large mean are rounded coarsely.
+        output_error = _distance(torch.from_numpy(outputs[0]), torch.from_numpy(self._outputs[0]))
+        judge(message.format("the output"), output_error, validator.tolerance)
         log.info(
             "the stage differs by %.3g, but no layer by over %.3g", error, max(errors.values())
         )
 
 
 def _distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
-    """The largest `distance` of the `CHUNKS` of two float ``(tokens, hidden)``."""
-    ours, theirs = (each.flatten(1).float().numpy() for each in (actual, expected))
+    """Return the largest `distance` between two float ``(tokens, hidden)`` in any chunk."""
+    ours = actual.flatten(1).float().numpy()
+    theirs = expected.flatten(1).float().numpy()
     return float(np.max([distance(ours[start:end], theirs[start:end]) for _, start, end in CHUNKS]))
 
 
 @contextmanager
-def _recorded(stage: TorchStage, instead: LayerOutputs | None = None) -> Iterator[LayerOutputs]:
-    """Record what the stage's layers return. They pass on the outputs in `instead`, if given."""
+def _recorded(
+    stage: TorchStage, replacements: LayerOutputs | None = None
+) -> Iterator[LayerOutputs]:
+    """Record the outputs of the stage's layers. If given, `replacements` are passed on instead."""
     outputs: LayerOutputs = {}
 
     def hook(number: int, _layer: Any, _args: Any, output: Any) -> Any:
-        plain = isinstance(output, torch.Tensor)
-        hidden = output if plain else output[0]
+        is_tensor = isinstance(output, torch.Tensor)
+        hidden = output if is_tensor else output[0]
         before = outputs.get(number, hidden[0, :0].cpu())
         outputs[number] = torch.cat([before, hidden[0].cpu()])
-        if instead is not None:
+        if replacements is not None:
             positions = slice(len(before), len(outputs[number]))
-            hidden = instead[number][None, positions].to(stage.device, copy=True)
-        return hidden if plain else (hidden, *output[1:])
+            hidden = replacements[number][None, positions].to(stage.device, copy=True)
+        return hidden if is_tensor else (hidden, *output[1:])
 
     with ExitStack() as hooks:
         for number, layer in stage.own_layers.items():
@@ -143,12 +148,12 @@ def _recorded(stage: TorchStage, instead: LayerOutputs | None = None) -> Iterato
 @contextmanager
 def _nudged_inputs(stage: TorchStage) -> Iterator[None]:
     """Move each input of the stage's layers up or down by about its last bit."""
-    source = torch.Generator().manual_seed(0)
+    generator = torch.Generator().manual_seed(0)
 
     def hook(_layer: Any, args: Any) -> Any:
         if not args:
             return None
-        signs = 2 * torch.randint(0, 2, args[0].shape, generator=source).to(args[0]) - 1
+        signs = 2 * torch.randint(0, 2, args[0].shape, generator=generator).to(args[0]) - 1
         return args[0] * (1 + signs * torch.finfo(stage.dtype).eps), *args[1:]
 
     with ExitStack() as hooks:

@@ -45,25 +45,29 @@ class TorchVisionEncoder:
     """The vision encoder of the model in `directory`. `encode` is an `EncodeImage`."""
 
     def __init__(self, directory: Path, model_files: ModelFiles, device: torch.device) -> None:
-        """Load it in the dtype of the model's layers, dequantised. Raises `ModelRefused` if the
-        files do not match transformers' model, else `ExecutorError`."""
-        config = _config(directory)
+        """Load the encoder, dequantized to the dtype of the model's layers.
+
+        Raises `ModelRefused` if the files do not match transformers' model, and `ExecutorError` for
+        other failures.
+        """
+        config = _read_config(directory)
         tensors = StageTensors(
             directory, model_files, 0, 1, quantization_of(config), lambda _: None, vision=True
         )
-        self._device, self._dtype = device, tensors.dtype
-        skeleton = _skeleton(config, tensors.dtype)
+        self._device = device
+        self._dtype = tensors.dtype
+        skeleton = _make_skeleton(config, tensors.dtype)
         known = skeleton.state_dict().keys()
         weights = {
-            _own_name(name, known): tensor
+            _transformers_name(name, known): tensor
             for name, tensor in tensors.named.items()
             if is_vision_tensor(name)
         }
         if absent := [*filter(is_vision_tensor, model_files.absent)]:
             raise ModelRefused(f"this node has not fetched {listed(absent)}")
-        needed = sum(weight.nbytes for weight in skeleton.parameters())
-        check_fits(needed, free_memory(device), ADVICE)
-        self.model, found = type(skeleton).from_pretrained(
+        needed_bytes = sum(weight.nbytes for weight in skeleton.parameters())
+        check_fits(needed_bytes, free_memory(device), ADVICE)
+        self.model, loading_info = type(skeleton).from_pretrained(
             None,
             config=config,
             state_dict=weights,
@@ -72,11 +76,11 @@ class TorchVisionEncoder:
             ignore_mismatched_sizes=True,
             output_loading_info=True,
         )
-        misshapen = [name for name, *_ in found["mismatched_keys"]]
-        lacking = found["missing_keys"]
+        misshapen = [name for name, *_ in loading_info["mismatched_keys"]]
+        lacking = loading_info["missing_keys"]
         check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
         # `check_tensors` would take them for tensors that the language model leaves out.
-        if unused := [name for name in found["unexpected_keys"] if "inv_freq" not in name]:
+        if unused := [name for name in loading_info["unexpected_keys"] if "inv_freq" not in name]:
             raise ModelRefused(f"transformers' vision encoder does not use {listed(unused)}")
         self.model.requires_grad_(False).eval().to(device)
 
@@ -87,7 +91,7 @@ class TorchVisionEncoder:
         )
         decoder = self.model.get_decoder()
         decoder.embed_tokens.register_forward_pre_hook(self._read_rows)
-        decoder.register_forward_pre_hook(_stop, with_kwargs=True)
+        decoder.register_forward_pre_hook(_stop_at_decoder, with_kwargs=True)
         if (tower := getattr(self.model.base_model, "vision_model", None)) is not None:
             tower.forward = partial(_tile_by_tile, tower.forward)
         self._threads = ThreadCount(torch.get_num_threads())
@@ -97,7 +101,7 @@ class TorchVisionEncoder:
 
     def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
         """Encode one image at a time. Raises what the model raises for inputs that do not fit."""
-        given: dict[str, Any] = {}
+        decoder_kwargs: dict[str, Any] = {}
         with torch.inference_mode(), self._beside_steps():
             arrays = {name: self._upload(array.numpy()) for name, array in inputs.arrays.items()}
             tokens = torch.tensor([inputs.tokens], device=self._device)
@@ -105,12 +109,12 @@ class TorchVisionEncoder:
             try:
                 self.model(input_ids=tokens, position_ids=positions, use_cache=False, **arrays)
             except _ReachedDecoder as reached:
-                [given] = reached.args
-            embedded = given["inputs_embeds"][0].float().cpu()
-            deepstack = given.get("deepstack_visual_embeds") or ()
+                [decoder_kwargs] = reached.args
+            embedded = decoder_kwargs["inputs_embeds"][0].float().cpu()
+            deepstack = decoder_kwargs.get("deepstack_visual_embeds") or ()
             result = torch.cat([embedded[None], torch.zeros(len(deepstack), *embedded.shape)])
             for added, rows in zip(result[1:], deepstack, strict=True):
-                added[given["visual_pos_masks"][0].cpu()] = rows.float().cpu()
+                added[decoder_kwargs["visual_pos_masks"][0].cpu()] = rows.float().cpu()
         return result.numpy()
 
     def _upload(self, array: Any) -> torch.Tensor:
@@ -118,6 +122,7 @@ class TorchVisionEncoder:
         return torch.from_numpy(array.copy()).to(self._device)
 
     def _beside_steps(self) -> AbstractContextManager[Any]:
+        """Return the context in which an image is encoded while the stage runs its steps."""
         return _OnCpu(self._threads) if self._stream is None else torch.cuda.stream(self._stream)
 
     def _read_rows(self, embedding: Any, args: tuple[torch.Tensor]) -> torch.Tensor:
@@ -128,30 +133,35 @@ class TorchVisionEncoder:
 
 
 def why_no_vision_encoder(directory: Path, model_files: ModelFiles) -> str:
-    """Why it could not be loaded, as far as the configuration and the tensors' names tell; else
-    empty."""
+    """Return why the vision encoder cannot be loaded, or an empty string.
+
+    This looks only at the configuration and the tensor names.
+    """
     try:
-        known = _skeleton(_config(directory), torch.bfloat16).state_dict()
+        known = _make_skeleton(_read_config(directory), torch.bfloat16).state_dict()
     except ModelRefused as refusal:
         return str(refusal)
-    # By their modules, since the parts of quantised weights have other names.
-    stored = {_own_name(name, known) for name in model_files.shards if is_vision_tensor(name)}
+    # Compare modules, since the parts of quantized weights have other names.
+    stored = {
+        _transformers_name(name, known) for name in model_files.shards if is_vision_tensor(name)
+    }
     modules = {name.rpartition(".")[0] for name in stored}
     lacking = [name for name in known if name.rpartition(".")[0] not in modules]
     return f"this copy of it lacks {lacking[0]}" if lacking else ""
 
 
-def _config(directory: Path) -> Any:
+def _read_config(directory: Path) -> Any:
     config = read_whole_config(directory)
     text = config.get_text_config()
     config.tie_word_embeddings = text.tie_word_embeddings = False
     if config.model_type == "gemma4":  # The stage makes per-layer inputs.
-        config.audio_config, text.hidden_size_per_layer_input = None, 0
+        config.audio_config = None
+        text.hidden_size_per_layer_input = 0
     return config
 
 
-def _skeleton(config: Any, dtype: torch.dtype) -> Any:
-    """The model without memory for its weights, and with only those that images need."""
+def _make_skeleton(config: Any, dtype: torch.dtype) -> Any:
+    """Build the model on the meta device, with only the modules that images need."""
     base = AutoModelForImageTextToText._model_mapping[type(config)]
 
     def make(self: Any, config: Any) -> None:
@@ -160,23 +170,26 @@ def _skeleton(config: Any, dtype: torch.dtype) -> Any:
         for name in dict(decoder.named_children()).keys() - {"embed_tokens"}:
             delattr(decoder, name)
         del self.lm_head, decoder.embed_tokens.weight
-        decoder.embed_tokens.weight, decoder.embed_tokens.padding_idx = torch.zeros(1, 1), None
+        decoder.embed_tokens.weight = torch.zeros(1, 1)
+        decoder.embed_tokens.padding_idx = None
 
-    made: Any = type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
+    encoder_class: Any = type(
+        base.__name__, (base,), {"__init__": make, "__module__": base.__module__}
+    )
     try:
         with torch.device("meta"), no_init_weights():
-            return made._from_config(config, attn_implementation="sdpa", dtype=dtype)
+            return encoder_class._from_config(config, attn_implementation="sdpa", dtype=dtype)
     except (*UNREADABLE, ImportError, RuntimeError) as error:
         raise ModelRefused(f"transformers cannot build its vision encoder: {error}") from error
 
 
-def _own_name(stored: str, known: Collection[str]) -> str:
-    """The name in transformers' model of a tensor from its makers' or mlx-vlm's files."""
-    tower = next(found[0] for name in known if (found := _TOWER.match(name)))
+def _transformers_name(stored: str, known: Collection[str]) -> str:
+    """Return the name in transformers' model of a tensor from its makers' or mlx-vlm's files."""
+    tower = next(match[0] for name in known if (match := _TOWER.match(name)))
     return "model." + _TOWER.sub(tower, stored).removeprefix("model.")
 
 
-def _stop(_decoder: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+def _stop_at_decoder(_decoder: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
     raise _ReachedDecoder(kwargs)
 
 
