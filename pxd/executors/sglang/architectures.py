@@ -16,8 +16,10 @@ from pxd.models.families.table import FAMILIES, family_of
 from pxd.process.lean_imports import import_quickly
 from pxd.wire import ModelVariant
 
-ARCHITECTURES = {one.text_type or name: one.sglang for name, one in FAMILIES.items() if one.sglang}
-"""By the `model_type` of the language model."""
+ARCHITECTURES = {
+    family.text_type or name: family.sglang for name, family in FAMILIES.items() if family.sglang
+}
+"""The supported architectures, by the `model_type` of the language model."""
 QUANT_METHODS = ("awq", "compressed-tensors", "fp8", "gptq", "modelopt", "mxfp4")
 
 CPU_ENGINE = "SGLANG_USE_CPU_ENGINE"
@@ -28,8 +30,10 @@ DISABLED = "SGLANG_DISABLED_MODEL_ARCHS"
 
 @as_executor_error()
 def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) -> Config:
-    """The configuration that SGLang gets for the model in `source`: that of its language model.
-    Raises `ModelRefused`, and `ExecutorError` for a damaged one."""
+    """Return the configuration to give SGLang: that of the language model in `source`.
+
+    Raises `ModelRefused` for an unsupported model, and `ExecutorError` for a damaged one.
+    """
     if variant.kv_bits != 16:
         raise ModelRefused("--kv-bits 8 is not possible on SGLang")
     if model_files.yarn is not None:
@@ -40,25 +44,32 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
     if isinstance(whole.get("quantization"), dict):
         raise ModelRefused("it is quantized in MLX's format, which SGLang cannot read")
     config = _language_model(whole, model_files.tied)
-    kind = str(config.get("model_type"))
-    if kind not in ARCHITECTURES:
-        raise ModelRefused(f"{kind} does not run on SGLang: {family_of(kind).not_on_sglang}")
+    model_type = str(config.get("model_type"))
+    if model_type not in ARCHITECTURES:
+        raise ModelRefused(
+            f"{model_type} does not run on SGLang: {family_of(model_type).not_on_sglang}"
+        )
     slides = config.get("sliding_window") and config.get("use_sliding_window", True)
-    if slides and not ARCHITECTURES[kind].has_windows:
-        raise ModelRefused(f"SGLang's {kind} ignores its sliding window")
+    if slides and not ARCHITECTURES[model_type].has_windows:
+        raise ModelRefused(f"SGLang's {model_type} ignores its sliding window")
     if language_model_name(model_files.layer_prefix or "").rstrip(".") != "model.layers":
         raise ModelRefused("SGLang reads only the tensors of a model that generates text")
-    if isinstance(quantization := config.get("quantization_config"), dict):
-        if (method := quantization.get("quant_method")) not in QUANT_METHODS:
-            raise ModelRefused(f"it is quantized with {method}, which pxd does not load on SGLang")
-        if method == "gptq" and not (
-            quantization.get("sym") and quantization.get("bits") in (4, 8)
-        ):
-            raise ModelRefused("SGLang runs GPTQ only with 4 or 8 bits, and without zero points")
-    return {**config, "architectures": [ARCHITECTURES[kind].name]}
+    quantization = config.get("quantization_config")
+    if isinstance(quantization, dict):
+        _check_quantization(quantization)
+    return {**config, "architectures": [ARCHITECTURES[model_type].name]}
+
+
+def _check_quantization(quantization: Config) -> None:
+    method = quantization.get("quant_method")
+    if method not in QUANT_METHODS:
+        raise ModelRefused(f"it is quantized with {method}, which pxd does not load on SGLang")
+    if method == "gptq" and not (quantization.get("sym") and quantization.get("bits") in (4, 8)):
+        raise ModelRefused("SGLang runs GPTQ only with 4 or 8 bits, and without zero points")
 
 
 def _language_model(whole: Config, tied: bool) -> Config:
+    """Extract the language model's settings from a config.json, as SGLang expects them."""
     config = whole
     if isinstance(whole.get("text_config"), dict):
         # Mistral 3 may say that it is tied, though its files have an `lm_head` of its own.
@@ -70,14 +81,15 @@ def _language_model(whole: Config, tied: bool) -> Config:
         config = config | {"model_type": runs_as}
     if factor := (config.get("rope_parameters") or {}).get("partial_rotary_factor"):
         config = config | {"partial_rotary_factor": factor}  # where SGLang looks for it
-    # Settings of quantisation name the modules that it leaves out. `auto_map` names remote code.
+    # `auto_map` names remote code.
     kept = {name: value for name, value in config.items() if name != "auto_map"}
+    # Quantization settings list modules by name, so those names change too.
     renamed: Config = json.loads(language_model_name(json.dumps(kept)))
     return renamed
 
 
 def language_model_name(name: str) -> str:
-    """A name in a multimodal checkpoint, as its language model alone has it."""
+    """Translate a name in a multimodal checkpoint to the name in its language model."""
     return name.replace("language_model.", "")
 
 
@@ -90,13 +102,13 @@ def import_sglang() -> None:
         raise ExecutorError("SGLang is not installed")
     directory = Path(package.submodule_search_locations[0]) / "srt" / "models"
     os.environ[DISABLED] = ",".join(path.stem for path in directory.glob("*.py"))
-    # It would compile for a quarter of an hour at the first load, or later amid requests.
+    # DeepGEMM would compile for a quarter of an hour at the first load, or later amid requests.
     os.environ.setdefault("SGLANG_ENABLE_JIT_DEEPGEMM", "0")
     import_quickly("sglang.srt.model_executor.model_runner")
 
 
 def register(model_type: str) -> None:
     """Make one of `ARCHITECTURES` known to SGLang, after `import_sglang`."""
-    module, name, _ = ARCHITECTURES[model_type]
-    code = importlib.import_module(f"sglang.srt.models.{module}")
-    patches.register_model(getattr(code, name))
+    architecture = ARCHITECTURES[model_type]
+    module = importlib.import_module(f"sglang.srt.models.{architecture.module}")
+    patches.register_model(getattr(module, architecture.name))

@@ -17,6 +17,7 @@ from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import quantization_of
 from pxd.models.describe import ModelFiles
 from pxd.planning.model import Sharding
+from pxd.units import cdiv
 from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, MAX_RANKS, ModelVariant
 
@@ -42,25 +43,32 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
 
 
 def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
-    """Describe a model that `read_config` has accepted. Raises `ExecutorError` if transformers
-    cannot read it, with which every stage is compared."""
+    """Describe a model that `read_config` has accepted.
+
+    Raises `ExecutorError` if transformers, the reference for validation, cannot read the model.
+    """
     config = skeleton.read_config(path)
-    quantization, text = quantization_of(config), config.get_text_config()
+    quantization = quantization_of(config)
+    text = config.get_text_config()
     itemsize = getattr(torch, model_files.dtype).itemsize
     kinds = getattr(text, "layer_types", None) or [""] * model_files.layers
-    linear = [kind == "linear_attention" for kind in kinds]
+    linear_layers = [kind == "linear_attention" for kind in kinds]
     description = describe_with(
         model_files,
         hidden_size=text.hidden_size,
         context=model_files.context or context_of(text),
-        kv_bytes_per_token=tuple(0 if each else _kv_values(text) * itemsize for each in linear),
-        state_bytes=tuple(_state_bytes(text, itemsize) if each else 0 for each in linear),
+        kv_bytes_per_token=tuple(
+            0 if is_linear else _kv_values(text) * itemsize for is_linear in linear_layers
+        ),
+        state_bytes=tuple(
+            _state_bytes(text, itemsize) if is_linear else 0 for is_linear in linear_layers
+        ),
         splits=tuple(range(1, model_files.layers)),
     )
     growth = 1.0
     if quantization is not None and quantization.method == "mxfp4":
         for size in (text.hidden_size, text.intermediate_size):
-            growth *= (size + -size % MXFP4_TILE) / size
+            growth *= cdiv(size, MXFP4_TILE) * MXFP4_TILE / size
     layer_bytes = tuple(int(size * growth) for size in description.layer_bytes)
     return msgspec.structs.replace(
         description,
@@ -70,16 +78,19 @@ def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
 
 
 def _sharding(config: Any, quantization: QuantConfig | None, model_files: ModelFiles) -> Sharding:
-    """SGLang cuts all heads and MLPs into equal parts, which must have whole blocks of scales."""
+    """Work out how SGLang can shard the model for tensor parallelism.
+
+    SGLang cuts all heads and MLPs into equal parts, and each part needs whole blocks of scales.
+    """
     text = config.get_text_config()
-    latent = bool(getattr(text, "kv_lora_rank", None))
+    is_latent = bool(getattr(text, "kv_lora_rank", None))
     block = 1
-    if quantization is not None and quantization.method != "mxfp4":  # which it pads
+    if quantization is not None and quantization.method != "mxfp4":  # SGLang pads MXFP4.
         block = max(quantization.block or (quantization.group_size, 1))
-    kv_heads = 0 if latent else text.num_key_value_heads
+    kv_heads = 0 if is_latent else text.num_key_value_heads
     # With more ranks than KV heads, SGLang copies these. One number must divide the other.
-    is_few = kv_heads > 0 and MAX_RANKS % kv_heads == 0
-    heads = [text.num_attention_heads, MAX_RANKS if is_few else kv_heads]
+    can_copy_kv_heads = kv_heads > 0 and MAX_RANKS % kv_heads == 0
+    heads = [text.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
     heads += [getattr(text, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")]
     widths = (getattr(text, name, None) or 0 for name in _MLP_WIDTHS)
     units = math.gcd(*heads, *(width // block for width in widths))
@@ -88,20 +99,23 @@ def _sharding(config: Any, quantization: QuantConfig | None, model_files: ModelF
     replicated = [0] * model_files.layers
     itemsize = getattr(torch, model_files.dtype).itemsize
     for name, weight in skeleton.make_skeleton(config).named_parameters():
-        found = _REPLICATED.search(name) or (0 < kv_heads < units and _KV_PROJECTION.search(name))
-        if found and int(found[1]) < model_files.layers:
-            replicated[int(found[1])] += weight.numel() * itemsize
+        match = _REPLICATED.search(name)
+        if match is None and 0 < kv_heads < units:
+            match = _KV_PROJECTION.search(name)
+        if match and int(match[1]) < model_files.layers:
+            replicated[int(match[1])] += weight.numel() * itemsize
     return Sharding(
         units=units,
         equal_only=True,
         replicated_bytes=tuple(replicated),
-        replicated_kv=latent,
+        replicated_kv=is_latent,
         kv_heads=kv_heads if kv_heads < units else 0,
     )
 
 
 def _kv_values(text: Any) -> int:
-    """How many values the KV of one token has in a layer with attention, also a sliding one."""
+    """Return how many values the KV of one token has in a layer with attention, also a sliding
+    one."""
     if getattr(text, "kv_lora_rank", None):
         return int(text.kv_lora_rank + text.qk_rope_head_dim)
     head_dim = getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
@@ -109,7 +123,7 @@ def _kv_values(text: Any) -> int:
 
 
 def _state_bytes(text: Any, itemsize: int) -> int:
-    """The state of a Gated DeltaNet: its convolution's last inputs, and matrices in float32."""
+    """Count a Gated DeltaNet's state: its convolution's last inputs, and float32 matrices."""
     keys = text.linear_num_key_heads * text.linear_key_head_dim
     values = text.linear_num_value_heads * text.linear_value_head_dim
     inputs = (2 * keys + values) * (text.linear_conv_kernel_dim - 1)

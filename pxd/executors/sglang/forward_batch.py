@@ -29,12 +29,13 @@ class PassTensors(NamedTuple):
 
     @classmethod
     def of(cls, part: SglangPass, slots: Sequence[int], device: torch.device) -> "PassTensors":
-        """Copy all at once, as each copy waits for the device."""
+        """Upload a pass's arrays and state `slots` in one copy, as each copy waits for the GPU."""
         arrays = [getattr(part, name).ravel() for name in cls._fields[:-1]]
         arrays.append(np.array(slots, np.int64))
         joined = torch.from_numpy(np.concatenate(arrays)).to(device)
-        # Kernels may expect the alignment of a tensor of its own.
-        return cls(*(each.clone() for each in joined.split([len(each) for each in arrays])))
+        views = joined.split([len(array) for array in arrays])
+        # Kernels may expect the alignment of a separately allocated tensor.
+        return cls(*(view.clone() for view in views))
 
 
 def forward_batch(
@@ -44,15 +45,17 @@ def forward_batch(
     ids: torch.Tensor,
     images: BatchImages | None,
 ) -> Any:
-    """Do what SGLang's `ForwardBatch.init_new` does; `ids` are int64 ``(tokens,)``, and `images`
-    those of the whole batch."""
+    """Build SGLang's batch for one pass, as its `ForwardBatch.init_new` would.
+
+    `ids` are the pass's token ids, int64 ``(tokens,)``. `images` are those of the whole batch.
+    """
     from sglang.srt.model_executor import forward_batch_info as info
     from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
-    count = len(part.seq_lens)
+    num_seqs = len(part.seq_lens)
     batch = info.ForwardBatch(
         forward_mode=info.ForwardMode.DECODE if part.is_decode else info.ForwardMode.EXTEND,
-        batch_size=count,
+        batch_size=num_seqs,
         input_ids=ids,
         positions=tensors.positions,
         req_pool_indices=_write_requests(runner.req_to_token_pool, tensors),
@@ -63,8 +66,8 @@ def forward_batch(
         orig_seq_lens=tensors.seq_lens.int(),
         spec_algorithm=SpeculativeAlgorithm.NONE,
         capture_hidden_mode=info.CaptureHiddenMode.NULL,
-        rids=[str(row) for row in range(count)],
-        lora_ids=[None] * count,
+        rids=[str(row) for row in range(num_seqs)],
+        lora_ids=[None] * num_seqs,
     )
     runner.kv_index_translator.own_plan(batch).bind(batch, runner.kv_index_translator)
     batch._init_num_token_non_padded(device=ids.device, is_draft_worker=False)
@@ -80,25 +83,27 @@ def forward_batch(
         batch.replace_positions = tensors.image_tokens
     if not part.is_decode:
         query_lens = tensors.query_lens.int()
-        batch.req_pool_indices_cpu = torch.arange(1, count + 1)
-        batch.extend_seq_lens, batch.extend_seq_lens_cpu = query_lens, part.query_lens.tolist()
+        batch.req_pool_indices_cpu = torch.arange(1, num_seqs + 1)
+        batch.extend_seq_lens = query_lens
+        batch.extend_seq_lens_cpu = part.query_lens.tolist()
         batch.extend_prefix_lens = batch.orig_seq_lens - query_lens
         batch.extend_prefix_lens_cpu = (part.seq_lens - part.query_lens).tolist()
         batch.extend_start_loc = query_lens.cumsum(0, dtype=torch.int32) - query_lens
         batch.extend_num_tokens = len(ids)
-        batch.extend_logprob_start_lens_cpu = [0] * count
+        batch.extend_logprob_start_lens_cpu = [0] * num_seqs
     return batch
 
 
 def _write_requests(pool: Any, tensors: PassTensors) -> torch.Tensor:
     """Tell SGLang's pool of requests where the KV and state of each sequence are. Returns their
     rows in it, int64 ``(seqs,)``; row 0 is for padding."""
-    count, table = len(tensors.seq_lens), pool.req_to_token
+    num_seqs = len(tensors.seq_lens)
+    table = pool.req_to_token
     offsets = torch.arange(BLOCK_TOKENS, device=table.device)
-    slots = (tensors.page_tables.view(count, -1, 1) * BLOCK_TOKENS + offsets).flatten(1)
+    slots = (tensors.page_tables.view(num_seqs, -1, 1) * BLOCK_TOKENS + offsets).flatten(1)
     # The context may end within a page.
     width = min(slots.shape[1], table.shape[1])
-    table[1 : count + 1, :width] = slots[:, :width]
+    table[1 : num_seqs + 1, :width] = slots[:, :width]
     if len(tensors.state_slots):
-        pool.req_index_to_mamba_index_mapping[1 : count + 1] = tensors.state_slots
-    return torch.arange(1, count + 1, device=table.device)
+        pool.req_index_to_mamba_index_mapping[1 : num_seqs + 1] = tensors.state_slots
+    return torch.arange(1, num_seqs + 1, device=table.device)

@@ -16,8 +16,11 @@ from pxd.wire import ModelVariant
 
 
 def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant) -> Vision | None:
-    """None if the model is to get no images. Raises `ModelRefused` if it could not take them here,
-    so that PyTorch runs it, whose release of transformers may be newer."""
+    """Return the model's vision settings, or None if it runs without images.
+
+    Raises `ModelRefused` if images would not work on SGLang. The model then runs on PyTorch, whose
+    release of transformers may be newer.
+    """
     if (vision := vision_to_run(source, variant)) is None:
         return None
     if not vision.traits.on_sglang:
@@ -28,14 +31,18 @@ def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant
 
 
 def with_mrope(config: Config, source: Path, vision: Vision) -> Config:
-    """Spell out in SGLang's `config` how transformers shares the frequencies among time, row and
-    column: by turns, for as long as a section lasts. SGLang does so only if it is told to, and
-    rescales sections that do not add up. Text never shows that difference."""
+    """Return `config` with the settings that make SGLang's M-RoPE equal to transformers'.
+
+    transformers assigns the frequencies to time, row and column in turn, until a section is used
+    up. SGLang interleaves only if told to, and rescales sections that do not add up. Only images
+    reveal the difference.
+    """
     text = skeleton.read_config(source).get_text_config()
     rope = dict(text.rope_parameters)
     pairs = int(text.head_dim * rope.get("partial_rotary_factor", 1.0)) // 2
     section = rope.get("mrope_section", vision.traits.mrope_section)
-    rows, columns = (len(range(pairs)[axis : 3 * section[axis] : 3]) for axis in (1, 2))
+    rows = len(range(pairs)[1 : 3 * section[1] : 3])
+    columns = len(range(pairs)[2 : 3 * section[2] : 3])
     rope |= {"mrope_interleaved": True, "mrope_section": [pairs - rows - columns, rows, columns]}
     others = {name: value for name, value in config.items() if name != "rope_scaling"}
     return others | {"rope_parameters": rope}

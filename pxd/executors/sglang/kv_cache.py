@@ -14,14 +14,17 @@ from pxd.wire import Buffer
 
 
 class SglangKVCache(PagedKVCache):
-    """Block b is page b + 1 of SGLang's pool, whose first page is for padding. SGLang's allocators
-    and its radix cache are not used. The pool cannot be resized: CUDA graphs hold its addresses."""
+    """Maps pxd's blocks onto SGLang's KV pool.
+
+    Block b is page b + 1, because the first page is for padding. SGLang's allocators and its radix
+    cache are not used. The pool cannot be resized: CUDA graphs hold its addresses.
+    """
 
     def __init__(self, buffers: Sequence[torch.Tensor], num_blocks: int) -> None:
-        """`buffers` are contiguous ``(slots, ...)`` of any dtype."""
+        """Wrap the pool's `buffers`, which are contiguous ``(slots, ...)`` of any dtype."""
         super().__init__(num_blocks)
         self._pages = [
-            each.view(torch.uint8).view(len(each) // BLOCK_TOKENS, -1) for each in buffers
+            buffer.view(torch.uint8).view(len(buffer) // BLOCK_TOKENS, -1) for buffer in buffers
         ]
         self._device = buffers[0].device
 
@@ -59,18 +62,18 @@ class StatefulSglangKVCache(SglangKVCache):
         states: Sequence[torch.Tensor],
         max_requests: int,
     ) -> None:
-        """`states` are ``(layers, slots, ...)`` of any dtype, plus a slot for health checks."""
+        """Also wrap `states` ``(layers, slots, ...)``, which include a slot for health checks."""
         super().__init__(buffers, num_blocks)
-        self._states = [each.view(torch.uint8).flatten(2) for each in states]
+        self._states = [state.view(torch.uint8).flatten(2) for state in states]
         self._slots: dict[int, int] = {}
         self._free_slots = list(range(1, states[0].shape[1]))
         self.spec = self.spec.resized(num_blocks, max_requests)._replace(
-            state_bytes=sum(each[:, 0].numel() for each in self._states),
+            state_bytes=sum(state[:, 0].numel() for state in self._states),
             block_bytes=super().block_format().nbytes,
         )
 
     def slot(self, request: int) -> int:
-        """The slot with the request's state, which is empty at first."""
+        """Return the request's state slot. The first call allocates it and fills it with 0."""
         if request not in self._slots:
             self._slots[request] = self._free_slots.pop()
             for part in self._state(request):
@@ -78,12 +81,14 @@ class StatefulSglangKVCache(SglangKVCache):
         return self._slots[request]
 
     def _state(self, request: int) -> list[torch.Tensor]:
-        """Views of uint8 ``(layers, bytes)``."""
-        return [each[:, self.slot(request)] for each in self._states]
+        """Return the request's state as views of uint8 ``(layers, bytes)``."""
+        return [state[:, self.slot(request)] for state in self._states]
 
     def free(self, requests: Collection[int]) -> None:
         super().free(requests)
-        self._free_slots += [self._slots.pop(each) for each in requests if each in self._slots]
+        self._free_slots += [
+            self._slots.pop(request) for request in requests if request in self._slots
+        ]
 
     def discard(self, requests: Collection[int]) -> Collection[int]:
         lost = super().discard(requests)
@@ -96,7 +101,8 @@ class StatefulSglangKVCache(SglangKVCache):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
-        slots, self._slots = self._slots, {}
+        slots = self._slots
+        self._slots = {}
         try:
             with super().scratch() as block:
                 yield block
@@ -105,9 +111,9 @@ class StatefulSglangKVCache(SglangKVCache):
             self._slots = slots
 
     def block_format(self) -> BlockFormat:
-        found = super().block_format()
-        shapes = [tuple(each[:, 0].shape) for each in self._states]
-        return found._replace(layout=f"{found.layout} {shapes}")
+        kv_format = super().block_format()
+        shapes = [tuple(state[:, 0].shape) for state in self._states]
+        return kv_format._replace(layout=f"{kv_format.layout} {shapes}")
 
     def read_state(self, request: int) -> Buffer:
         return _to_host(self._state(request))
@@ -124,12 +130,12 @@ class StatefulSglangKVCache(SglangKVCache):
 
 
 def _to_host(parts: Sequence[torch.Tensor]) -> Buffer:
-    """The bytes of uint8 tensors of any shapes, one after the other."""
+    """Concatenate uint8 tensors of any shapes into one buffer on the host."""
     return torch.cat([part.flatten() for part in parts]).cpu().numpy().data
 
 
 def _from_host(parts: Sequence[torch.Tensor], data: Buffer) -> None:
-    """The inverse of `_to_host`; `data` is writable, and may be longer."""
+    """Fill `parts` from the result of `_to_host`. `data` must be writable, and may be longer."""
     sizes = [part.numel() for part in parts]
     values = torch.frombuffer(data, dtype=torch.uint8)[: sum(sizes)].to(parts[0].device)
     for part, source in zip(parts, values.split(sizes), strict=True):
@@ -137,7 +143,7 @@ def _from_host(parts: Sequence[torch.Tensor], data: Buffer) -> None:
 
 
 def kv_buffers(pool: Any) -> list[torch.Tensor]:
-    """Every layer's KV buffers ``(slots, ...)``. Raises `ModelRefused` for a pool that holds
+    """Return every layer's KV buffers ``(slots, ...)``. Raises `ModelRefused` for a pool that holds
     anything besides keys and values by slot."""
     from sglang.srt.mem_cache import memory_pool
 
@@ -151,7 +157,7 @@ def kv_buffers(pool: Any) -> list[torch.Tensor]:
 
 
 def state_buffers(requests: Any) -> list[torch.Tensor]:
-    """The state ``(layers, slots, ...)`` in SGLang's pool of requests; none without any."""
+    """Return the recurrent state ``(layers, slots, ...)`` in SGLang's request pool, if any."""
     if not hasattr(requests, "mamba_pool"):
         return []
     state = requests.mamba_pool.mamba_cache

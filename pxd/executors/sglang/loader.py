@@ -28,6 +28,7 @@ from pxd.models.vision import read_vision_cost
 from pxd.planning.model import Sharding
 from pxd.process.compilers import limit_jobs
 from pxd.process.scratch import own_directory
+from pxd.units import cdiv
 
 
 def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
@@ -36,17 +37,19 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     SGLang does not report its progress, so `progress` gets only a few steps.
     """
     progress(0.0)
-    source, model_files = Path(spec.path), read_files(spec)
-    rank, size = (spec.shard.rank, len(spec.shard.shares)) if spec.shard else (0, 1)
+    source = Path(spec.path)
+    model_files = read_files(spec)
+    rank = spec.shard.rank if spec.shard else 0
+    num_ranks = len(spec.shard.shares) if spec.shard else 1
     config = read_config(source, model_files, spec.variant)
     description = describe_accepted(source, model_files)
     vision = accepted_vision(source, model_files, spec.variant)
     if vision is not None and vision.mrope:
         config = with_mrope(config, source, vision)
-    own = slice(spec.start, spec.end)
+    layers = slice(spec.start, spec.end)
     sizes = CacheSizes(
-        sum(description.kv_bytes_per_token[own]),
-        sum(description.state_bytes[own]),
+        sum(description.kv_bytes_per_token[layers]),
+        sum(description.state_bytes[layers]),
         description.hidden_size,
     )
     if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
@@ -57,19 +60,20 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         raise ModelRefused("SGLang cannot keep experts in the host's memory")
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
-    share = -(-stage_bytes(model_files, spec.start, spec.end) // size)
+    weight_bytes = cdiv(stage_bytes(model_files, spec.start, spec.end), num_ranks)
     with explained(), tempfile.TemporaryDirectory(dir=own_directory()) as view:
-        encoder, encoding_bytes = None, 0
+        encoder = None
+        encoding_bytes = 0
         if vision is not None and spec.start == 0 and rank == 0:
-            # Before SGLang's pools, which then leave room for it.
+            # Load the encoder before SGLang's pools, which then leave room for it.
             encoder = TorchVisionEncoder(source, model_files, device)
             encoding_bytes = read_vision_cost(source, vision).working_bytes
-        check_fits(share, free_memory(device), ADVICE)
+        check_fits(weight_bytes, free_memory(device), ADVICE)
         check_headers(source, model_files, spec.start, spec.end)
         make_view(source, Path(view), model_files, spec.start, spec.end, config)
-        reference = (
-            None if rank or has_passed(WITH_TRANSFORMERS) else compute_reference(spec, model_files)
-        )
+        reference = None
+        if rank == 0 and not has_passed(WITH_TRANSFORMERS):
+            reference = compute_reference(spec, model_files)
         progress(0.1)
         stage = runtime.SglangStageSpec(
             source=spec.path,
@@ -87,7 +91,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             vision=vision,
             shard=spec.shard,
         )
-        limit_jobs(0 if device.type == "cuda" and not is_integrated(device) else share)
+        has_dedicated_memory = device.type == "cuda" and not is_integrated(device)
+        limit_jobs(0 if has_dedicated_memory else weight_bytes)
         runner = _load(stage, progress)
     if encoder is not None:
         runner.config = runner.config._replace(encode_image=encoder.encode)
@@ -96,16 +101,20 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
 
 
 def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
-    """Raises `ExecutorError`, and whatever SGLang raises."""
+    """Start SGLang, load the weights and validate the stage.
+
+    Raises `ExecutorError`, and whatever SGLang raises.
+    """
     import_sglang()
     with watching_weights(Path(spec.source), spec.start, spec.end):
         sglang = runtime.open_runner(spec)
         check_written(sglang.model)
     progress(0.7)
-    runner = (SglangShardedRunner if spec.shard else SglangRunner)(sglang, spec)
+    runner_class = SglangShardedRunner if spec.shard else SglangRunner
+    runner = runner_class(sglang, spec)
     limit_jobs()  # The pools may have taken the host's memory.
     validate_stage(runner, spec, progress)
-    gc.freeze()  # as `import_quickly` did, which the capture of graphs undoes
+    gc.freeze()  # Capturing graphs has undone the freeze of `import_quickly`.
     return runner
 
 

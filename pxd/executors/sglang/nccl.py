@@ -25,18 +25,18 @@ from pxd.executors.watchdog import MAX_S
 from pxd.wire import CollectiveKind, LinkEnd, LinkSpec
 
 TIMEOUT = timedelta(seconds=MAX_S)
-"""Long before that, the daemon has killed a rank that waits for one that is gone."""
+"""Only a backstop: the daemon kills a rank much sooner if it waits for a dead one."""
 EXCHANGE_EVERY_S = 0.01
 MAX_MESSAGE = 1 << 20
 
 
 class NcclCollective:
-    """A `Collective` that also takes tensors where they are. CUDA graphs can capture that."""
+    """A `Collective` that also sums tensors on their device, which CUDA graphs can capture."""
 
     def __init__(
         self, kind: CollectiveKind, spec: LinkSpec, link: Messenger, device: torch.device
     ) -> None:
-        """See `NativeCollectiveRunner.open_collective`."""
+        """Connect to the other ranks, and test one all-reduce. Raises `ExecutorError`."""
         if kind != "nccl":
             raise ExecutorError(f"this engine has no collective {kind!r}")
         ends = [peer.here for peer in spec.peers]
@@ -44,7 +44,8 @@ class NcclCollective:
             raise ExecutorError("NCCL needs a link that both ends trust")
         # Ranks on this machine can reach those addresses, too.
         ends = [end for end in ends if end.interface] or ends
-        self._device, size = device, len(spec.peers) + 1
+        self._device = device
+        size = len(spec.peers) + 1
         try:
             with _shared_store(spec, link) as store:
                 self._group = _process_group(store, spec.rank, size, ends, device)
@@ -55,13 +56,15 @@ class NcclCollective:
         if total != size * (size + 1) / 2:
             raise ExecutorError("NCCL's all-reduce is wrong")
 
-    def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
-        return self.all_reduce_tensor(torch.from_numpy(own).to(self._device)).cpu().numpy()
+    def all_reduce(self, partial_sum: NDArray[np.float32]) -> NDArray[np.float32]:
+        return self.all_reduce_tensor(torch.from_numpy(partial_sum).to(self._device)).cpu().numpy()
 
-    def all_reduce_tensor(self, own: torch.Tensor) -> torch.Tensor:
-        """The sum of all ranks' floats of one shape, in their dtype. May reuse `own`. On a GPU it
-        only queues the work. Raises `GroupBroken`."""
-        total = own.contiguous()
+    def all_reduce_tensor(self, partial_sum: torch.Tensor) -> torch.Tensor:
+        """Sum a float tensor over all ranks, possibly in place.
+
+        On a GPU this only queues the work. Raises `GroupBroken`.
+        """
+        total = partial_sum.contiguous()
         try:
             self._group.allreduce([total]).wait()
         except RuntimeError as error:
@@ -69,26 +72,29 @@ class NcclCollective:
         return total
 
 
-def all_reduce_tensor(collective: Collective | None, own: torch.Tensor) -> torch.Tensor:
-    """The sum of all ranks' floats of one shape, in their dtype and on their device. Without a
-    collective, `own`."""
+def all_reduce_tensor(collective: Collective | None, partial_sum: torch.Tensor) -> torch.Tensor:
+    """Sum a float tensor over all ranks, keeping its shape, dtype and device.
+
+    Without a collective, the tensor is returned unchanged.
+    """
     if collective is None:
-        return own
+        return partial_sum
     if isinstance(collective, NcclCollective):
-        return collective.all_reduce_tensor(own)
-    values = own.reshape(-1, own.shape[-1]).cpu().float().contiguous()
+        return collective.all_reduce_tensor(partial_sum)
+    values = partial_sum.reshape(-1, partial_sum.shape[-1]).cpu().float().contiguous()
     total = torch.from_numpy(collective.all_reduce(values.numpy()))
-    return total.to(own.dtype).to(own.device).view(own.shape)
+    return total.to(partial_sum.dtype).to(partial_sum.device).view(partial_sum.shape)
 
 
 def nccl_environment(ends: list[LinkEnd]) -> dict[str, str]:
-    """Keep NCCL to these ends. By itself it would take any network that it finds."""
+    """Return the variables that restrict NCCL to these link ends. By default it uses any
+    network."""
     interfaces = sorted({end.interface or "lo" for end in ends})
-    found = {"NCCL_SOCKET_IFNAME": "=" + ",".join(interfaces), "NCCL_IB_DISABLE": "1"}
+    environment = {"NCCL_SOCKET_IFNAME": "=" + ",".join(interfaces), "NCCL_IB_DISABLE": "1"}
     if all(end.rdma_device for end in ends):
         devices = sorted({end.rdma_device for end in ends})
-        found |= {"NCCL_IB_DISABLE": "0", "NCCL_IB_HCA": "=" + ",".join(devices)}
-    return found
+        environment |= {"NCCL_IB_DISABLE": "0", "NCCL_IB_HCA": "=" + ",".join(devices)}
+    return environment
 
 
 def _process_group(
@@ -108,25 +114,30 @@ def _process_group(
 
 @contextmanager
 def _shared_store(spec: LinkSpec, link: Messenger) -> Iterator[dist.Store]:
-    """A store that gets the keys of all ranks, until all have left the context. PyTorch's own would
-    listen on a port, where anybody could read and write them."""
-    store, leaving = dist.HashStore(), threading.Event()
+    """Yield a store that the ranks synchronize over `link`, until all have left the context.
+
+    PyTorch's own store would listen on a port, where anybody could read and write its keys.
+    """
+    store = dist.HashStore()
+    leaving = threading.Event()
 
     def exchange() -> None:
         known: set[str] = set()
         while True:
             all_leave = leaving.is_set()
-            new = {key: store.get(key) for key in store.list_keys() if key not in known}
-            link.send(msgspec.msgpack.encode((all_leave, new)))
+            new_entries = {key: store.get(key) for key in store.list_keys() if key not in known}
+            link.send(msgspec.msgpack.encode((all_leave, new_entries)))
             for peer in spec.peers:
                 message = link.receive(peer.rank, MAX_MESSAGE)
-                leaves, theirs = msgspec.msgpack.decode(message, type=tuple[bool, dict[str, bytes]])
-                store.multi_set(list(theirs), list(theirs.values()))
-                new |= theirs
-                all_leave &= leaves
+                peer_leaves, peer_entries = msgspec.msgpack.decode(
+                    message, type=tuple[bool, dict[str, bytes]]
+                )
+                store.multi_set(list(peer_entries), list(peer_entries.values()))
+                new_entries |= peer_entries
+                all_leave &= peer_leaves
             if all_leave:
                 return
-            known.update(new)
+            known.update(new_entries)
             time.sleep(EXCHANGE_EVERY_S)
 
     pool = ThreadPoolExecutor(1)

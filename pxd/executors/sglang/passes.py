@@ -14,12 +14,12 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.runner import ForwardBatch, Indices
 
 MAX_DECODED = 16
-"""The max decoded tokens of a request. Each reads all of its KV, so more are extended."""
+"""A request with more tokens is extended instead, as each decoded token reads all of its KV."""
 
 MAX_SEQS = 128
 """The max sequences in a pass. Each takes a row of SGLang's slot table, as wide as the context."""
 
-_NONE: Indices = np.empty(0, np.int64)
+_EMPTY: Indices = np.empty(0, np.int64)
 
 
 class SglangPass(NamedTuple):
@@ -42,7 +42,7 @@ class SglangPass(NamedTuple):
 
     @property
     def new_pages(self) -> Indices:
-        """The pages whose first position it writes."""
+        """The pages whose first position this pass writes."""
         pages: Indices = self.slot_mapping[self.slot_mapping % BLOCK_TOKENS == 0] // BLOCK_TOKENS
         return pages
 
@@ -50,23 +50,30 @@ class SglangPass(NamedTuple):
 def split_batch(
     batch: ForwardBatch, max_seqs: int = MAX_SEQS, *, recurrent: bool = False
 ) -> list[SglangPass]:
-    """The passes of at most `max_seqs` sequences, in the order in which to run them. The tokens of
-    `pooled` requests are extended, because a graph does not reveal its hidden states. So are those
-    of images, because decoding takes no embeddings."""
+    """Split a batch into passes of at most `max_seqs` sequences, to be run in order.
+
+    Pooled requests are always extended, because a graph does not reveal its hidden states. So are
+    images, because decoding takes no embeddings.
+    """
     # The rows of one request continue each other.
-    tokens: dict[int, list[int]] = {}
+    indices_by_request: dict[int, list[int]] = {}
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
-        tokens.setdefault(row.request, []).extend(range(start, start + row.count))
+        indices_by_request.setdefault(row.request, []).extend(range(start, start + row.count))
     decodable = {*batch.logits_indices.tolist()} - {*_image_tokens(batch).tolist()}
     max_decoded = 1 if recurrent else MAX_DECODED
-    extends, decodes = [], []
-    for request, own in tokens.items():
-        if len(own) <= max_decoded and decodable.issuperset(own) and request not in batch.pooled:
-            decodes += [[index] for index in own]
+    extends = []
+    decodes = []
+    for request, indices in indices_by_request.items():
+        if (
+            len(indices) <= max_decoded
+            and decodable.issuperset(indices)
+            and request not in batch.pooled
+        ):
+            decodes += [[index] for index in indices]
         else:
-            extends.append(own)
+            extends.append(indices)
     return [
-        _pass_of(batch, seqs[first : first + max_seqs], is_decode)
+        _make_pass(batch, seqs[first : first + max_seqs], is_decode)
         for seqs, is_decode in ((extends, False), (decodes, True))
         for first in range(0, len(seqs), max_seqs)
     ]
@@ -74,15 +81,15 @@ def split_batch(
 
 def _image_tokens(batch: ForwardBatch) -> Indices:
     images = batch.images
-    return _NONE if images is None or images.embeddings is None else images.indices
+    return _EMPTY if images is None or images.embeddings is None else images.indices
 
 
-def _pass_of(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> SglangPass:
-    """`seqs` has the token indices of each sequence."""
+def _make_pass(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> SglangPass:
+    """Build one pass. `seqs` has each sequence's token indices in the batch."""
     token_indices = np.array([index for seq in seqs for index in seq], np.int64)
     last = [seq[-1] for seq in seqs]
     seq_lens = batch.positions[last] + 1
-    num_pages = -(-seq_lens // BLOCK_TOKENS)
+    num_pages = (seq_lens + BLOCK_TOKENS - 1) // BLOCK_TOKENS
     pages = batch.block_tables[batch.row_indices[last], : num_pages.max()] + 1
     sampled = np.flatnonzero(np.isin(token_indices, batch.logits_indices))
     image_tokens = np.flatnonzero(np.isin(token_indices, _image_tokens(batch)))
@@ -98,7 +105,7 @@ def _pass_of(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> Sgl
         page_tables=np.where(np.arange(pages.shape[1]) < num_pages[:, None], pages, 0),
         sampled=sampled,
         logits_rows=np.searchsorted(batch.logits_indices, token_indices[sampled]),
-        rope_positions=_NONE if rope is None else rope[:, token_indices],
+        rope_positions=_EMPTY if rope is None else rope[:, token_indices],
         image_tokens=image_tokens,
         embedding_rows=np.searchsorted(_image_tokens(batch), token_indices[image_tokens]),
     )

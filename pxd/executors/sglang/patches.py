@@ -1,5 +1,7 @@
-"""All that pxd replaces in SGLang, and the private names of it that it uses. Call these after
-`import_sglang`."""
+"""pxd's patches to SGLang, and the private names that this backend uses.
+
+Call these functions after `import_sglang`.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -26,7 +28,7 @@ _LOGITS = Patch("sglang.srt.layers.logits_processor:LogitsProcessor.__init__")
 
 
 def register_model(model: type) -> None:
-    """SGLang has imported none of its models, and so knows none."""
+    """Add a model class to SGLang's registry, which `import_sglang` leaves empty."""
     _MODELS.current()[model.__name__] = model
 
 
@@ -38,19 +40,23 @@ def pools_sized_as(pools: Any) -> AbstractContextManager[None]:
 def reading_weights_through(
     change: Callable[[Iterator[Any]], Iterator[Any]],
 ) -> AbstractContextManager[None]:
-    """Meanwhile, the names and tensors that SGLang reads pass through `change`. It has no other way
-    to choose among them, and does not report those that it skips."""
+    """Within the context, pass the (name, tensor) pairs that SGLang reads through `change`.
+
+    SGLang has no other way to filter tensors, and does not report those that it skips.
+    """
     read = _READ_WEIGHTS.current()
-    return _READ_WEIGHTS.applied(lambda *args, **named: change(read(*args, **named)))
+    return _READ_WEIGHTS.applied(lambda *args, **kwargs: change(read(*args, **kwargs)))
 
 
 @contextmanager
 def whole_vocabulary() -> Iterator[None]:
-    """Models that are made meanwhile do not shard their embedding and `lm_head`. As with all
-    executors, every rank embeds by itself, and only rank 0 computes logits."""
+    """Keep models that are built within the context from sharding their embedding and `lm_head`.
+
+    As on all executors, every rank embeds by itself, and only rank 0 computes logits.
+    """
 
     def with_options(original: Any, **options: bool) -> Callable[..., None]:
-        return lambda *args, **named: original(*args, **named | options)
+        return lambda *args, **kwargs: original(*args, **kwargs | options)
 
     embedding = with_options(_EMBEDDING.current(), enable_tp=False, use_attn_tp_group=False)
     logits = with_options(_LOGITS.current(), skip_all_gather=True)

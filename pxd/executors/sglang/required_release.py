@@ -13,7 +13,7 @@ _ADVICE = f"install the release that pxd supports: pip install 'sglang=={VERSION
 
 
 def check_version() -> None:
-    """Raises `ExecutorError` if SGLang is not installed or is another release."""
+    """Raise `ExecutorError` if SGLang is not installed or is another release."""
     try:
         installed = metadata.version("sglang")
     except metadata.PackageNotFoundError as error:

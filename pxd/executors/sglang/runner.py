@@ -47,10 +47,8 @@ class SglangRunner:
         )
         self.ops = TorchOps(self._device)
         num_blocks, max_requests = allocate_pools(sglang, spec)
-        buffers, states = (
-            kv_buffers(sglang.token_to_kv_pool),
-            state_buffers(sglang.req_to_token_pool),
-        )
+        buffers = kv_buffers(sglang.token_to_kv_pool)
+        states = state_buffers(sglang.req_to_token_pool)
         self.kv_cache = (
             StatefulSglangKVCache(buffers, num_blocks, states, max_requests)
             if states
@@ -67,29 +65,32 @@ class SglangRunner:
         inputs = from_wire(batch.inputs, batch.body, self._device)
         inputs = inputs.long() if self.config.first else inputs.to(self._dtype)
         if self.config.last:
-            shape, dtype = (len(batch.logits_indices), self.config.vocab_size), torch.float32
+            shape = (len(batch.logits_indices), self.config.vocab_size)
+            dtype = torch.float32
         else:
-            shape, dtype = (len(inputs), self._hidden_size), self._dtype
+            shape = (len(inputs), self._hidden_size)
+            dtype = self._dtype
         # A graph's own output is padded, and its next replay overwrites it.
         output = torch.empty(shape, dtype=dtype, device=self._device)
         normed: dict[int, NDArray[np.float32]] = {}
-        cache, max_seqs = self.kv_cache, self.sglang.req_to_token_pool.size
+        cache = self.kv_cache
+        max_seqs = self.sglang.req_to_token_pool.size
         stateful = cache if isinstance(cache, StatefulSglangKVCache) else None
         for part in split_batch(batch, max_seqs, recurrent=stateful is not None):
             slots = [stateful.slot(request) for request in part.requests] if stateful else []
             tensors = PassTensors.of(part, slots, self._device)
             if len(tensors.new_pages):
                 cache.zero_pages(tensors.new_pages)
-            own = inputs[tensors.token_indices]
+            pass_inputs = inputs[tensors.token_indices]
             if not self.config.last:
-                hidden = _hidden_states(self._run(part, tensors, own, batch.images))
-                output[tensors.token_indices] = hidden[: len(own)]
+                hidden = _hidden_states(self._run(part, tensors, pass_inputs, batch.images))
+                output[tensors.token_indices] = hidden[: len(pass_inputs)]
                 continue
-            with self._logits_at(tensors.sampled) as seen:
-                logits = self._run(part, tensors, own, batch.images).next_token_logits
+            with self._logits_at(tensors.sampled) as lm_head_inputs:
+                logits = self._run(part, tensors, pass_inputs, batch.images).next_token_logits
             output[tensors.logits_rows] = logits[: len(part.sampled), : shape[1]].float()
             if batch.pooled and not part.is_decode:
-                normed |= _pooled_rows(batch, part, seen[0])
+                normed |= _pooled_rows(batch, part, lm_head_inputs[0])
         return ForwardOutput(output, normed)
 
     to_wire = staticmethod(to_wire)
@@ -102,17 +103,21 @@ class SglangRunner:
 
     @contextmanager
     def ending_at(self, layer: int) -> Iterator[None]:
-        """Meanwhile, run as a stage that ends before `layer`, one of its own; graphs would not."""
-        body, group, config = self.sglang.model.model, self.sglang.pp_group, self.config
-        name = "end_layer" if "end_layer" in vars(body) else "_end_layer"
-        end = getattr(body, name)
-        setattr(body, name, layer)
-        group.is_last_rank, self.config = False, config._replace(last=False)
+        """Within the context, end the stage before `layer`. CUDA graphs ignore this."""
+        body = self.sglang.model.model
+        group = self.sglang.pp_group
+        config = self.config
+        attribute = "end_layer" if "end_layer" in vars(body) else "_end_layer"
+        original_end = getattr(body, attribute)
+        setattr(body, attribute, layer)
+        group.is_last_rank = False
+        self.config = config._replace(last=False)
         try:
             yield
         finally:
-            setattr(body, name, end)
-            group.is_last_rank, self.config = config.last, config
+            setattr(body, attribute, original_end)
+            group.is_last_rank = config.last
+            self.config = config
 
     def _run(
         self,
@@ -125,7 +130,8 @@ class SglangRunner:
         `LogitsProcessorOutput` or `PPProxyTensors`."""
         from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
 
-        ids, proxy = inputs, None
+        ids = inputs
+        proxy = None
         if not self.config.first:
             ids = torch.zeros_like(tensors.positions)
             # `hidden_states` already include the residual.
@@ -135,25 +141,28 @@ class SglangRunner:
 
     @contextmanager
     def _logits_at(self, sampled: torch.Tensor) -> Iterator[list[torch.Tensor]]:
-        """Have a pass without a graph compute the logits of the tokens int64 ``(n,)``, not of each
-        sequence's last. Yields a list that gets the input of `lm_head`, ``(tokens, hidden)``."""
+        """Make a pass without a graph compute logits at the indices `sampled`, int64 ``(n,)``.
+
+        SGLang would compute them only for each sequence's last token. Yields a list that receives
+        the input of `lm_head`, ``(tokens, hidden)``.
+        """
         from sglang.srt.layers.logits_processor import LogitsMetadata
         from sglang.srt.model_executor.forward_batch_info import ForwardMode
 
-        seen: list[torch.Tensor] = []
+        lm_head_inputs: list[torch.Tensor] = []
 
         def select(_processor: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
             ids, hidden, lm_head, *_ = args
-            seen.append(hidden)
-            rows = sampled if len(sampled) else slice(1)  # kernels may refuse no rows
+            lm_head_inputs.append(hidden)
+            rows = sampled if len(sampled) else slice(1)  # Kernels may refuse an empty input.
             return ids[rows], hidden[rows], lm_head, LogitsMetadata(ForwardMode.DECODE)
 
         with self.sglang.model.logits_processor.register_forward_pre_hook(select):
-            yield seen
+            yield lm_head_inputs
 
 
 def _hidden_states(output: Any) -> torch.Tensor:
-    """Float ``(tokens, hidden)`` from SGLang's `PPProxyTensors`."""
+    """Return float ``(tokens, hidden)`` from SGLang's `PPProxyTensors`, with the residual added."""
     tensors = output.tensors
     if not tensors.keys() <= PROXY_TENSORS:
         names = ", ".join(sorted(tensors.keys() - PROXY_TENSORS))
@@ -166,6 +175,7 @@ def _pooled_rows(
     batch: ForwardBatch, part: SglangPass, normed: torch.Tensor
 ) -> dict[int, NDArray[np.float32]]:
     """Split a pass's float ``(tokens, hidden)`` as in `ForwardOutput.normed`."""
-    rows, values = batch.row_indices[part.token_indices], normed.float().cpu().numpy()
+    rows = batch.row_indices[part.token_indices]
+    values = normed.float().cpu().numpy()
     pooled = (row for row in set(rows.tolist()) if batch.rows[row].request in batch.pooled)
     return {row: values[rows == row] for row in pooled}

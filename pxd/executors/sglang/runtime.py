@@ -32,16 +32,16 @@ from pxd.models.vision import Vision
 from pxd.wire import Shard
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
-"""By device. None leaves the choice to SGLang, which knows the best for each GPU and model."""
+"""SGLang's attention backend by device. With None, SGLang picks the best for the GPU and model."""
 
 MEMORY_SHARE = 0.95
-"""SGLang wants to know this share for weights and KV, though pxd sizes the pools."""
+"""The share of memory for weights and KV. SGLang requires it, though pxd sizes the pools."""
 GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 32]
-"""A decode is padded to the next of these. One of more sequences runs without a graph."""
+"""A decode batch is padded to the next of these sizes. A larger one runs without a graph."""
 MIN_STATES = 3
-"""Validation runs so many requests together."""
+"""Validation runs this many requests together."""
 
-_forever = ExitStack()
+_permanent_patches = ExitStack()
 """Patches that last for the life of the process."""
 _is_used = False
 
@@ -73,12 +73,12 @@ class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_last(self) -> bool:
-        """Whether it computes logits."""
+        """Whether this rank computes logits."""
         return self.end == self.layers and not (self.shard and self.shard.rank)
 
 
 def check_unused() -> None:
-    """Raises `ExecutorError` if this process has set up the runtime already."""
+    """Raise `ExecutorError` if this process has set up the runtime already."""
     if _is_used:
         raise ExecutorError("SGLang can load only once in a process; start another process")
 
@@ -95,7 +95,8 @@ def choose_device() -> str:
 def parts_of(start: int, end: int, layers: int) -> tuple[int, list[int]]:
     """Return the stage's index in the pipeline that SGLang sees, and the layers of each part."""
     parts = [part for part in (start, end - start, layers - end) if part]
-    return int(start > 0), parts
+    pp_rank = 1 if start > 0 else 0
+    return pp_rank, parts
 
 
 class PipelineGroupStub:
@@ -108,8 +109,10 @@ class PipelineGroupStub:
         self.world_size = size
         self.ranks = list(range(size))
         self.last_rank = size - 1
-        self.is_first_rank, self.is_last_rank = pp_rank == 0, pp_rank == size - 1
-        self.local_rank, self.device = real.local_rank, real.device
+        self.is_first_rank = pp_rank == 0
+        self.is_last_rank = pp_rank == size - 1
+        self.local_rank = real.local_rank
+        self.device = real.device
 
     def graph_capture(self, context: Any) -> AbstractContextManager[Any]:
         """A graph has no transport between stages, so there is nothing to prepare."""
@@ -128,14 +131,10 @@ def open_runner(spec: SglangStageSpec) -> Any:
     Raises whatever SGLang raises. The setup lasts for the life of the process.
     """
     global _is_used
-    _is_used, device = True, choose_device()
+    _is_used = True
+    device = choose_device()
     pp_rank, parts = parts_of(spec.start, spec.end, spec.layers)
-    os.environ["SGLANG_PP_LAYER_PARTITION"] = ",".join(map(str, parts))
-    # SGLang needs a process group, even of one. Its store is a file in memory, not a port.
-    rendezvous = f"file:///proc/self/fd/{_memory_file()}"
-    os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
-    os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"
-    os.environ["SGLANG_MAMBA_CONV_DTYPE"] = spec.dtype
+    _set_environment(spec, parts)
     register(spec.model_type)
 
     from sglang.srt.configs.model_config import ModelConfig
@@ -157,9 +156,9 @@ def open_runner(spec: SglangStageSpec) -> Any:
     fp4_utils.initialize_fp4_gemm_config()
     unquant.initialize_bf16_gemm_config()
     group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(parts))
-    _forever.enter_context(parallel_state.patch_pipeline_parallel_group(group))
+    _permanent_patches.enter_context(parallel_state.patch_pipeline_parallel_group(group))
     if spec.shard is not None:
-        _forever.enter_context(as_rank(spec.shard))
+        _permanent_patches.enter_context(as_rank(spec.shard))
     config = ModelConfig.from_server_args(settings)
     bootstrap.init_layer_runtime(model_config=config)
     with _unwritten_as_nan(), patches.whole_vocabulary() if spec.shard else nullcontext():
@@ -171,9 +170,20 @@ def open_runner(spec: SglangStageSpec) -> Any:
             server_args=settings,
         )
     if not spec.is_last:
-        # Some models make it on every stage.
-        runner.model.lm_head, group.is_last_rank = PPMissingLayer(), False
+        # Some models build an `lm_head` on every stage.
+        runner.model.lm_head = PPMissingLayer()
+        group.is_last_rank = False
     return runner
+
+
+def _set_environment(spec: SglangStageSpec, parts: list[int]) -> None:
+    """Pass the settings that SGLang reads from the environment."""
+    os.environ["SGLANG_PP_LAYER_PARTITION"] = ",".join(map(str, parts))
+    # SGLang needs a process group, even of one. Its store is a file in memory, not a port.
+    rendezvous = f"file:///proc/self/fd/{_memory_file()}"
+    os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
+    os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"
+    os.environ["SGLANG_MAMBA_CONV_DTYPE"] = spec.dtype
 
 
 def _memory_file() -> int:
@@ -183,7 +193,7 @@ def _memory_file() -> int:
 
 
 def _server_args(spec: SglangStageSpec, device: str, parts: int) -> Any:
-    """SGLang's `ServerArgs` for a pipeline of `parts` parts."""
+    """Build SGLang's `ServerArgs` for a pipeline of `parts` parts."""
     from sglang.srt.server_args import ServerArgs
 
     return ServerArgs(
@@ -220,30 +230,32 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
 
     if runner.page_size != BLOCK_TOKENS:
         raise ModelRefused(f"on this GPU, SGLang needs pages of {runner.page_size} tokens for it")
-    device, ranks = torch.device(runner.device), len(spec.shard.shares) if spec.shard else 1
+    device = torch.device(runner.device)
+    num_ranks = len(spec.shard.shares) if spec.shard else 1
     # Each rank has its share of the KV heads and at least one, but all of a latent.
     kv_heads = 1 if runner.use_mla_backend else runner.model_config.get_total_num_kv_heads()
     sizes = spec.sizes._replace(
-        token_bytes=spec.sizes.token_bytes // min(ranks, kv_heads),
-        state_bytes=spec.sizes.state_bytes // ranks,
+        token_bytes=spec.sizes.token_bytes // min(num_ranks, kv_heads),
+        state_bytes=spec.sizes.state_bytes // num_ranks,
     )
     gc.collect()
     torch.cuda.empty_cache()
-    free = free_memory(device) - spec.min_working_bytes - MIN_STATES * sizes.state_bytes
-    free -= KINDS["sglang"].gpu_overhead if device.type == "cuda" else 0
-    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, spec.context)
+    free_bytes = free_memory(device) - spec.min_working_bytes - MIN_STATES * sizes.state_bytes
+    if device.type == "cuda":
+        free_bytes -= KINDS["sglang"].gpu_overhead
+    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, spec.context)
     if num_blocks < 1:
         raise ExecutorError(f"there is no memory for one KV block; {ADVICE}")
-    # One more of each is for health checks.
-    states = max(max_requests + 1, MIN_STATES)
+    # One extra block and one extra state are for health checks.
+    num_states = max(max_requests + 1, MIN_STATES)
     pools = MemoryPoolConfig(
         max_total_num_tokens=max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
     )
-    with get_schedule().override(max_mamba_cache_size=states), patches.pools_sized_as(pools):
+    with get_schedule().override(max_mamba_cache_size=num_states), patches.pools_sized_as(pools):
         runner.alloc_memory_pool()
     if runner.sliding_window_size and attention_backends()[1] == "triton":
-        # It would decode with a window that is one token short. Prompts have a mask of their own.
+        # Triton would decode with a window that is one token short. Prompts use their own mask.
         runner.sliding_window_size += 1
     runner.init_attention_backends()
     runner.init_cuda_graphs(capture_decode_cuda_graph=False)

@@ -18,7 +18,8 @@ class SglangShardedRunner(SglangRunner):
 
     def __init__(self, sglang: Any, spec: SglangStageSpec) -> None:
         super().__init__(sglang, spec)
-        self._spec, self._all_reduce = spec, group_all_reduce()
+        self._spec = spec
+        self._all_reduce = group_all_reduce()
         self._validated: Collective | None = None
         self._graphs = None
 
@@ -26,7 +27,10 @@ class SglangShardedRunner(SglangRunner):
         return NcclCollective(kind, spec, link, torch.device(self.sglang.device))
 
     def set_collective(self, collective: Collective | None) -> None:
-        """With a new one, all ranks run the checks that need each other. Raises `ModelRefused`."""
+        """Use `collective` for all-reduces, or run alone if it is None.
+
+        All ranks validate a new collective together. Raises `ModelRefused`.
+        """
         self._all_reduce.collective = collective
         if collective is not None and collective is not self._validated:
             self._graphs = validate_group(self, self._spec, collective)

@@ -42,8 +42,8 @@ def make_view(
 def _copy_lm_head(target: Path, model_files: ModelFiles, index: dict[str, str]) -> None:
     """Write the embedding to a separate file, as `lm_head`."""
     # Multi-token prediction layers may have embeddings too.
-    own = (tensor for tensor in index if not model_files.is_left_out(tensor))
-    name = next((tensor for tensor in own if tensor.endswith("embed_tokens.weight")), None)
+    used_tensors = (tensor for tensor in index if not model_files.is_left_out(tensor))
+    name = next((tensor for tensor in used_tensors if tensor.endswith("embed_tokens.weight")), None)
     if name is None:
         raise ExecutorError("the checkpoint lacks lm_head.weight and model.embed_tokens.weight")
     with safe_open(target / index[name], framework="pt") as file:

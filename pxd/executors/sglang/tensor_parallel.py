@@ -33,14 +33,17 @@ class _NoProcessGroup:
 
 @contextmanager
 def as_rank(shard: Shard) -> Iterator[None]:
-    """Meanwhile, SGLang's runtime, which was set up for one rank, is that of `shard`."""
+    """Within the context, make SGLang's single-rank runtime act as the rank of `shard`."""
     from sglang.srt.runtime_context import get_parallel
 
-    parallel, size = get_parallel(), len(shard.shares)
+    parallel = get_parallel()
+    size = len(shard.shares)
     group = copy.copy(parallel.tp_group)
-    group.world_size, group.ranks = size, list(range(size))
+    group.world_size = size
+    group.ranks = list(range(size))
     group.rank = group.rank_in_group = shard.rank
-    group.device_group, group.all_reduce = _NoProcessGroup(), SglangAllReduce()
+    group.device_group = _NoProcessGroup()
+    group.all_reduce = SglangAllReduce()
     values = {"size": size, "rank": shard.rank, "group": group}
     fields = {f"{kind}_{name}": value for kind in _SHARDED for name, value in values.items()}
     with parallel.override(**fields):
@@ -48,8 +51,8 @@ def as_rank(shard: Shard) -> Iterator[None]:
 
 
 def group_all_reduce() -> SglangAllReduce:
-    """That of `as_rank`."""
+    """Return the all-reduce that `as_rank` installed in SGLang's TP group."""
     from sglang.srt.runtime_context import get_parallel
 
-    found: SglangAllReduce = get_parallel().tp_group.all_reduce
-    return found
+    all_reduce: SglangAllReduce = get_parallel().tp_group.all_reduce
+    return all_reduce

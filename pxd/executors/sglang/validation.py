@@ -1,7 +1,7 @@
 """Validates a stage when it has loaded, because pxd's tests cannot run SGLang's GPU kernels.
 
 1. Its first layers must compute what transformers does on the CPU. That covers each kind of layer
-   with its quantised weights.
+   with its quantized weights.
 2. They, and the whole stage, must compute the same for prompts in chunks, in a batch and token by
    token, as for each prompt at once. That covers pages and state.
 3. So must its CUDA graphs, or they are not used.
@@ -50,42 +50,47 @@ log = logging.getLogger("pxd.executors")
 
 GRAPHS: Final = "cuda-graphs"
 LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
-"""Of the prompts. The first is decoded across the end of a block."""
+"""The lengths of the test prompts. The first is decoded across the end of a block."""
 CUTS = (40, 3, 2)
-"""Where their second chunks begin. Two of these are longer than `MAX_DECODED`."""
+"""Where each prompt's second chunk begins. Two of those chunks are longer than `MAX_DECODED`."""
 WITH_TRANSFORMERS = "comparison with transformers"
 COMPARED = Span(1, 0, LENGTHS[1])
 """The prompt that transformers computes, too."""
 IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
-"""In the first prompt, across its cut."""
+"""The image in the first prompt. It spans both chunks."""
 
 TOLERANCES = {"float32": (0.01, 0.01), "16 bits": (0.1, 0.3), "quantized": (0.3, 0.5)}
 """Allowed errors of the first layers and of all, as a share of what they add to a hidden state.
-Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantised weights may round their
+Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantized weights may round their
 inputs to 8 or 4 bits."""
 ROTATION_TOLERANCE = 0.05
 """Rounding to bf16 causes 0.003. One of 32 frequencies on the wrong axis causes about 0.2."""
 
 
 def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | None:
-    """Run a stage's first layers with the PyTorch executor on the CPU: up to one of each kind, or
-    only one if the host lacks memory; None if that is too much, too. Raises `ExecutorError`."""
+    """Run a stage's first layers with the PyTorch executor on the CPU.
+
+    This runs enough layers to cover each kind of layer, or just one if the host lacks memory.
+    Returns None if even one does not fit. Raises `ExecutorError`.
+    """
     # Layers of one kind have the same tensors.
     kinds: list[set[str]] = [set() for _ in range(model_files.layers)]
     for name in model_files.shards:
         if (layer := model_files.layer_of(name)) is not None:
             kinds[layer].add(re.sub(r"\d+", "", name))
-    all_kinds = 1 + max(kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end])
-    for end in dict.fromkeys((all_kinds, spec.start + 1)):
-        own = LoadSpec(
+    end_with_all_kinds = 1 + max(
+        kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end]
+    )
+    for end in dict.fromkeys((end_with_all_kinds, spec.start + 1)):
+        reference_spec = LoadSpec(
             path=spec.path, start=spec.start, end=end, variant=ModelVariant(vision=False)
         )
         try:
-            return Reference(end, _run_on_cpu(own))
+            return Reference(end, _run_on_cpu(reference_spec))
         except WeightsDoNotFit as error:
             log.warning("layers [%d, %d) are not compared: %s", spec.start, end, error)
         finally:
-            forget_fast_paths()  # PyTorch's, which this stage does not use
+            forget_fast_paths()  # They are PyTorch's, not this stage's.
             memory.release()
     return None
 
@@ -97,20 +102,23 @@ def _run_on_cpu(spec: LoadSpec) -> bytes:
 
 def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progress) -> None:
     """Run all checks, and leave the CUDA graphs on if they pass. Raises `Mismatch`."""
-    of_first, of_all = _tolerances(runner, spec)
+    first_layers_tolerance, stage_tolerance = _tolerances(runner, spec)
     if spec.vision is not None and spec.vision.mrope:
         _check_rotation(runner, spec)
-    if not (spec.reference or has_passed(WITH_TRANSFORMERS) or (spec.shard and spec.shard.rank)):
+    is_rank_zero = spec.shard is None or spec.shard.rank == 0
+    if spec.reference is None and not has_passed(WITH_TRANSFORMERS) and is_rank_zero:
         record_fast_path(WITH_TRANSFORMERS, "the host has too little free memory")
-    if (reference := None if spec.shard else spec.reference) is not None:
+    # A shard is compared with the reference later, in `validate_group`.
+    reference = None if spec.shard else spec.reference
+    if reference is not None:
         with runner.ending_at(reference.end) if reference.end < spec.end else nullcontext():
-            prompts = _WholePrompts(runner, spec, of_first)
+            prompts = _WholePrompts(runner, spec, first_layers_tolerance)
             # SGLang compiles kernels at their first use, and the daemon waits only so long.
             progress(0.8)
             check_once(WITH_TRANSFORMERS, partial(prompts.compare_with_transformers, reference))
             prompts.compare_with_steps()
     if reference is None or reference.end < spec.end:
-        prompts = _WholePrompts(runner, spec, of_all)
+        prompts = _WholePrompts(runner, spec, stage_tolerance)
         prompts.compare_with_steps()
     if spec.vision is not None and runner.config.first:
         prompts.compare_image_with_tokens()
@@ -124,22 +132,26 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
 
 
 def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Collective) -> Any:
-    """Run the checks that need all ranks, which are in the same call. Returns the runner of CUDA
-    graphs, if they can have the collective in them. Raises `ExecutorError` also if only the graphs
-    fail, as the ranks are then out of step."""
-    of_first, of_all = _tolerances(runner, spec)
+    """Run the checks that need the whole group. All ranks must call this together.
+
+    Returns SGLang's CUDA graph runner, or None if the group decodes without graphs. Raises
+    `ExecutorError` even if only the graphs fail, because the ranks are then out of step.
+    """
+    first_layers_tolerance, stage_tolerance = _tolerances(runner, spec)
     runner.kv_cache.clear()
-    # Only rank 0 has a reference.
+    # Only rank 0 has a reference. The sum tells the other ranks where it ends.
     own_end = spec.reference.end if spec.reference else 0
-    if end := int(collective.all_reduce(np.array([own_end], np.float32))[0]):
+    end = int(collective.all_reduce(np.array([own_end], np.float32))[0])
+    if end:
         with runner.ending_at(end) if end < spec.end else nullcontext():
-            prompts = _WholePrompts(runner, spec, of_first)
+            prompts = _WholePrompts(runner, spec, first_layers_tolerance)
             if spec.reference:
                 prompts.compare_with_transformers(spec.reference)
     if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
-        objections = collective.all_reduce(np.array([not is_allowed(GRAPHS)], np.float32))
+        objection = 0 if is_allowed(GRAPHS) else 1
+        objections = collective.all_reduce(np.array([objection], np.float32))
         if not objections[0]:
-            _check_graphs(runner, spec, _WholePrompts(runner, spec, of_all))
+            _check_graphs(runner, spec, _WholePrompts(runner, spec, stage_tolerance))
     return runner.sglang.decode_cuda_graph_runner
 
 
@@ -160,14 +172,15 @@ def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
     positions. In a stage's output, a wrong rotation could hide among rounding errors."""
     from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
 
-    text, length = skeleton.read_config(Path(spec.source)).get_text_config(), LENGTHS[0]
+    text = skeleton.read_config(Path(spec.source)).get_text_config()
+    length = LENGTHS[0]
     positions = np.random.default_rng(0).integers(0, min(spec.context, 4096), (3, length))
-    seen: list[torch.Tensor] = []
+    captured: list[torch.Tensor] = []
     layer = runner.sglang.model.model.layers[text.layer_types.index("full_attention", spec.start)]
 
     def keep(_attention: object, args: tuple[torch.Tensor, ...]) -> None:
-        heads = torch.cat([each.reshape(length, -1, text.head_dim) for each in args[:2]], dim=1)
-        seen.append(heads.float().cpu())
+        heads = torch.cat([tensor.reshape(length, -1, text.head_dim) for tensor in args[:2]], dim=1)
+        captured.append(heads.float().cpu())
 
     def forward(rope: np.ndarray, batch: ForwardBatch) -> ForwardOutput:
         return runner.forward(replace(batch, images=BatchImages(rope, None, None, np.arange(0))))
@@ -175,23 +188,28 @@ def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
     with layer.attn.register_forward_pre_hook(keep):
         for rope in (0 * positions, positions):
             Validator(runner, 0, LENGTHS).run([[Span(0, 0, length)]], partial(forward, rope))
-    (plain, actual), rotary = seen, qwen.Qwen3_5TextRotaryEmbedding(text)
-    # YaRN's scale is in `plain` already.
+    unrotated, actual = captured
+    rotary = qwen.Qwen3_5TextRotaryEmbedding(text)
+    # YaRN's scale is in `unrotated` already.
     cos, sin = (
-        each[0] / rotary.attention_scaling
-        for each in rotary(plain, torch.from_numpy(positions)[:, None])
+        table[0] / rotary.attention_scaling
+        for table in rotary(unrotated, torch.from_numpy(positions)[:, None])
     )
-    expected, _ = qwen.apply_rotary_pos_emb(plain, plain, cos, sin)
+    expected, _ = qwen.apply_rotary_pos_emb(unrotated, unrotated, cos, sin)
     rotated = expected[..., : cos.shape[-1]]
     error = float(((actual - expected).norm(dim=(1, 2)) / rotated.norm(dim=(1, 2))).median())
     judge("the positions of images (M-RoPE) differ from transformers'", error, ROTATION_TOLERANCE)
 
 
 class _WholePrompts:
-    """What the layers that run now compute for each prompt at once. Methods raise `Mismatch`."""
+    """The outputs of the active layers for each test prompt in a single chunk.
+
+    The methods compare them with other ways to compute the same, and raise `Mismatch`.
+    """
 
     def __init__(self, runner: SglangRunner, spec: SglangStageSpec, tolerance: float) -> None:
-        self._runner, self._validator = runner, Validator(runner, tolerance, LENGTHS)
+        self._runner = runner
+        self._validator = Validator(runner, tolerance, LENGTHS)
         has_grid = spec.vision is not None and spec.vision.mrope
         self._image = IMAGE if has_grid else ImageSpan(IMAGE.start, IMAGE.count, IMAGE.digest)
         self._outputs = self._validator.whole_prompts(self._forward)
@@ -201,13 +219,16 @@ class _WholePrompts:
 
     def compare_with_transformers(self, reference: Reference) -> None:
         expected = np.frombuffer(reference.values, np.float32).reshape(COMPARED.end, -1)
-        what = f"its layers before {reference.end} differ from those of transformers"
-        self._compare(what, self._outputs, {COMPARED.prompt: expected}, COMPARED)
+        message = f"its layers before {reference.end} differ from those of transformers"
+        self._compare(message, self._outputs, {COMPARED.prompt: expected}, COMPARED)
 
     def compare_image_with_tokens(self) -> None:
-        """On a first stage, put other tokens into the image, and pass the embeddings of its own."""
-        inside, tokens = slice(IMAGE.start, IMAGE.end), self._validator.prompts[0].copy()
-        embed, device = self._runner.sglang.model.model.embed_tokens, self._runner.sglang.device
+        """Check on a first stage that token embeddings give the same output when passed as an
+        image."""
+        inside = slice(IMAGE.start, IMAGE.end)
+        tokens = self._validator.prompts[0].copy()
+        embed = self._runner.sglang.model.model.embed_tokens
+        device = self._runner.sglang.device
         with torch.no_grad():
             embeddings = embed(torch.tensor(tokens[inside]).to(device, torch.int64))
         encoded = {IMAGE.digest: embeddings.float().cpu().numpy()[None]}
@@ -218,12 +239,12 @@ class _WholePrompts:
             return self._runner.forward(replace(batch, body=tokens.tobytes(), images=images))
 
         outputs = self._validator.run([[Span(0, 0, len(tokens))]], forward)
-        what = "the embeddings of an image differ from those of tokens"
-        self._compare(what, outputs, self._outputs, Span(0, IMAGE.start, IMAGE.end))
+        message = "the embeddings of an image differ from those of tokens"
+        self._compare(message, outputs, self._outputs, Span(0, IMAGE.start, IMAGE.end))
 
-    def _compare(self, what: str, actual: Outputs, expected: Outputs, span: Span) -> None:
-        judge(what, self._validator.error(actual, expected, [span]), self._validator.tolerance)
+    def _compare(self, message: str, actual: Outputs, expected: Outputs, span: Span) -> None:
+        judge(message, self._validator.error(actual, expected, [span]), self._validator.tolerance)
 
     def _forward(self, batch: ForwardBatch) -> ForwardOutput:
-        spans = [[self._image] * (row.request == 0) for row in batch.rows]
+        spans = [[self._image] if row.request == 0 else [] for row in batch.rows]
         return self._runner.forward(replace(batch, images=BatchImages.of(batch.rows, spans)))

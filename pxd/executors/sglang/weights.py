@@ -25,30 +25,36 @@ MAX_ROWS_LOST = 0.01
 
 
 def check_headers(source: Path, model_files: ModelFiles, start: int, end: int) -> None:
-    """Raises `ModelRefused` if plain tensors of layers [start, end) have other shapes than in
-    transformers' model. SGLang would cut its share out of a tensor that is too large. The same
-    if norms are missing, which it would leave as they were initialised."""
+    """Compare the tensors of layers [start, end) with transformers' model. Raises `ModelRefused`.
+
+    SGLang would silently slice a tensor that is too large, and leave a missing norm at its initial
+    value. The shapes of quantized tensors are not checked.
+    """
     config = read_config(source)
     quantization_of(config)
-    known, needed = make_skeleton(config).state_dict(), model_files.tensors_for(start, end)
-    misshapen = [
-        name
-        for file in model_files.files_for(start, end)
-        for name, info in read_header(source / file).items()
-        if name in needed and info.dtype in ("F32", "BF16", "F16")
-        if (own := known.get(language_model_name(name))) is not None and own.shape != info.shape
-    ]
+    known = make_skeleton(config).state_dict()
+    needed = model_files.tensors_for(start, end)
+    misshapen = []
+    for file in model_files.files_for(start, end):
+        for name, info in read_header(source / file).items():
+            if name not in needed or info.dtype not in ("F32", "BF16", "F16"):
+                continue
+            expected = known.get(language_model_name(name))
+            if expected is not None and expected.shape != info.shape:
+                misshapen.append(name)
     prefixes = [f"model.layers.{layer}." for layer in range(start, end)]
-    prefixes += ["model.norm."] * (end == model_files.layers)
+    if end == model_files.layers:
+        prefixes.append("model.norm.")
     norms = {name for name in known if "norm" in name and name.startswith(tuple(prefixes))}
     names = {language_model_name(name) for name in needed}
     lacking = norms - names
-    instead = {name for name in names - known.keys() if lacking and "experts" not in name}
-    check_tensors("SGLang", model_files, misshapen=misshapen, lacking=lacking, unused=instead)
+    # If norms are missing, the error also names what the files have instead.
+    unknown = {name for name in names - known.keys() if lacking and "experts" not in name}
+    check_tensors("SGLang", model_files, misshapen=misshapen, lacking=lacking, unused=unknown)
 
 
 def check_written(model: nn.Module) -> None:
-    """Raises `ModelRefused` if the checkpoint lacks tensors, whose parameters are still NaN."""
+    """Raise `ModelRefused` if the checkpoint lacks tensors, whose parameters are still NaN."""
     lacking = [name for name, value in model.named_parameters() if _is_lacking(value)]
     if lacking:
         raise ModelRefused(f"the checkpoint lacks all or parts of {listed(lacking)}")
@@ -72,10 +78,10 @@ def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
         if model_files.layer_of(name) is not None:
             return True
         # A tied `lm_head` is skipped with reason, and the embedding by all stages but the first.
-        known = name.endswith("lm_head.weight") or EMBEDDING.search(name)
-        return end == model_files.layers and not known
+        may_be_skipped = name.endswith("lm_head.weight") or EMBEDDING.search(name)
+        return end == model_files.layers and not may_be_skipped
 
-    with _untouched(model_files, range(start, end)) as names:
+    with _tracking_unused(model_files, range(start, end)) as names:
         try:
             yield
         except ExecutorError as error:
@@ -86,9 +92,12 @@ def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
 
 
 @contextmanager
-def _untouched(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
-    """Give SGLang only the language model's tensors, without other layers, on which its loader of
-    MXFP4 fails. Yields a set that ends up with the names of those that nothing has touched."""
+def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
+    """Filter the tensors that SGLang loads, and track which of them it uses.
+
+    SGLang gets only the language model, without other stages' layers, on which its MXFP4 loader
+    fails. Yields a set that ends up with the names of the unused tensors.
+    """
     unused: set[str] = set()
 
     class Watched(torch.Tensor):
@@ -104,7 +113,8 @@ def _untouched(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
 
     def watched(tensors: Iterator[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in tensors:
-            left_out, layer = model_files.is_left_out(name), model_files.layer_of(name)
+            left_out = model_files.is_left_out(name)
+            layer = model_files.layer_of(name)
             if layer is not None and layer not in layers:
                 continue
             # Kernels that round their inputs need the scales of activations.
@@ -113,9 +123,9 @@ def _untouched(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
             # GPTQ writes biases of zeros for layers that have none.
             if not left_out and (not name.endswith(".bias") or tensor.any()):
                 unused.add(name)
-            made = tensor.as_subclass(Watched)
-            made.stored_as = name
-            yield language_model_name(name), made
+            watched_tensor = tensor.as_subclass(Watched)
+            watched_tensor.stored_as = name
+            yield language_model_name(name), watched_tensor
 
     with patches.reading_weights_through(watched):
         yield unused
