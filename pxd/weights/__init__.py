@@ -1,5 +1,5 @@
-"""Reads the formats of weights: safetensors headers, and each quantised format once.
+"""Reads the formats of weights: safetensors headers, and each quantized format once.
 
-`reader.find_quantized` finds the quantised weights among a model's tensors, and each decodes to a
+`reader.find_quantized` finds the quantized weights among a model's tensors, and each decodes to a
 `QuantizedWeight`. Executors only repack that for their kernels.
 """

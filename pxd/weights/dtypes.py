@@ -9,7 +9,7 @@ NUMPY_DTYPES: dict[str, "np.dtype[Any]"] = {
     "F16": np.dtype("<f2"),
     "BF16": np.dtype("<u2"),
 }
-"""By their names in safetensors."""
+"""The float dtypes by their names in safetensors."""
 
 
 def to_float32(stored: np.ndarray) -> np.ndarray:
@@ -22,4 +22,5 @@ def to_float32(stored: np.ndarray) -> np.ndarray:
 def to_bfloat16(values: np.ndarray) -> np.ndarray:
     """Round floats to bfloat16, as uint16 of the same shape."""
     words = np.ascontiguousarray(values, np.float32).view(np.uint32)
-    return ((words + 0x7FFF + (words >> 16 & 1)) >> 16).astype(np.uint16)
+    # Adding the lowest bit that is kept rounds ties to even.
+    return ((words + 0x7FFF + ((words >> 16) & 1)) >> 16).astype(np.uint16)

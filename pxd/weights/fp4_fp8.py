@@ -5,6 +5,7 @@ from typing import Literal
 
 import numpy as np
 
+from pxd.units import cdiv
 from pxd.weights.quant_config import FLOAT_MODES
 from pxd.weights.quantized_weight import (
     Array,
@@ -17,13 +18,16 @@ from pxd.weights.quantized_weight import (
 from pxd.weights.stored_weight import FLOATS, StoredWeight, UnclaimedTensors, check
 
 SCALES = ("_scale_inv", "_scale")
-"""What the name of an FP8 weight's scales adds to the weight's."""
+"""The suffixes that turn an FP8 weight's name into the name of its scales."""
 EXPONENTS = ("U8", "F8_E8M0")
 """The dtypes of scales that are powers of two."""
 
+# The value of each code. ExMy has x bits of exponent and y bits of mantissa.
 E2M1 = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6, 0, -0.5, -1, -1.5, -2, -3, -4, -6], np.float32)
-_POSITIVE = [(m + 8 * (e > 0)) * 2.0 ** (max(e, 1) - 10) for e in range(16) for m in range(8)]
-_E4M3 = np.array([s * value for s in (1, -1) for value in (*_POSITIVE[:-1], math.nan)], np.float32)
+_SUBNORMAL = [m / 8 * 2.0**-6 for m in range(8)]
+_NORMAL = [(1 + m / 8) * 2.0 ** (e - 7) for e in range(1, 16) for m in range(8)]
+_POSITIVE = [*_SUBNORMAL, *_NORMAL[:-1], math.nan]
+_E4M3 = np.array([sign * value for sign in (1, -1) for value in _POSITIVE], np.float32)
 _E8M0 = np.array([*(2.0 ** (e - 127) for e in range(255)), math.inf], np.float32)
 
 
@@ -32,35 +36,40 @@ def _look_up(table: np.ndarray, codes: Array) -> Array:
 
 
 def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None) -> StoredWeight:
-    """`name` is E4M3 ``(..., rows, columns)``. It has one scale in all, or one for each matrix, row
-    or `block`. Blocks at the edges may be smaller."""
+    """Claim the tensors of an FP8 weight, and describe it.
+
+    `name` is E4M3 ``(..., rows, columns)``. It has one scale overall, or one per matrix, row or
+    `block`. Blocks at the edges may be smaller.
+    """
     *stack, rows, columns = shape = tensors.claim(name, ("F8_E4M3",))
-    names = *(name + end for end in SCALES), f"{name.removesuffix('.weight')}.scale"
-    scale_name = next(filter(tensors.__contains__, names), "")
+    candidates = *(name + suffix for suffix in SCALES), f"{name.removesuffix('.weight')}.scale"
+    scale_name = next(filter(tensors.__contains__, candidates), "")
     check(bool(scale_name), name)
-    exponents = tensors[scale_name][0] in EXPONENTS
-    found = tensors.claim(scale_name, (*FLOATS, *EXPONENTS))
-    single = math.prod(found) == 1
-    if single or found == (*stack, 1, 1):
+    scales_are_exponents = tensors[scale_name][0] in EXPONENTS
+    scales_shape = tensors.claim(scale_name, (*FLOATS, *EXPONENTS))
+    has_one_scale = math.prod(scales_shape) == 1
+    if has_one_scale or scales_shape == (*stack, 1, 1):
         block = rows, columns
-    elif found in ((*stack, rows), (*stack, rows, 1)):
+    elif scales_shape in ((*stack, rows), (*stack, rows, 1)):
         block = 1, columns
     else:
-        block = block or (1, columns // found[-1])
-        check(found == (*stack, -(-rows // block[0]), -(-columns // block[1])), scale_name)
-    height, width = min(block[0], rows), min(block[1], columns)
-    grid = -(-rows // height), -(-columns // width)
+        block = block or (1, columns // scales_shape[-1])
+        check(scales_shape == (*stack, cdiv(rows, block[0]), cdiv(columns, block[1])), scale_name)
+    height = min(block[0], rows)
+    width = min(block[1], columns)
+    grid = cdiv(rows, height), cdiv(columns, width)
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
-        xp, stack = namespace(codes), codes.shape[:-2]
-        scales = _look_up(_E8M0, scales) if exponents else float32(scales)
-        scales = xp.repeat(scales.reshape(*(() if single else stack), *grid), height, axis=-2)
+        xp = namespace(codes)
+        stack = codes.shape[:-2]
+        scales = _look_up(_E8M0, scales) if scales_are_exponents else float32(scales)
+        grid_shape = grid if has_one_scale else (*stack, *grid)
+        scales = xp.repeat(scales.reshape(grid_shape), height, axis=-2)
         scales = xp.broadcast_to(scales[..., :rows, :], (*stack, rows, grid[1]))
         return QuantizedWeight(codes, scales, 8, width, table=xp.array(_E4M3))
 
-    return StoredWeight(
-        "fp8", shape, 8, 0 if columns % width else width, (name, scale_name), decode
-    )
+    uniform_group_size = 0 if columns % width else width
+    return StoredWeight("fp8", shape, 8, uniform_group_size, (name, scale_name), decode)
 
 
 def read_microscaled(

@@ -1,5 +1,6 @@
 """Reads GPTQ and AWQ. Both store a weight transposed, with packed zero points."""
 
+from pxd.units import cdiv
 from pxd.weights.quant_config import GPTQ_BITS, QuantConfig
 from pxd.weights.quantized_weight import Array, QuantizedWeight, as_bytes, float32, unpack
 from pxd.weights.stored_weight import FLOATS, StoredWeight, UnclaimedTensors, check
@@ -8,38 +9,52 @@ _WORDS = ("I32", "U32")
 
 
 def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWeight:
-    """`scales` is ``(groups, out)`` and `qzeros` int32 ``(groups, out * bits / 32)``. `qweight` is
-    int32 ``(in * bits / 32, out)`` in GPTQ, and ``(in, out / 8)`` in AWQ."""
-    awq = config.method == "awq"
-    parts = tuple(f"{module}.{part}" for part in ("qweight", "qzeros", "scales"))
-    height, width = tensors.claim(parts[0], _WORDS)
-    zero_groups, zero_words = tensors.claim(parts[1], _WORDS)
-    groups, rows = tensors.claim(parts[2], FLOATS)
+    """Claim the tensors of a module's GPTQ or AWQ weight, and describe it.
+
+    `scales` is ``(groups, out)``, and `qzeros` is int32 ``(groups, out * bits / 32)``. `qweight` is
+    int32 ``(in * bits / 32, out)`` in GPTQ, and ``(in, out / 8)`` in AWQ.
+    """
+    is_awq = config.method == "awq"
+    weight_name = f"{module}.qweight"
+    zeros_name = f"{module}.qzeros"
+    scales_name = f"{module}.scales"
+    height, width = tensors.claim(weight_name, _WORDS)
+    zero_groups, zero_words = tensors.claim(zeros_name, _WORDS)
+    num_groups, rows = tensors.claim(scales_name, FLOATS)
     # Single modules may have other bits and groups than config.json's default.
-    bits, rest = divmod(zero_words * 32, rows)
-    check(bits in ((4,) if awq else GPTQ_BITS) and not rest and zero_groups == groups, parts[1])
-    columns, rest = (height, 0) if awq else divmod(height * 32, bits)
-    check(width == (zero_words if awq else rows) and not rest and columns % 2 == 0, parts[0])
+    bits, remainder = divmod(zero_words * 32, rows)
+    valid_bits = (4,) if is_awq else GPTQ_BITS
+    check(bits in valid_bits and not remainder and zero_groups == num_groups, zeros_name)
+    if is_awq:
+        columns = height
+        check(width == zero_words, weight_name)
+    else:
+        columns, remainder = divmod(height * 32, bits)
+        check(width == rows and not remainder, weight_name)
+    check(columns % 2 == 0, weight_name)
     group_size = config.group_size
-    if group_size < 1 or -(-columns // group_size) != groups:
-        group_size, rest = divmod(columns, groups)
-        check(not rest, parts[2])
+    if group_size < 1 or cdiv(columns, group_size) != num_groups:
+        group_size, remainder = divmod(columns, num_groups)
+        check(not remainder, scales_name)
     group_size = min(group_size, columns)
-    g_idx = tensors.claim_g_idx(f"{module}.g_idx", columns, groups, group_size)
+    g_idx = tensors.claim_g_idx(f"{module}.g_idx", columns, num_groups, group_size)
 
     def decode(words: Array, zeros: Array, scales: Array) -> QuantizedWeight:
-        if awq:
-            codes, zeros = _unpack_awq(words), _unpack_awq(zeros)
-            codes = as_bytes((codes[::2] | codes[1::2] << 4).T)
+        if is_awq:
+            codes = _unpack_awq(words)
+            zeros = _unpack_awq(zeros)
+            codes = as_bytes((codes[::2] | (codes[1::2] << 4)).T)
         else:
-            codes, zeros = as_bytes(words.T), unpack(as_bytes(zeros), bits)
-        zeros = float32(zeros + config.zero_offset & (1 << bits) - 1)
+            codes = as_bytes(words.T)
+            zeros = unpack(as_bytes(zeros), bits)
+        zeros = float32((zeros + config.zero_offset) & ((1 << bits) - 1))
         return QuantizedWeight(
             codes, float32(scales).T, bits, group_size, zero_points=zeros.T, g_idx=g_idx
         )
 
-    equal = 0 if columns % group_size else group_size
-    return StoredWeight("gptq", (rows, columns), bits, equal, parts, decode)
+    parts = weight_name, zeros_name, scales_name
+    uniform_group_size = 0 if columns % group_size else group_size
+    return StoredWeight("gptq", (rows, columns), bits, uniform_group_size, parts, decode)
 
 
 def _unpack_awq(words: Array) -> Array:

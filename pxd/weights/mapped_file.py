@@ -10,13 +10,14 @@ from numpy.lib.array_utils import byte_bounds
 from pxd.weights.dtypes import NUMPY_DTYPES
 from pxd.weights.safetensors import data_offset, read_header
 
-_AROUND = 2 << 20
+_FAULT_AROUND_BYTES = 2 << 20
 """The kernel maps up to this many bytes around a page that is read."""
 
 
 def map_tensors(path: Path) -> dict[str, np.ndarray]:
-    """The tensors of a safetensors file that have one of `NUMPY_DTYPES`. Nothing is read yet."""
-    header, data = read_header(path), np.asarray(np.memmap(path, np.uint8, "r"))
+    """Map the tensors of a safetensors file that have one of `NUMPY_DTYPES`. No data is read."""
+    header = read_header(path)
+    data = np.asarray(np.memmap(path, np.uint8, "r"))
     tensors = data[data_offset(header, data.size) :]
     return {
         name: tensors[slice(*info.data_offsets)].view(NUMPY_DTYPES[info.dtype]).reshape(info.shape)
@@ -36,6 +37,6 @@ def read_mapped(array: np.ndarray, rows: Any = slice(None)) -> np.ndarray:
         span = rows if isinstance(rows, slice) else slice(rows.min(), rows.max() + 1)
         origin = byte_bounds(np.frombuffer(mapping, np.uint8))[0]
         low, high = (address - origin for address in byte_bounds(array[span]))
-        start = max(0, low - _AROUND) // _AROUND * _AROUND
-        mapping.madvise(mmap.MADV_DONTNEED, start, high + _AROUND - start)
+        start = max(0, low - _FAULT_AROUND_BYTES) // _FAULT_AROUND_BYTES * _FAULT_AROUND_BYTES
+        mapping.madvise(mmap.MADV_DONTNEED, start, high + _FAULT_AROUND_BYTES - start)
     return copy

@@ -1,4 +1,4 @@
-"""Reads from config.json what a quantised model's tensors do not show."""
+"""Reads from config.json what a quantized model's tensors do not show."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -7,13 +7,15 @@ from pxd.weights.errors import ModelError
 from pxd.weights.quantized_weight import MLX_BITS, MLX_GROUP_SIZES
 
 METHODS = ("awq", "compressed-tensors", "fbgemm_fp8", "fp8", "gptq", "modelopt")
-"""Those for which the tensors of a weight show its format."""
+"""The methods whose exact format can be told from a weight's tensors."""
 GPTQ_BITS = (2, 3, 4, 8)
 FLOAT_MODES = {"mxfp4": (4, 32), "mxfp8": (8, 32), "nvfp4": (4, 16)}
-"""The bits and the group size of each."""
+"""The bits and the group size of each microscaled float format."""
 
 
 class QuantConfig(NamedTuple):
+    """The settings that the readers need besides the tensors."""
+
     method: str
     """One of `METHODS`, or gpt-oss's "mxfp4"."""
     group_size: int = 0
@@ -39,7 +41,7 @@ def _mlx_group_size(settings: Mapping[str, Any]) -> int:
 
 
 def method_of(settings: Mapping[str, Any]) -> str:
-    """The method of a `quantization_config`. ModelOpt's own file does not name it."""
+    """Return the method of a `quantization_config`. ModelOpt's own file does not name it."""
     return str(settings.get("quant_method", "modelopt" if "quantization" in settings else None))
 
 
@@ -53,24 +55,35 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
     if settings.get("transform_config"):
         raise ModelError("its weights are rotated, which needs code that pxd lacks")
     if method not in ("gptq", "awq"):
-        return QuantConfig(method, block=_block(settings))
-    awq = method == "awq"
-    layout = settings.get("version", "gemm") if awq else settings.get("checkpoint_format", "gptq")
-    layout = str(layout).lower()
-    if layout not in (("gemm",) if awq else ("gptq", "gptq_v2")):
+        return QuantConfig(method, block=_read_block_size(settings))
+    return _gptq_or_awq_config(method, settings)
+
+
+def _gptq_or_awq_config(method: str, settings: Mapping[str, Any]) -> QuantConfig:
+    if method == "awq":
+        layout = str(settings.get("version", "gemm")).lower()
+        valid_layouts = ["gemm"]
+        valid_bits = [4]
+    else:
+        layout = str(settings.get("checkpoint_format", "gptq")).lower()
+        valid_layouts = ["gptq", "gptq_v2"]
+        valid_bits = list(GPTQ_BITS)
+    if layout not in valid_layouts:
         raise ModelError(
             f"it is quantized with {method} in the format {layout}, which pxd does not support"
         )
-    bits, group = settings.get("bits", settings.get("w_bit")), settings.get("group_size", 128)
+    bits = settings.get("bits", settings.get("w_bit"))
+    group = settings.get("group_size", 128)
     valid_group = isinstance(group, int) and (group > 0 or group == -1)
-    if bits not in ((4,) if awq else GPTQ_BITS) or not valid_group:
+    if bits not in valid_bits or not valid_group:
         raise ModelError(
             f"it is quantized to {bits} bits in groups of {group}, which pxd does not support"
         )
-    return QuantConfig(method, group, zero_offset=int(layout == "gptq"))
+    return QuantConfig(method, group, zero_offset=1 if layout == "gptq" else 0)
 
 
-def _block(settings: Mapping[str, Any]) -> tuple[int, int] | None:
+def _read_block_size(settings: Mapping[str, Any]) -> tuple[int, int] | None:
+    """Return the rows and columns that share an FP8 scale, if given. Raises `ModelError`."""
     block = settings.get("weight_block_size")
     groups = settings.get("config_groups")
     for group in groups.values() if isinstance(groups, Mapping) else ():

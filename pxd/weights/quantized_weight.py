@@ -1,4 +1,4 @@
-"""Defines `QuantizedWeight`, to which every quantised format is decoded.
+"""Defines `QuantizedWeight`, to which every quantized format is decoded.
 
 Decoding is written for NumPy, but takes its functions from the arrays that it gets. So MLX runs
 the same code on its own arrays: lazily, and on the GPU.
@@ -18,7 +18,7 @@ MLX_GROUP_SIZES = (128, 64, 32)
 
 class QuantizedWeight(NamedTuple):
     """A weight ``(..., rows, columns)``. Each element has a code of `bits` bits, and `group_size`
-    neighbours in a row share a scale; the last group may be smaller. An element is one of
+    neighbors in a row share a scale; the last group may be smaller. An element is one of
 
         (code - zero_point) * scale
         table[code] * scale * global_scale
@@ -47,14 +47,16 @@ class QuantizedWeight(NamedTuple):
         return -self.zero_points * self.scales
 
     def take(self, index: Any) -> "QuantizedWeight":
-        """Index the first axis."""
+        """Return the part of the weight at `index` along its first axis."""
         parts = {name: getattr(self, name) for name in ("codes", "scales", "zero_points")}
         return self._replace(**{name: a[index] for name, a in parts.items() if a is not None})
 
     def dequantize(self) -> Array:
         """Return the elements, float32 ``(..., rows, columns)``."""
-        xp, (*rows, columns) = namespace(self.codes), self.shape
-        codes, g_idx = unpack(self.codes, self.bits), self.g_idx
+        xp = namespace(self.codes)
+        *rows, columns = self.shape
+        codes = unpack(self.codes, self.bits)
+        g_idx = self.g_idx
         if g_idx is None and columns % self.group_size:
             g_idx = np.arange(columns) // self.group_size
         if g_idx is None:
@@ -73,17 +75,17 @@ class QuantizedWeight(NamedTuple):
 
 
 def mlx_group_size(group_size: int) -> int | None:
-    """The largest of MLX's group sizes that divides `group_size`, if any."""
+    """Return the largest of MLX's group sizes that divides `group_size`, if any."""
     return next((size for size in MLX_GROUP_SIZES if group_size % size == 0), None)
 
 
 def namespace(array: Array) -> Any:
-    """The library of an array: `numpy` or `mlx.core`."""
+    """Return the library of an array: `numpy` or `mlx.core`."""
     return np if isinstance(array, np.ndarray) else array.__array_namespace__()
 
 
 def float32(array: Array) -> Array:
-    """The same shape in float32."""
+    """Convert an array of any shape to float32."""
     return array.astype(namespace(array).float32)
 
 
@@ -110,10 +112,11 @@ def unpack(stream: Array, bits: int) -> Array:
         return stream
     width = math.lcm(8, bits) // 8  # bytes that hold a whole number of codes
     codes = []
-    for byte, shift in (divmod(start, 8) for start in range(0, 8 * width, bits)):
+    for first_bit in range(0, 8 * width, bits):
+        byte, shift = divmod(first_bit, 8)
         code = stream[..., byte::width] >> shift
         if shift + bits > 8:
-            code |= stream[..., byte + 1 :: width] << 8 - shift
-        codes.append(code & (1 << bits) - 1)
+            code |= stream[..., byte + 1 :: width] << (8 - shift)
+        codes.append(code & ((1 << bits) - 1))
     *rows, size = codes[0].shape
     return namespace(stream).stack(codes, axis=-1).reshape(*rows, size * len(codes))

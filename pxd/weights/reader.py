@@ -1,4 +1,4 @@
-"""Finds the quantised weights among a model's tensors, and chooses the reader of each."""
+"""Finds the quantized weights among a model's tensors, and chooses the reader of each."""
 
 from collections.abc import Callable, Mapping
 
@@ -12,23 +12,34 @@ from pxd.weights.stored_weight import Header, StoredWeight, UnclaimedTensors
 def find_quantized(
     headers: Mapping[str, Header], load: Callable[[str], Array], config: QuantConfig
 ) -> tuple[dict[str, StoredWeight], list[str]]:
-    """Return the quantised weights by the names that plain ones would have, and the names of all
-    other tensors. Calls `load` only for metadata. Raises `ModelError` for tensors that do not match
-    their format, so that decoding cannot fail."""
-    tensors, found = UnclaimedTensors(headers, load), {}
-    for name in filter(tensors.__contains__, headers):
+    """Find the quantized weights among a model's tensors. `load` is called only for metadata.
+
+    Returns:
+        The quantized weights, under the names that they would have unquantized, and the names of
+        all other tensors.
+
+    Raises:
+        ModelError: A tensor does not match its format. After this check, decoding cannot fail.
+    """
+    tensors = UnclaimedTensors(headers, load)
+    quantized = {}
+    for name in headers:
+        if name not in tensors:  # It was claimed as a part of an earlier weight.
+            continue
         try:
             stored = _read(name, tensors, config)
         except (ValueError, IndexError, ArithmeticError) as error:  # wrong rank, or empty
             raise ModelError(f"{name} is not quantized as config.json says") from error
         if stored is not None:
-            plain = name.removesuffix("_packed").removesuffix("_blocks")
-            found[plain.replace(".qweight", ".weight")] = stored
-    return found, list(tensors)
+            plain_name = name.removesuffix("_packed").removesuffix("_blocks")
+            quantized[plain_name.replace(".qweight", ".weight")] = stored
+    return quantized, list(tensors)
 
 
 def _read(name: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWeight | None:
-    (module, _, part), (dtype, _) = name.rpartition("."), tensors[name]
+    """Call the reader for the tensor `name`. Returns None unless it holds quantized codes."""
+    module, _, part = name.rpartition(".")
+    dtype, _ = tensors[name]
     if config.method == "mxfp4":
         return fp4_fp8.read_gpt_oss(name, tensors) if part.endswith("_blocks") else None
     if part == "qweight":
@@ -39,7 +50,8 @@ def _read(name: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWe
         return compressed_tensors.read_integers(name, tensors)
     if part in ("weight", "weight_packed") and dtype == "U8":
         return compressed_tensors.read_fp4(name, tensors)
-    scaled = part == "weight" and any(name + end in tensors for end in fp4_fp8.SCALES)
-    if scaled or (dtype.startswith("F8") and not part.endswith(("scale", "_inv", "_zero_point"))):
+    has_fp8_scales = part == "weight" and any(name + suffix in tensors for suffix in fp4_fp8.SCALES)
+    is_metadata = part.endswith(("scale", "_inv", "_zero_point"))
+    if has_fp8_scales or (dtype.startswith("F8") and not is_metadata):
         return fp4_fp8.read_fp8(name, tensors, config.block)
     return None

@@ -27,16 +27,16 @@ _LFS = b"version https://git-lfs.github.com/spec/"
 
 
 def check_pointer(path: Path) -> None:
-    """Raises `ModelError` for a git-lfs pointer, the small text that `git clone` leaves in place of
+    """Raise `ModelError` for a git-lfs pointer, the small text that `git clone` leaves in place of
     a large file. A missing file is fine."""
     try:
         with path.open("rb") as file:
-            found = file.read(len(_LFS)) == _LFS
+            is_pointer = file.read(len(_LFS)) == _LFS
     except FileNotFoundError:
         return
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
-    if found:
+    if is_pointer:
         raise ModelError(
             f"{path} is a git-lfs pointer, not the file itself: run `git lfs pull` in "
             f"{path.parent}, or copy the file there"
@@ -44,7 +44,7 @@ def check_pointer(path: Path) -> None:
 
 
 class TensorInfo(msgspec.Struct, frozen=True):
-    """`data_offsets`: the first byte and the one after the last, counted from the header's end."""
+    """A tensor's header entry. `data_offsets` are [begin, end), counted from the header's end."""
 
     dtype: Annotated[str, msgspec.Meta(max_length=32)]
     shape: Annotated[tuple[Count, ...], msgspec.Meta(max_length=16)]
@@ -55,7 +55,7 @@ class TensorInfo(msgspec.Struct, frozen=True):
         return self.data_offsets[1] - self.data_offsets[0]
 
     def loaded_bytes(self, *, upcast: bool) -> int:
-        """Its size in memory. With `upcast`, floats of 16 bits become float32."""
+        """Return the size in memory. With `upcast`, floats of 16 bits become float32."""
         return self.nbytes * (2 if upcast and self.dtype in ("F16", "BF16") else 1)
 
 
@@ -77,8 +77,7 @@ def read_header(path: Path) -> dict[str, TensorInfo]:
 
 
 def data_offset(header: Mapping[str, TensorInfo], file_size: int) -> int:
-    """The byte at which a file's tensors begin. They fill the rest of it, as `read_header`
-    checks."""
+    """Return where a file's tensor data begins. `read_header` checks that it fills the rest."""
     return file_size - sum(tensor.nbytes for tensor in header.values())
 
 
@@ -99,6 +98,7 @@ def _decode(path: Path, data: bytes) -> dict[str, TensorInfo]:
 
 
 def _check(path: Path, tensors: dict[str, TensorInfo], data_size: int) -> None:
+    """Check that the tensors fill `data_size` bytes without gaps, and match their shapes."""
     position = 0
     for name, tensor in sorted(tensors.items(), key=lambda item: item[1].data_offsets):
         begin, end = tensor.data_offsets

@@ -1,4 +1,4 @@
-"""Describes a quantised weight as its files hold it, before its data is read."""
+"""Describes a quantized weight as its files hold it, before its data is read."""
 
 from collections.abc import Callable, Collection, Mapping
 from typing import Literal, NamedTuple
@@ -15,8 +15,14 @@ Header = tuple[str, tuple[int, ...]]
 
 
 class StoredWeight(NamedTuple):
-    """`decode` takes the tensors named in `parts`, with floats of 8 bits as uint8, and computes
-    nothing on the host. `group_size` is 0 unless all rows consist of equal groups."""
+    """A quantized weight in its files, and how to decode it.
+
+    Attributes:
+        group_size: 0 unless all rows consist of equal groups.
+        parts: The names of the tensors that hold the weight.
+        decode: Takes those tensors in order, with 8-bit floats as uint8. It computes with the
+            arrays' own library, so MLX arrays stay lazy.
+    """
 
     format: Literal["gptq", "int", "fp8", "mxfp4", "nvfp4"]
     shape: tuple[int, ...]
@@ -38,12 +44,15 @@ class UnclaimedTensors(dict[str, Header]):
     def claim(
         self, name: str, dtypes: Collection[str], shape: tuple[int, ...] | None = None
     ) -> tuple[int, ...]:
-        """Return a tensor's shape. Raises `ModelError` if it is missing or not as expected."""
+        """Remove a tensor from the unclaimed ones, and return its shape.
+
+        Raises `ModelError` if the tensor is missing, or has an unexpected dtype or shape.
+        """
         if name not in self:
             raise ModelError(f"the checkpoint lacks {name}")
-        dtype, found = self.pop(name)
-        check(dtype in dtypes and shape in (None, found), name)
-        return found
+        dtype, actual_shape = self.pop(name)
+        check(dtype in dtypes and shape in (None, actual_shape), name)
+        return actual_shape
 
     def claim_g_idx(
         self, name: str, columns: int, groups: int, group_size: int
@@ -59,6 +68,6 @@ class UnclaimedTensors(dict[str, Header]):
 
 
 def check(matches: bool, name: str) -> None:
-    """Raises `ModelError` unless a tensor `matches` its format."""
+    """Raise `ModelError` unless a tensor `matches` its format."""
     if not matches:
         raise ModelError(f"{name} is not quantized as config.json says")
