@@ -40,7 +40,7 @@ def marker_rule(rules: LarkRules, marker: str, **expressions: str) -> str:
 
 
 class CallGrammar:
-    """The rules for the calls of one tool."""
+    """Builds the rules for the calls of one tool. Its methods return Lark expressions."""
 
     def __init__(
         self,
@@ -54,10 +54,10 @@ class CallGrammar:
         self._form = form
         self._root = schema
         self._json_rule = json_rule
-        self._named: dict[str, str] = {}
+        self._rule_names: dict[str, str] = {}
 
     def body(self, name: str) -> str:
-        """Return the expression for the body of a call. `name` is that for the tool's name."""
+        """Return the expression for a call's body, given the expression for the tool's `name`."""
         form = self._form
         if form.notation == "json":
             return self._json_rule(self._root)
@@ -83,21 +83,29 @@ class CallGrammar:
             else:
                 yield from ({"type": json_type_of(value), "const": value} for value in values)
 
-    def _recursive(self, key: object, write: Callable[[], str]) -> str:
+    def _recursive_rule(self, key: object, write: Callable[[], str]) -> str:
         """Name a rule before it is written, because a schema may refer to itself."""
         text = json.dumps(key)
-        if text not in self._named:
-            name = self._named[text] = self._rules.new_name()
+        if text not in self._rule_names:
+            name = self._rules.new_name()
+            self._rule_names[text] = name
             self._rules.lines.append(f"{name}: {write()}")
-        return self._named[text]
+        return self._rule_names[text]
 
     def _members(self, schema: Schema, member: Callable[[str, Any], str], separator: str) -> str:
-        """The members of an object in any order: each at most once, and all that are required."""
+        """Match an object's members in any order: each at most once, and all that are required.
+
+        This writes two parametric rules that refer to each other: `one_more` matches a member, and
+        `rest` either ends or goes on after a separator. Required keys have the lowest bits.
+
+        Args:
+            member: Returns a member's expression, given its key's expression and value's schema.
+        """
         required = dict.fromkeys(schema.get("required", ()), True)
         properties = required | schema.get("properties", {})
-        others = schema.get("additionalProperties", "properties" not in schema)
+        additional = schema.get("additionalProperties", "properties" not in schema)
         if patterns := schema.get("patternProperties"):
-            others = {"anyOf": list(patterns.values())}
+            additional = {"anyOf": list(patterns.values())}
         # The parameter of both rules has a bit for each key that was written.
         one_more = self._rules.new_name()
         rest = self._rules.new_name()
@@ -107,33 +115,37 @@ class CallGrammar:
                 continue
             state = f"set_bit({bit}) %if bit_clear({bit})" if bit < _TRACKED_KEYS else "_"
             options.append(f"{member(quoted(key), value)} {rest}::{state}")
-        if others is not False:
-            options.append(f"{member(_ANY_KEY, others)} {rest}::_")
+        if additional is not False:
+            options.append(f"{member(_ANY_KEY, additional)} {rest}::_")
         if not options:
             return '""'
         if not properties:
-            return self._repeat({}, member(_ANY_KEY, others), separator)
-        done = f'"" %if is_ones([0:{min(len(required), _TRACKED_KEYS)}])' if required else '""'
+            return self._repeat({}, member(_ANY_KEY, additional), separator)
+        done = '""'
+        if required:
+            done += f" %if is_ones([0:{min(len(required), _TRACKED_KEYS)}])"
         self._rules.lines.append(f"{one_more}::_ : {' | '.join(options)}")
         more = f"{separator} {one_more}::_"
-        if others is False and len(properties) <= _TRACKED_KEYS:
+        if additional is False and len(properties) <= _TRACKED_KEYS:
             # A separator after the last key would be a dead end.
             more += f" %if bit_count_lt(_, {len(options)})"
         self._rules.lines.append(f"{rest}::_ : {done} | {more}")
         return self._rules.rule(f"{one_more}::0x0" if required else f'"" | {one_more}::0x0')
 
     def _repeat(self, schema: Schema, item: str, separator: str) -> str:
-        """The items of an array."""
+        """Match as many separated items as the array's `schema` allows."""
         min_items = schema.get("minItems", 0)
         max_items = schema.get("maxItems")
         if max_items == 0:
             return '""'
-        bounds = f"{max(min_items - 1, 0)},{'' if max_items is None else max_items - 1}"
+        min_repeats = max(min_items - 1, 0)
+        max_repeats = "" if max_items is None else max_items - 1
+        bounds = f"{min_repeats},{max_repeats}"
         items = item if max_items == 1 else f"{item} ({separator} {item}){{{bounds}}}"
         return self._rules.rule(items if min_items else f"({items})?")
 
     def _json(self, schema: Schema) -> str:
-        """A value as JSON. Many templates print constants as Python does, so that is allowed."""
+        """Match a JSON value. Python's constants are allowed too, as many templates print them."""
         constants: Any = {"boolean": [True, False], "null": [None]}.get(schema["type"], [])
         if "const" in schema:
             constants = [schema["const"]]
@@ -143,12 +155,13 @@ class CallGrammar:
                 texts += map(repr, constants)
             return self._rules.choice(map(self._rules.literal, texts))
         if '"$ref"' in json.dumps(schema):
+            # This part becomes a schema of its own, so its references need a copy of the root.
             text = json.dumps(schema | {"$defs": {"root": self._root}})
             schema = json.loads(text.replace('"$ref": "#', '"$ref": "#/$defs/root'))
         return self._json_rule(schema)
 
     def _text(self, schema: Schema, end: str) -> str:
-        """A string without escapes, and the marker that ends it."""
+        """Match a string without escapes, and the marker that ends it."""
         if "const" in schema:
             return self._rules.literal(schema["const"] + end)
         terms = []
@@ -163,7 +176,7 @@ class CallGrammar:
         return self._rules.up_to(end, " & ".join(terms))
 
     def _children(self, schema: Schema) -> str:
-        """The elements in an object or an array, in the notation of tags."""
+        """Match the elements of an object or an array, in the `tags` notation."""
         tags = self._form.tags
         separator = self._rules.literal(tags.separator)
 
@@ -173,9 +186,10 @@ class CallGrammar:
             item = self._element(quoted(tags.item_key), _item_schema(schema))
             return self._repeat(schema, item, separator)
 
-        return self._recursive(schema, write)
+        return self._recursive_rule(schema, write)
 
     def _element(self, key: str, schema: Any) -> str:
+        """Match one value with its opening and closing tags."""
         tags = self._form.tags
         end = tags.end if key == _ANY_KEY else tags.end.replace("{key}", json.loads(key))
         literal_end = PLACEHOLDER.split(end)[0]
@@ -201,9 +215,9 @@ class CallGrammar:
         return f'{key} ":" " "? {self._value(schema)}'
 
     def _value(self, schema: Any) -> str:
-        """A value in Python's notation, or in the quoted one."""
+        """Match a value in the `python` or `quoted` notation."""
         options = map(self._typed_value, self._alternatives(schema))
-        return self._recursive(schema, lambda: self._rules.choice(options))
+        return self._recursive_rule(schema, lambda: self._rules.choice(options))
 
     def _typed_value(self, schema: Schema) -> str:
         comma = '"," " "?'

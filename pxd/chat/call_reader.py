@@ -77,15 +77,17 @@ def any_of(patterns: Iterable[str]) -> str:
 
 
 class CallReader:
-    """The patterns of one format.
+    """Holds the regular expressions of one format, and reads calls with them.
 
     Attributes:
-        openings: Begin a call anywhere.
-        first_openings: Begin a call only before any text.
-        next_opening: Begins a call only right after another.
-        markup, first_markup, markup_after_call: Are neither text nor calls, in the same places.
-        empty_section: Announces calls, but has none.
-        end: A call cannot be complete before this, or else before the end of the output.
+        openings: Patterns that begin a call anywhere.
+        first_openings: Patterns that begin a call only before any text.
+        next_opening: The pattern that begins a call right after another.
+        markup: Patterns to drop anywhere, because they are neither text nor calls.
+        first_markup: Markup at the start of the output, or right after a call.
+        markup_after_call: Markup only right after a call.
+        empty_section: Matches a section that announces calls, but has none.
+        end: The marker to wait for before reading a call. If None, wait for the output's end.
     """
 
     def __init__(self, form: ToolCallFormat) -> None:
@@ -116,15 +118,15 @@ class CallReader:
             borders = map(_pattern, (form.lead_after_text, form.separator, form.text_end))
             self.markup.append(any_of(borders) + _SPACE + text_begin)
 
-        awaited = next(filter(TAG.search, (call_end, section_end)), "")
-        self.end = regex.compile(_pattern(awaited)) if awaited else None
+        end_marker = next(filter(TAG.search, (call_end, section_end)), "")
+        self.end = regex.compile(_pattern(end_marker)) if end_marker else None
         self._call_end = regex.compile(_SPACE + _closing_pattern(call_end))
         self._tags = _TagReader(form.tags, call_end or section_end)
         self.empty_section = ""
-        self._allow_slips(opening)
+        self._allow_model_quirks(opening)
 
-    def _allow_slips(self, opening: str) -> None:
-        """Add what real models write, and no template shows."""
+    def _allow_model_quirks(self, opening: str) -> None:
+        """Add patterns for what real models write, though no template shows it."""
         form = self._form
         if "<|channel|>" in opening and "to=functions." in opening:
             self.openings = [_HARMONY_CALL]
@@ -153,7 +155,8 @@ class CallReader:
             self_closing = "(?P<self_closing>/)?>"
             self.openings = [pattern.removesuffix(">") + self_closing for pattern in self.openings]
             self.next_opening = self.next_opening.removesuffix(">") + self_closing
-        if TAG.search(marker := first_marker(opening)):
+        marker = first_marker(opening)
+        if TAG.search(marker):
             # A model may announce calls, and then write none.
             ends = any_of([_pattern(form.section_end), r"\Z"])
             self.empty_section = _pattern(marker) + _SPACE + ends
@@ -176,19 +179,19 @@ class CallReader:
         repeats_name = self._form.notation == "object" and "{name}" in self._form.opening
         if name and not repeats_name:
             arguments, end = self._read_arguments(text, start, schemas.get(name, {}))
-            calls = [_call(name, arguments, groups.get("id"))]
+            calls = [_make_call(name, arguments, groups.get("id"))]
         elif _JSON_START.match(text, start):
-            value, end = _decode(text, start)
+            value, end = _decode_json(text, start)
             envelopes = value if isinstance(value, list) else [value]
             while self._form.call_end and _JSON_START.match(text, end):
                 # Some models put several calls between one pair of markers.
-                value, end = _decode(text, end)
+                value, end = _decode_json(text, end)
                 envelopes.append(value)
             calls = [self._unwrap(envelope, groups.get("id")) for envelope in envelopes]
         else:
             reader = PythonReader(text, start)
             calls = [
-                _call(function, _unquoted(keywords, schemas.get(function, {})))
+                _make_call(function, _convert_quoted_values(keywords, schemas.get(function, {})))
                 for function, keywords in reader.calls()
             ]
             end = reader.position
@@ -202,16 +205,17 @@ class CallReader:
             return self._tags.read(text, start, schema)
         if self._form.notation == "quoted":
             return _read_quoted(text, start, self._form.quote)
-        return _decode(text, start)
+        return _decode_json(text, start)
 
     def _unwrap(self, envelope: Any, call_id: str | None) -> ToolCall:
-        """Return the call in an object with its name and arguments."""
+        """Return the call in `envelope`, a JSON object with the tool's name and arguments."""
         if not isinstance(envelope, dict):
             raise ValueError("not a call")
+        # The key under which the format has each placeholder.
         keys = {value: key for key, value in _MEMBER.findall(self._form.envelope)}
         if keys.get("{arguments}") == "{name}":
             [(name, arguments)] = envelope.items()
-            return _call(name, arguments)
+            return _make_call(name, arguments)
         argument_keys = (keys.get("{arguments}"), "arguments", "parameters", "args")
         candidates = [envelope[key] for key in argument_keys if envelope.get(key) is not None]
         other_keys = envelope.keys() - {*argument_keys, *keys.values(), "name", "id", "type"}
@@ -219,7 +223,7 @@ class CallReader:
             # They may be arguments, and the tool must not run without them.
             raise ValueError("not a call")
         name = envelope.get(keys.get("{name}"), envelope.get("name"))
-        return _call(name, candidates[0] if candidates else {}, envelope.get("id", call_id))
+        return _make_call(name, candidates[0] if candidates else {}, envelope.get("id", call_id))
 
 
 @lru_cache(maxsize=64)
@@ -322,22 +326,22 @@ def _read_quoted(text: str, start: int, quote: str) -> tuple[Any, int]:
     raise ValueError("not a call")
 
 
-def _unquoted(arguments: dict[str, Any], schema: Schema) -> dict[str, Any]:
+def _convert_quoted_values(arguments: dict[str, Any], schema: Schema) -> dict[str, Any]:
     """Convert strings where the schema allows none. Some templates quote every Python value."""
     texts = {key: value for key, value in arguments.items() if isinstance(value, str)}
     return arguments | typed_arguments(texts, schema, prefers_text=True)
 
 
-def _refuse(constant: str) -> Any:
+def _reject_constant(constant: str) -> Any:
     raise ValueError(f"{constant} is not JSON")
 
 
-_JSON = json.JSONDecoder(strict=False, parse_constant=_refuse)
+_JSON = json.JSONDecoder(strict=False, parse_constant=_reject_constant)
 _JSON_START = regex.compile(r"\[?\s*+\{")
 _MEMBER = regex.compile(rf'"([^"]+)"\s*:\s*"?{PLACEHOLDER.pattern}')
 
 
-def _decode(text: str, start: int = 0) -> tuple[Any, int]:
+def _decode_json(text: str, start: int = 0) -> tuple[Any, int]:
     try:
         return _JSON.raw_decode(text, regex.match(_SPACE, text, pos=start).end())
     except json.JSONDecodeError as error:
@@ -346,12 +350,14 @@ def _decode(text: str, start: int = 0) -> tuple[Any, int]:
         raise
 
 
-def _call(name: Any, arguments: Any, id: Any = None) -> ToolCall:
+def _make_call(name: Any, arguments: Any, id: Any = None) -> ToolCall:
+    """Validate what the model wrote, and make a call of it. Raises `ValueError`."""
     if isinstance(arguments, str):
-        arguments, _ = _decode(arguments)
+        arguments, _ = _decode_json(arguments)
     if not isinstance(name, str) or not name.isprintable() or not isinstance(arguments, dict):
         raise ValueError("not a call")
     text = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
-    # Raises for half a character, which cannot be sent.
+    # Raises for a lone surrogate, which cannot be sent as UTF-8.
     text.encode()
-    return ToolCall(id if isinstance(id, str) and id.isprintable() else "", name, text)
+    call_id = id if isinstance(id, str) and id.isprintable() else ""
+    return ToolCall(call_id, name, text)

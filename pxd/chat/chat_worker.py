@@ -50,7 +50,9 @@ MiB."""
 REASON_CHARACTERS = 2000
 
 
-LOAD_S, CHAT_S = 60, 10
+# Limits on CPU time, for loading the tokenizer and for encoding a chat.
+LOAD_S = 60
+CHAT_S = 10
 
 
 class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
@@ -61,8 +63,10 @@ class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
 
 
 class Encode(msgspec.Struct, frozen=True, tag="encode"):
-    """See `ChatTokenizer.encode_chat`, and `encode_text` for a text. With `count`, the reply is
-    only the number of tokens. The messages' images come without their files."""
+    """Asks for `ChatTokenizer.encode_chat`, or for `encode_text` if `prompt` is a string.
+
+    With `count`, the reply is only the number of tokens. Images come without their files.
+    """
 
     prompt: tuple[Message, ...] | str
     options: dict[str, Any]
@@ -135,7 +139,7 @@ class Preprocessed(msgspec.Struct, frozen=True, tag="preprocessed"):
 class CompiledGrammar(msgspec.Struct, frozen=True, tag="written"):
     grammar: bytes
     seconds: float
-    """The processor time that its matcher took to build."""
+    """The CPU time that building the grammar's matcher took."""
 
 
 class Counted(msgspec.Struct, frozen=True, tag="counted"):
@@ -157,6 +161,7 @@ class TooLong(msgspec.Struct, frozen=True, tag="too-long"):
 class JobRefused(msgspec.Struct, frozen=True, tag="refused"):
     reason: str
     options: bool = False
+    """Whether the request's template options are at fault."""
 
 
 Command = Encode | EncodeInput | EncodeInfill | WriteGrammar | Validate | ReadProbes | ReadImage
@@ -184,7 +189,7 @@ class Job(msgspec.Struct, frozen=True):
 reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobResult)
 
 
-def _refusal(error: Exception) -> JobResult:
+def _error_reply(error: Exception) -> JobResult:
     if isinstance(error, PromptTooLong):
         return TooLong(error.tokens)
     reason = str(error)[:REASON_CHARACTERS].encode(errors="replace").decode()
@@ -195,6 +200,8 @@ def _refusal(error: Exception) -> JobResult:
 
 
 class TokenizerWorker:
+    """Loads a tokenizer in the fork server. Each forked worker then runs `work`."""
+
     def __init__(self, load: LoadTokenizer) -> None:
         limit_time(LOAD_S)
         if not load.run_code:
@@ -204,7 +211,7 @@ class TokenizerWorker:
         if "vision_config" in ModelConfig.read(self._path).raw or (self._path / MMPROJ).exists():
             # Import the processor once for all workers. Each image will get its own refusal.
             with suppress(Exception):
-                _ = self._images
+                _ = self._image_processor
         # Compile the template once for all workers. Each chat will get its own refusal.
         limit_time(CHAT_S)
         _ = self.tokenizer.vocabulary
@@ -215,48 +222,59 @@ class TokenizerWorker:
             job, _ = frames.receive()
             kill_after(job.seconds + 2)
             try:
-                reply = self._carry_out(job.command)
+                reply = self._execute(job.command)
             except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
-                reply = _refusal(error)
+                reply = _error_reply(error)
             frames.send(reply)
 
     @cached_property
-    def _images(self) -> "ModelImageProcessor | GgufImageProcessor":
+    def _image_processor(self) -> "ModelImageProcessor | GgufImageProcessor":
         return self.tokenizer.image_processor(self._path)
 
     def _read_image(self, command: ReadImage) -> JobResult:
         if command.task == "estimate":
-            return Counted(self._images.estimate(command.file))
+            return Counted(self._image_processor.estimate(command.file))
         if command.task == "lay_out":
-            return LaidOut(self._images.lay_out(command.file))
-        return Preprocessed(self._images.preprocess(command.file))
+            return LaidOut(self._image_processor.lay_out(command.file))
+        return Preprocessed(self._image_processor.preprocess(command.file))
 
     @cached_property
     def _table(self) -> LLTokenizer:
         return trial_table(self.tokenizer.vocabulary)
 
-    def _carry_out(self, command: Command) -> JobResult:
+    def _execute(self, command: Command) -> JobResult:
         if isinstance(command, ReadImage):
             return self._read_image(command)
         if isinstance(command, ReadProbes):
             return Probed(self.tokenizer.probes())
         if isinstance(command, EncodeInput):
-            text, limit = command.text, command.max_tokens
-            return self.tokenizer.encode_input(text, limit, truncate=command.truncate)
-        if isinstance(command, Validate):
-            wrong = violation(command.schema, command.text)
-            return JobRefused(wrong[:REASON_CHARACTERS]) if wrong else Valid()
-        if isinstance(command, EncodeInfill):
-            return Encoded(self.tokenizer.encode_infill(*msgspec.structs.astuple(command)))
-        if isinstance(command, WriteGrammar):
-            vocabulary = self.tokenizer.vocabulary
-            if not command.chat:
-                vocabulary = vocabulary.without_chat()
-            grammar = write_grammar(
-                vocabulary, command.constraint, command.calls, thinks=command.thinks
+            return self.tokenizer.encode_input(
+                command.text, command.max_tokens, truncate=command.truncate
             )
-            return CompiledGrammar(grammar, try_grammar(self._table, grammar))
-        prompt, max_tokens = command.prompt, command.max_tokens
+        if isinstance(command, Validate):
+            reason = violation(command.schema, command.text)
+            return JobRefused(reason[:REASON_CHARACTERS]) if reason else Valid()
+        if isinstance(command, EncodeInfill):
+            tokens = self.tokenizer.encode_infill(
+                command.prefix, command.suffix, command.max_tokens
+            )
+            return Encoded(tokens)
+        if isinstance(command, WriteGrammar):
+            return self._write_grammar(command)
+        return self._encode_prompt(command)
+
+    def _write_grammar(self, command: WriteGrammar) -> CompiledGrammar:
+        vocabulary = self.tokenizer.vocabulary
+        if not command.chat:
+            vocabulary = vocabulary.without_chat()
+        grammar = write_grammar(
+            vocabulary, command.constraint, command.calls, thinks=command.thinks
+        )
+        return CompiledGrammar(grammar, try_grammar(self._table, grammar))
+
+    def _encode_prompt(self, command: Encode) -> Counted | Encoded:
+        prompt = command.prompt
+        max_tokens = command.max_tokens
         spans: ImageSpans = ()
         if isinstance(prompt, str):
             tokens = self.tokenizer.encode_text(prompt, max_tokens)
@@ -270,7 +288,7 @@ class TokenizerWorker:
 
 
 def _import_tokenizers() -> None:
-    """Use the time until a model is named."""
+    """Import the slow libraries while waiting for the daemon to name a model."""
     for module in ("pxd.chat.gguf_tokenizer", "transformers.models.auto.tokenization_auto"):
         import_quickly(module)
     memory.release()
@@ -292,7 +310,7 @@ def main(descriptor: int) -> None:
         try:
             worker = TokenizerWorker(load)
         except Exception as error:  # noqa: BLE001 - whatever a model contains
-            frames.send(_refusal(error))
+            frames.send(_error_reply(error))
             return
         frames.send(TokenizerLoaded(worker.tokenizer.vocabulary))
         memory.release()

@@ -17,9 +17,9 @@ class MessageImage(msgspec.Struct, frozen=True):
 
     file: bytes
     at: int
-    """How many characters of its message's content come before it."""
+    """The image's character offset in the content of its message."""
     field: str = ""
-    """What errors call it, such as `messages[2].content[1]`."""
+    """The image's name in error messages, such as `messages[2].content[1]`."""
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -29,11 +29,11 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     """An assistant's reasoning before its content."""
     calls: tuple[ToolCall, ...] = ()
     tool_call_id: str = ""
-    """The id of the call whose result a tool's message has."""
+    """In a tool's message, the id of the call that it answers."""
     name: str = ""
     """Who speaks: the tool, or one of several participants."""
     images: tuple[MessageImage, ...] = ()
-    """In the order of their places."""
+    """The images in the order in which they appear in `content`."""
 
 
 class Tool(msgspec.Struct, frozen=True):

@@ -19,12 +19,16 @@ _LAST_TOKENS = 64
 
 
 class Vocabulary(msgspec.Struct, frozen=True):
-    """`pieces` are the bytes that each id adds to a text; None for an unused id.
+    """What the daemon needs to know of a model's tokenizer and chat template.
 
-    `drops_space` says that a leading space is not part of the output. `eos` are the ids that end
-    it, and `stops` are texts that do so in a chat. `control` are ids that never stand for text,
-    such as those around messages. `embedding` says how texts become vectors. The other fields are
-    the model's defaults for requests that do not set them.
+    The sampling fields and `defaults` are the model's defaults for requests that set none.
+
+    Attributes:
+        pieces: The bytes that each token id adds to a text, or None for an unused id.
+        drops_space: Whether a leading space is removed from the output.
+        eos: The ids that end the output.
+        stops: The strings that end the output of a chat.
+        control: The ids that never stand for text, such as those around messages.
     """
 
     pieces: list[bytes | None]
@@ -48,12 +52,13 @@ class Vocabulary(msgspec.Struct, frozen=True):
     knows_effort: bool = False
     """Whether the chat template reads `reasoning_effort`."""
     end_of_reasoning: tuple[int, ...] = ()
+    """The ids of the marker that ends reasoning."""
     wrap_up: tuple[int, ...] = ()
-    """The ids of the marker that ends reasoning, and of `WRAP_UP`, which may precede it."""
+    """The ids of `WRAP_UP`, which may precede that marker."""
 
     @property
     def message_ends(self) -> tuple[int, ...]:
-        """The ids that close a prompt's messages. In gpt-oss, that of most is no EOS token."""
+        """The ids that close a prompt's messages: the EOS tokens, and gpt-oss's `<|end|>`."""
         harmony = [token for token in self.control if self.piece(token) == b"<|end|>"]
         return (*self.eos, *harmony)
 
@@ -62,8 +67,10 @@ class Vocabulary(msgspec.Struct, frozen=True):
         return token < len(self.pieces) and self.pieces[token] is not None
 
     def piece(self, token: int) -> bytes:
-        """The bytes that a token adds in the middle of a text; none for an unknown id."""
-        return (self.pieces[token] if token < len(self.pieces) else None) or b""
+        """Return the bytes that a token adds in the middle of a text; empty for an unknown id."""
+        if token >= len(self.pieces):
+            return b""
+        return self.pieces[token] or b""
 
     def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
         """Make a parser for the completion of `prompt`, which may end inside the reasoning."""
@@ -78,18 +85,18 @@ class Vocabulary(msgspec.Struct, frozen=True):
         return end.endswith(self.markers.begin)
 
     def detokenizer(self) -> "Detokenizer":
-        """A new detokenizer for one completion."""
+        """Return a new detokenizer for one completion."""
         return Detokenizer(self)
 
     def with_think_tags(self) -> "Vocabulary":
-        """The same, but the output may begin with `<think>` even if the model's files never say so.
+        """Return a copy that recognizes `<think>` if the model has no reasoning markers.
 
         Grammars do not allow for that: any model could leave its schema that way.
         """
         return msgspec.structs.replace(self, markers=self.markers or THINK)
 
     def without_chat(self) -> "Vocabulary":
-        """The same for plain text completions, in which every character counts."""
+        """Return a copy for plain text completions, which keeps every character of the output."""
         return msgspec.structs.replace(
             self, drops_space=False, markers=None, stops=(), tool_format=GENERIC
         )
@@ -112,7 +119,8 @@ class Detokenizer:
         """Return the text that is now certain; empty while a character is unfinished."""
         data = b"".join(map(self._piece, ids))
         if data and self._drops_space:
-            data, self._drops_space = data.removeprefix(b" "), False
+            data = data.removeprefix(b" ")
+            self._drops_space = False
         return self._decoder.decode(data)
 
     def finish(self) -> str:

@@ -1,4 +1,4 @@
-"""Tokenises a text to embed, or a pair to rerank, as sentence-transformers does."""
+"""Tokenizes a text to embed, or a pair to rerank, as sentence-transformers does."""
 
 from typing import Any
 
@@ -9,9 +9,9 @@ from pxd.models.errors import ModelError
 
 CHARACTERS_PER_TOKEN = 8
 CUT_MARGIN_TOKENS = 64
-"""So many tokens before a cut in a text may differ from those of the whole text."""
+"""When a text is cut, this many tokens before the cut may differ from those of the whole text."""
 EXACT_COUNT_CHARS = 1 << 14
-"""Of a text with so many characters, an error can say exactly how many tokens it has."""
+"""Texts up to this length are tokenized whole, so that errors give their exact token count."""
 
 
 class InputTokens(msgspec.Struct, frozen=True, tag="input-tokens"):
@@ -23,36 +23,46 @@ class InputTokens(msgspec.Struct, frozen=True, tag="input-tokens"):
 def encode_input(
     tokenizer: Any, text: str | TextPair, max_tokens: int, *, truncate: bool, lowercase: bool
 ) -> InputTokens:
-    """Encode with one of transformers' tokenizers. Truncation keeps the special tokens, and takes
-    from the longer text of a pair. Without it, a result beyond `max_tokens` may be incomplete.
-    Raises `ModelError`."""
+    """Encode a text or a pair with a transformers tokenizer.
+
+    Truncation keeps the special tokens, and shortens the longer text of a pair. Without `truncate`,
+    a result of more than `max_tokens` may be incomplete.
+
+    Raises:
+        ModelError: Truncating to `max_tokens` would leave no text.
+    """
     parts = [text] if isinstance(text, str) else [text.query, text.document]
-    parts = [part.lower() for part in parts] if lowercase else parts
+    if lowercase:
+        parts = [part.lower() for part in parts]
     if isinstance(text, TextPair) and text.max_document_tokens:
-        parts[1] = _first_tokens(tokenizer, parts[1], text.max_document_tokens)
+        parts[1] = _truncate_to_tokens(tokenizer, parts[1], text.max_document_tokens)
     if truncate and max_tokens < tokenizer.num_special_tokens_to_add(len(parts) > 1) + len(parts):
         raise ModelError(f"{max_tokens} tokens leave no room for any text")
-    left = tokenizer.truncation_side == "left"
-    kept = [_enough_of(tokenizer, part, max_tokens, from_end=left) for part in parts]
+    truncates_left = tokenizer.truncation_side == "left"
+    kept = [
+        _truncate_roughly(tokenizer, part, max_tokens, from_end=truncates_left) for part in parts
+    ]
     limit = {"truncation": "longest_first", "max_length": max_tokens} if truncate else {}
     # As a batch, since an empty second text would otherwise count as none.
-    found = tokenizer(*([part] for part in kept), **limit)
-    [tokens], [types] = found["input_ids"], found.get("token_type_ids", [[]])
-    return InputTokens(tokens, types.index(1) if 1 in types else 0)
+    encoding = tokenizer(*([part] for part in kept), **limit)
+    [tokens] = encoding["input_ids"]
+    [type_ids] = encoding.get("token_type_ids", [[]])
+    second_segment = type_ids.index(1) if 1 in type_ids else 0
+    return InputTokens(tokens, second_segment)
 
 
-def _enough_of(tokenizer: Any, text: str, tokens: int, *, from_end: bool = False) -> str:
-    """The text, or a part with well over so many tokens, so that a huge one is not read whole."""
-    size = max(CHARACTERS_PER_TOKEN * (tokens + CUT_MARGIN_TOKENS), EXACT_COUNT_CHARS)
-    while size < len(text):
-        part = text[-size:] if from_end else text[:size]
-        if len(tokenizer.encode(part, add_special_tokens=False)) > tokens + CUT_MARGIN_TOKENS:
+def _truncate_roughly(tokenizer: Any, text: str, max_tokens: int, *, from_end: bool = False) -> str:
+    """Cut a huge text to a part with well over `max_tokens`, so that it is not tokenized whole."""
+    num_chars = max(CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS), EXACT_COUNT_CHARS)
+    while num_chars < len(text):
+        part = text[-num_chars:] if from_end else text[:num_chars]
+        if len(tokenizer.encode(part, add_special_tokens=False)) > max_tokens + CUT_MARGIN_TOKENS:
             return part
-        size *= 4
+        num_chars *= 4
     return text
 
 
-def _first_tokens(tokenizer: Any, text: str, tokens: int) -> str:
-    part = _enough_of(tokenizer, text, tokens)
+def _truncate_to_tokens(tokenizer: Any, text: str, max_tokens: int) -> str:
+    part = _truncate_roughly(tokenizer, text, max_tokens)
     spans = tokenizer(part, add_special_tokens=False, return_offsets_mapping=True)["offset_mapping"]
-    return part[: spans[tokens - 1][1]] if len(spans) > tokens else part
+    return part[: spans[max_tokens - 1][1]] if len(spans) > max_tokens else part

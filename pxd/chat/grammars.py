@@ -32,13 +32,13 @@ LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
 """A state takes one to two kB. The fuel (work limit) for each mask is llguidance's default."""
 
 TRIAL_S = 0.5
-"""Processor time for a matcher and its first mask, during which a step waits."""
+"""The CPU time limit for building a matcher and its first mask, during which a step waits."""
 TOO_COMPLEX = "it is too complex or nested too deeply; simplify it"
 
 _WHITESPACE = r" |\n[ \t]{0,16}"
 """A space, or a new line with its indentation: weak models would write white space for ever."""
 
-_DEPTH = 16
+_ERROR_PATH_DEPTH = 16
 """The maximum depth in a schema at which errors are located."""
 
 Part = dict[str, Any]
@@ -50,10 +50,13 @@ class GrammarRefused(ModelError):
 
 
 class ToolConstraint(msgspec.Struct, frozen=True):
-    """Which functions the output may call. `needed` allows no other output, and `one` no second
-    call.
+    """Which functions the output may call.
 
-    Without `strict`, what a function's schema says beyond llguidance's abilities is ignored.
+    Unless a function is `strict`, schema keywords that llguidance cannot enforce are ignored.
+
+    Attributes:
+        needed: The output must be calls, not text.
+        one: The output may have at most one call.
     """
 
     functions: tuple[Tool, ...]
@@ -82,25 +85,28 @@ def write_grammar(
 
 
 def try_grammar(table: LLTokenizer, grammar: bytes) -> float:
-    """Build a matcher and its first mask as the last stage will, and return the seconds of
-    processor time. May take any time and memory. Raises `GrammarRefused`."""
-    began = time.thread_time()
+    """Build a matcher and its first mask as the last stage will, and return the CPU seconds.
+
+    This may take any time and memory. Raises `GrammarRefused`.
+    """
+    start = time.thread_time()
     matcher = LLMatcher(table, grammar.decode(), log_level=0, limits=LIMITS)
     matcher.compute_bitmask()
     if error := error_of(matcher):
         raise GrammarRefused(error)
-    if (seconds := time.thread_time() - began) > TRIAL_S:
+    seconds = time.thread_time() - start
+    if seconds > TRIAL_S:
         raise GrammarRefused(TOO_COMPLEX)
     return seconds
 
 
 def error_of(matcher: LLMatcher) -> str:
-    """Why a matcher cannot go on; empty if it can."""
+    """Return why a matcher cannot go on, or "" if it can."""
     error = " ".join(matcher.get_error().replace("<non-verbose/>", "").split())
     return "it allows no further token" if error.startswith("NoExtension") else error
 
 
-class _Table(TokenizerWrapper):
+class _TokenTable(TokenizerWrapper):
     """A vocabulary in the form that `LLTokenizer` reads."""
 
     is_tokenizer_wrapper = True
@@ -117,14 +123,14 @@ class _Table(TokenizerWrapper):
 
 
 def table_of(vocabulary: Vocabulary) -> LLTokenizer:
-    """Takes a second and 100 MiB for 150,000 tokens."""
+    """Build llguidance's token table. This takes a second and 100 MiB for 150,000 tokens."""
     if not vocabulary.eos:
         raise ValueError("it has no end-of-sequence token")
-    return LLTokenizer(_Table(vocabulary), eos_token=list(vocabulary.eos))
+    return LLTokenizer(_TokenTable(vocabulary), eos_token=list(vocabulary.eos))
 
 
 def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
-    """A small table for `try_grammar`: only control tokens and those of at most one character."""
+    """Build a small table for `try_grammar`, of control tokens and single characters."""
     kept = {*vocabulary.control, *vocabulary.eos}
     pieces = [
         piece if piece and (token in kept or len(piece.decode(errors="replace")) == 1) else None
@@ -134,7 +140,7 @@ def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
 
 
 class _OutputGrammar:
-    """Puts reasoning, text and calls together. See `write_grammar`."""
+    """Builds the grammar for `write_grammar`. The private methods return Lark expressions."""
 
     def __init__(
         self, vocabulary: Vocabulary, constraint: Constraint | None, calls: ToolConstraint | None
@@ -143,7 +149,9 @@ class _OutputGrammar:
         self._form = vocabulary.tool_format
         self._constraint = constraint
         self._calls = calls or ToolConstraint(())
-        control = {vocabulary.piece(t).decode(errors="replace"): t for t in vocabulary.control}
+        control = {
+            vocabulary.piece(token).decode(errors="replace"): token for token in vocabulary.control
+        }
         self._rules = LarkRules(control)
         markers = vocabulary.markers
         self._text_begin = markers.plain if markers else "".join(self._form.text_begins[:1])
@@ -172,7 +180,7 @@ class _OutputGrammar:
         return json.dumps({"grammars": parts}).encode()
 
     def _at_start(self, marker: str) -> str:
-        """A marker at a place where the content could begin as well."""
+        """Match a marker at a position where the content could begin as well."""
         rules = self._rules
         if not marker:
             return ""
@@ -182,7 +190,7 @@ class _OutputGrammar:
         return rules.up_to(marker, '""' if self._constraint else r"/[ \n]{0,2}/")
 
     def _content(self, text_begin: str, lead: str) -> str:
-        """Text after `text_begin`, or calls after `lead`, or both."""
+        """Match text after `text_begin`, or calls after `lead`, or both."""
         rules = self._rules
         form = self._form
         options = []
@@ -206,7 +214,7 @@ class _OutputGrammar:
         return rules.choice(options)
 
     def _prose(self) -> str:
-        """Text in which nothing can be taken for reasoning or for a call."""
+        """Match text in which nothing can be taken for reasoning or for a call."""
         form = self._form
         markers = self._vocabulary.markers
         triggers = [GENERIC.trigger, form.trigger]
@@ -222,28 +230,28 @@ class _OutputGrammar:
         return self._rules.terminal(f"TEXT & ~/(?s:({'|'.join(patterns)}).*)/")
 
     def _section(self, lead: str, up_to: Callable[[str], str]) -> str:
-        """All calls of a message. `up_to` gives an expression that ends with their first marker."""
+        """Match all calls of a message. `up_to(marker)` matches through their first marker."""
         rules = self._rules
         form = self._form
         headers = [form.call_begin, *form.other_call_begins]
-        firsts = []
+        first_calls = []
         for header in headers:
             opening = (lead + form.section_begin + header).lstrip()
             marker = first_marker(opening)
-            firsts.append(f"{up_to(marker)} {self._call(opening.removeprefix(marker))}")
-        more = ""
+            first_calls.append(f"{up_to(marker)} {self._call(opening.removeprefix(marker))}")
+        more_calls = ""
         if form.is_parallel and not self._calls.one:
             separator = marker_rule(rules, form.separator.strip())
             calls = rules.choice(self._call(header.lstrip()) for header in headers)
             gap = f"{separator} {rules.space()}" if separator else ""
-            more = f"({rules.space()} {gap} {calls})*"
+            more_calls = f"({rules.space()} {gap} {calls})*"
         end = marker_rule(rules, form.section_end)
         if end and TAG.search(form.call_end):
             end = f"({end})?"  # Some templates leave it out after a single call.
-        return rules.rule(f"{rules.choice(firsts)} {more} {end} {rules.space()}")
+        return rules.rule(f"{rules.choice(first_calls)} {more_calls} {end} {rules.space()}")
 
     def _call(self, begin: str) -> str:
-        """One call of any function, from the marker `begin` on."""
+        """Match one call of any function, from the marker `begin` on."""
         call = begin + "{arguments}" + self._form.call_end
         # Shared by all functions, so that the parser tracks them only from their names on.
         shared = PLACEHOLDER.split(call)[0]
@@ -268,20 +276,23 @@ class _OutputGrammar:
             # llguidance enforces the schema's order, so the model would skip earlier keys.
             schema = json.loads(json.dumps(schema, sort_keys=True))
         part = {"name": f"json{len(self._json_parts)}", "json_schema": schema}
-        return f"@{self._json_parts.setdefault(json.dumps(schema), part)['name']}"
+        # Equal schemas share one part.
+        part = self._json_parts.setdefault(json.dumps(schema), part)
+        return f"@{part['name']}"
 
 
 def _constraint(constraint: Constraint) -> Part:
-    kind, text = constraint.kind, constraint.text
+    kind = constraint.kind
+    text = constraint.text
     if kind == "json_schema":
-        return _json("constraint", text, lenient=False)
+        return _schema_part("constraint", text, lenient=False)
     try:
         lark = f"start: /{regex_to_lark(text)}/" if kind == "regex" else grammar_from(kind, text)
     except ValueError as error:
         raise GrammarRefused(str(error)) from error
     part = {"name": "constraint", "lark_grammar": lark}
-    if wrong := _error_in(part):
-        raise GrammarRefused(wrong)
+    if reason := _find_error(part):
+        raise GrammarRefused(reason)
     return part
 
 
@@ -289,7 +300,7 @@ def _parameters(function: Tool) -> dict[str, Any]:
     """Return the schema of a function's parameters in a form that llguidance accepts."""
     try:
         schema = json.dumps({"type": "object", **function.parameters})
-        return dict(_json("parameters", schema, lenient=not function.strict)["json_schema"])
+        return dict(_schema_part("parameters", schema, lenient=not function.strict)["json_schema"])
     except GrammarRefused as error:
         if not function.strict:
             return {"type": "object"}
@@ -300,10 +311,10 @@ def _json_options(*, lenient: bool) -> dict[str, Any]:
     return {"whitespace_pattern": _WHITESPACE, "lenient": lenient, "coerce_one_of": True}
 
 
-def _json(name: str, text: str, *, lenient: bool) -> Part:
+def _schema_part(name: str, text: str, *, lenient: bool) -> Part:
     try:
-        given = json.loads(text)
-        schema = for_grammar(given, given)
+        root = json.loads(text)
+        schema = for_grammar(root, root)
     except (ValueError, RecursionError) as error:
         raise GrammarRefused(f"the schema is not valid JSON: {error}") from error
     if schema is True:
@@ -312,18 +323,18 @@ def _json(name: str, text: str, *, lenient: bool) -> Part:
         raise GrammarRefused("the schema is not an object")
     options = _json_options(lenient=lenient)
     part = {"name": name, "json_schema": {**schema, "x-guidance": options}}
-    if wrong := _error_in(part):
-        raise GrammarRefused(f"{_error_path(schema, wrong)}{wrong}")
+    if reason := _find_error(part):
+        raise GrammarRefused(f"{_error_path(schema, reason)}{reason}")
     return part
 
 
 def _error_path(schema: dict[str, Any], error: str) -> str:
-    """Where in the schema the innermost part is that causes the error by itself."""
+    """Return a message prefix with the path of the innermost subschema that causes `error`."""
     shared = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
     path: list[str] = []
-    while len(path) < _DEPTH:
-        for step, part in _parts(schema):
-            if _error_in({"json_schema": {**shared, **part}}) == error:
+    while len(path) < _ERROR_PATH_DEPTH:
+        for step, part in _subschemas(schema):
+            if _find_error({"json_schema": {**shared, **part}}) == error:
                 path.append(step)
                 schema = part
                 break
@@ -332,21 +343,22 @@ def _error_path(schema: dict[str, Any], error: str) -> str:
     return f"{'.'.join(path)}: " if path else ""
 
 
-def _parts(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    found: list[tuple[str, Any]] = []
+def _subschemas(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Return the schemas directly inside `schema`, each with its path from there."""
+    children: list[tuple[str, Any]] = []
     for keyword, value in schema.items():
         if keyword in PARTS_BY_NAME and isinstance(value, dict):
-            found += ((f"{keyword}.{name}", part) for name, part in value.items())
+            children += ((f"{keyword}.{name}", part) for name, part in value.items())
         elif isinstance(value, list):
-            found += ((f"{keyword}[{index}]", part) for index, part in enumerate(value))
+            children += ((f"{keyword}[{index}]", part) for index, part in enumerate(value))
         else:
-            found.append((keyword, value))
-    return [(step, part) for step, part in found if isinstance(part, dict)]
+            children.append((keyword, value))
+    return [(step, part) for step, part in children if isinstance(part, dict)]
 
 
-def _error_in(part: Part) -> str:
-    """What llguidance objects to; empty if nothing."""
-    wrong, messages = LLMatcher.validate_grammar_with_warnings(
+def _find_error(part: Part) -> str:
+    """Return llguidance's error message for a grammar, or "" if it is valid."""
+    is_error, messages = LLMatcher.validate_grammar_with_warnings(
         json.dumps({"grammars": [part]}), limits=LIMITS
     )
-    return " ".join(messages[0].split()) if wrong else ""
+    return " ".join(messages[0].split()) if is_error else ""

@@ -1,5 +1,6 @@
-"""Has the images of a chat checked and laid out, each only once. Agents send all their screenshots
-again in every turn, which then costs only their hashing.
+"""Caches the layouts of images, so that a worker checks and lays out each image only once.
+
+Agents send all their screenshots again in every turn, which then costs only their hashing.
 
 A cache belongs to one `TokenizerProcess`, and so to one set of the processor's settings.
 """
@@ -19,13 +20,13 @@ from pxd.models.errors import ModelError
 from pxd.wire import MAX_IMAGES
 
 MAX_KEPT = 4096
-"""Layouts and refusals, of a few hundred bytes each."""
+"""The cache's capacity in layouts and refusals, which take a few hundred bytes each."""
 
 
 class ImagesRefused(ModelError):
     """Images of a chat cannot be used. `reasons` says why, by their `MessageImage.field`.
 
-    The ingress puts notes in the place of old ones and asks again, so name all that are known.
+    The ingress replaces refused old images with notes and retries, so list all known refusals.
     """
 
     def __init__(self, reasons: Mapping[str, str]) -> None:
@@ -47,25 +48,38 @@ class ImageLayoutCache:
         self._read = read
         # By tenant, so that none can tell from the time which images others have sent.
         self._known: OrderedDict[tuple[str, bytes], ImageLayout | str] = OrderedDict()
-        self._turns: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._tenant_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
     async def lay_out(
         self, images: Sequence[MessageImage], max_tokens: int, tenant: str
     ) -> PromptImages:
-        """Raises `ImagesRefused`, and `PromptTooLong` if the images alone exceed `max_tokens`."""
+        """Return the digest and layout of each image, in order.
+
+        Raises:
+            ImagesRefused: Some images cannot be used.
+            PromptTooLong: By an estimate, the images alone exceed `max_tokens`.
+        """
         _check_limits(images)
-        digests = await trio.to_thread.run_sync(_digests, images)
+        digests = await trio.to_thread.run_sync(_hash_images, images)
         files = {digest: image.file for digest, image in zip(digests, images, strict=True)}
-        if sum((tenant, digest) not in self._known for digest in files) > 1:
-            # Before any is decoded.
-            counts = {d: await self._estimate(d, file, tenant) for d, file in files.items()}
-            if (tokens := sum(counts[digest] for digest in digests)) > max_tokens:
-                raise PromptTooLong(tokens)
-        found = {d: await self._lay_out(d, file, tenant) for d, file in files.items()}
-        layouts, reasons = [], {}
-        for number, (digest, image) in enumerate(zip(digests, images, strict=True)):
-            if isinstance(layout := found[digest], str):
-                reasons[_name(number, image)] = layout
+        num_uncached = sum(1 for digest in files if (tenant, digest) not in self._known)
+        if num_uncached > 1:
+            # Refuse a prompt that is too long before decoding any image.
+            estimates = {
+                digest: await self._estimate(digest, file, tenant) for digest, file in files.items()
+            }
+            num_tokens = sum(estimates[digest] for digest in digests)
+            if num_tokens > max_tokens:
+                raise PromptTooLong(num_tokens)
+        results = {
+            digest: await self._lay_out(digest, file, tenant) for digest, file in files.items()
+        }
+        layouts = []
+        reasons = {}
+        for index, (digest, image) in enumerate(zip(digests, images, strict=True)):
+            layout = results[digest]
+            if isinstance(layout, str):
+                reasons[_field_name(index, image)] = layout
             else:
                 layouts.append((digest, layout))
         if reasons:
@@ -83,11 +97,11 @@ class ImageLayoutCache:
         return reply.tokens
 
     async def _lay_out(self, digest: bytes, file: bytes, tenant: str) -> ImageLayout | str:
-        """The layout, or why there is none."""
+        """Return an image's layout, or the reason why the image cannot be used."""
         key = tenant, digest
         if key not in self._known:
             # The choices of a request come at the same time, with the same images.
-            async with self._turns[tenant]:
+            async with self._tenant_locks[tenant]:
                 try:
                     if key not in self._known:
                         reply = await self._read(ReadImage("lay_out", file), tenant)
@@ -105,13 +119,13 @@ class ImageLayoutCache:
 
 def _check_limits(images: Sequence[MessageImage]) -> None:
     reasons = {}
-    for number, image in enumerate(images):
-        if number < len(images) - MAX_IMAGES:
-            reasons[_name(number, image)] = (
+    for index, image in enumerate(images):
+        if index < len(images) - MAX_IMAGES:
+            reasons[_field_name(index, image)] = (
                 f"a request may have {MAX_IMAGES} images, not {len(images)}; leave out old ones"
             )
         elif len(image.file) > MAX_FILE_BYTES:
-            reasons[_name(number, image)] = (
+            reasons[_field_name(index, image)] = (
                 f"the image has more than {MAX_FILE_BYTES >> 20} MiB; scale it down, or save it "
                 "as a JPEG"
             )
@@ -119,9 +133,9 @@ def _check_limits(images: Sequence[MessageImage]) -> None:
         raise ImagesRefused(reasons)
 
 
-def _digests(images: Sequence[MessageImage]) -> list[bytes]:
+def _hash_images(images: Sequence[MessageImage]) -> list[bytes]:
     return [hashlib.sha256(image.file).digest() for image in images]
 
 
-def _name(number: int, image: MessageImage) -> str:
-    return image.field or f"image {number + 1}"
+def _field_name(index: int, image: MessageImage) -> str:
+    return image.field or f"image {index + 1}"

@@ -14,30 +14,33 @@ from pxd.chat.conversation import Message
 from pxd.models.errors import ModelError
 
 MARK = re.compile("([\ud800-\udbff])")
-_FIRST = 0xD800
-_TYPED = "q7typed7placeholder7q"
+_FIRST_MARK = 0xD800
+_ESCAPED_PLACEHOLDER = "q7typed7placeholder7q"
 """Stands for a placeholder in a client's text while a template runs. No filter changes it."""
 
 
 def number_of(mark: str) -> int:
-    """Which image of its chat a mark stands for, from 0."""
-    return ord(mark) - _FIRST
+    """Return the index, among a chat's images, of the image that `mark` stands for."""
+    return ord(mark) - _FIRST_MARK
 
 
 def with_marks(chat: Sequence[Message]) -> list[Message]:
-    """The chat with marks in its contents instead of `images`."""
-    marks, marked = map(chr, count(_FIRST)), []
+    """Return the chat with marks in its contents instead of `images`."""
+    marks = map(chr, count(_FIRST_MARK))
+    marked = []
     for message in chat:
-        pieces, at = [], 0
+        pieces = []
+        offset = 0
         for image in message.images:
-            pieces += [message.content[at : image.at], next(marks)]
-            at = max(at, image.at)
-        marked.append(replace(message, content="".join([*pieces, message.content[at:]]), images=()))
+            pieces += [message.content[offset : image.at], next(marks)]
+            offset = max(offset, image.at)
+        pieces.append(message.content[offset:])
+        marked.append(replace(message, content="".join(pieces), images=()))
     return marked
 
 
 def as_parts(content: str) -> list[dict[str, str]]:
-    """A content as the list of parts that templates take."""
+    """Split content with marks into the text and image parts that templates take."""
     parts = [
         {"type": "image"} if MARK.fullmatch(piece) else {"type": "text", "text": piece}
         for piece in MARK.split(content)
@@ -53,9 +56,14 @@ def render_images(
     messages: list[dict[str, Any]],
     options: Mapping[str, Any],
 ) -> str:
-    """Call `render`, and put `marks` where it writes `placeholder`, in order. A placeholder in its
-    arguments is text like any other. Raises `ModelError` unless it writes one for each mark."""
-    messages, options = _escaped([messages, dict(options)], placeholder)
+    """Render a chat, and replace each `placeholder` that the template writes with the next mark.
+
+    A placeholder that a client typed into `messages` or `options` stays text.
+
+    Raises:
+        ModelError: The template did not write exactly one placeholder for each mark.
+    """
+    messages, options = _escape_placeholder([messages, dict(options)], placeholder)
     first, *rest = render(messages, add_generation_prompt=True, **options).split(placeholder)
     if len(rest) != len(marks):
         raise ModelError(
@@ -63,12 +71,15 @@ def render_images(
             "images; pull the model again, or use the original template"
         )
     text = first + "".join(mark + after for mark, after in zip(marks, rest, strict=True))
-    return text.replace(_TYPED, placeholder)
+    return text.replace(_ESCAPED_PLACEHOLDER, placeholder)
 
 
-def _escaped(value: Any, placeholder: str) -> Any:
+def _escape_placeholder(value: Any, placeholder: str) -> Any:
     if isinstance(value, dict):
-        return {_escaped(k, placeholder): _escaped(v, placeholder) for k, v in value.items()}
+        return {
+            _escape_placeholder(k, placeholder): _escape_placeholder(v, placeholder)
+            for k, v in value.items()
+        }
     if isinstance(value, list):
-        return [_escaped(each, placeholder) for each in value]
-    return value.replace(placeholder, _TYPED) if isinstance(value, str) else value
+        return [_escape_placeholder(item, placeholder) for item in value]
+    return value.replace(placeholder, _ESCAPED_PLACEHOLDER) if isinstance(value, str) else value

@@ -29,45 +29,49 @@ from pxd.patches import without_torchvision
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 
 MAX_SETTING = 1 << 14
-"""For a length in pixels, or a number of tokens."""
+"""The largest length in pixels, or number of tokens, that a processor's settings may have."""
 MAX_ARRAY_BYTES = 120 << 20
-"""Of one image, so that they fit a worker's reply. Qwen3-VL's largest take 96 MiB."""
+"""Limits one image's arrays, so that they fit a worker's reply. Qwen3-VL's largest take 96 MiB."""
 
-_OF_TEXT = {
+_TEXT_OUTPUTS = {
     "input_ids", "attention_mask", "token_type_ids", "mm_token_type_ids",
     "text_replacement_offsets",
 }  # fmt: skip
 _ONLY_SHAPES = {"resample": Image.Resampling.NEAREST, "do_rescale": False, "do_normalize": False}
+"""Processor options that skip the costly work, for when the pixel values do not matter."""
 
 
 class ModelImageProcessor:
     """A model's processor. Its methods raise `ModelError`."""
 
     def __init__(self, directory: Path, tokenizer: Any) -> None:
-        """Reads the settings, and imports the classes."""
+        """Read the processor's settings, and import its classes."""
         config = ModelConfig.read(directory)
-        vision, self._image_settings = vision_of(config), read_image_processor(directory)
+        vision = vision_of(config)
+        self._image_settings = read_image_processor(directory)
         if vision is None or vision.refusal or self._image_settings is None:
             raise ModelError("the model cannot see images")
         path = directory / PROCESSOR_CONFIG
         self._settings = read_json(path) if path.is_file() else {}
         _check_settings(self._image_settings, has_areas=vision.mrope)
         _check_settings(self._settings, has_areas=False)
-        self._vision, self._tokenizer = vision, tokenizer
+        self._vision = vision
+        self._tokenizer = tokenizer
         self._token = config.raw.get("image_token_id", config.raw.get("image_token_index"))
         self._classes = _classes(vision.architecture)
 
     def estimate(self, file: bytes) -> int:
-        """About how many tokens an image adds to a prompt, from its header alone."""
+        """Estimate how many tokens an image adds to a prompt, from its header alone."""
         width, height = image_size(file)
-        found = self._processor._get_num_multimodal_tokens(image_sizes=[(height, width)])
-        return int(found.num_image_tokens[0])
+        counts = self._processor._get_num_multimodal_tokens(image_sizes=[(height, width)])
+        return int(counts.num_image_tokens[0])
 
     def lay_out(self, file: bytes) -> ImageLayout:
-        """Decodes the whole file, so that `preprocess` will not find it damaged."""
+        """Return an image's layout. This decodes the whole file, to find any damage early."""
         return self._process(file, _ONLY_SHAPES)[0]
 
     def preprocess(self, file: bytes) -> ImageInputs:
+        """Return the tokens of an image's span, and the vision encoder's input arrays."""
         _, tokens, arrays = self._process(file, {})
         if not np.isfinite(arrays["pixel_values"]).all():
             raise ModelError("the model's image_mean or image_std is wrong; pull it again")
@@ -76,12 +80,13 @@ class ModelImageProcessor:
     def _process(
         self, file: bytes, options: Config
     ) -> tuple[ImageLayout, list[int], dict[str, np.ndarray]]:
-        """Returns the layout, the tokens of the span, and the arrays."""
-        processor, vision = self._processor, self._vision
+        """Run the processor. Return the layout, the tokens of the span, and the arrays."""
+        processor = self._processor
+        vision = self._vision
         # Only ever a decoded image: transformers would open a string as a path or a URL.
         image = decode_image(file)
         try:
-            found = processor(
+            outputs = processor(
                 text=[processor.image_token],
                 images=[[image]],
                 add_special_tokens=False,
@@ -94,15 +99,20 @@ class ModelImageProcessor:
                 f"the model's processor rejects an image of {image.width} x {image.height} "
                 f"pixels ({error!s:.200}); try another size, or else pull the model again"
             ) from error
-        arrays = {name: np.asarray(each) for name, each in found.items() if name not in _OF_TEXT}
-        [tokens], [[replaced]] = found["input_ids"], found["text_replacement_offsets"]
+        arrays = {
+            name: np.asarray(array) for name, array in outputs.items() if name not in _TEXT_OUTPUTS
+        }
+        [tokens] = outputs["input_ids"]
+        [[replaced]] = outputs["text_replacement_offsets"]
         token = processor.image_token_ids[0] if self._token is None else self._token
-        places = [at for at, each in enumerate(tokens) if each == token]
-        tokens = tokens[places[0] : places[-1] + 1] if places else []
-        if not tokens or ((vision.mrope or vision.bidirectional) and len(places) < len(tokens)):
+        positions = [index for index, token_id in enumerate(tokens) if token_id == token]
+        tokens = tokens[positions[0] : positions[-1] + 1] if positions else []
+        must_be_contiguous = vision.mrope or vision.bidirectional
+        has_gaps = len(positions) < len(tokens)
+        if not tokens or (must_be_contiguous and has_gaps):
             raise ModelError("the model's processor does not match its config.json; pull it again")
         # Pixels are still single bytes if they were not rescaled.
-        if sum(max(each.itemsize, 4) * each.size for each in arrays.values()) > MAX_ARRAY_BYTES:
+        if sum(max(array.itemsize, 4) * array.size for array in arrays.values()) > MAX_ARRAY_BYTES:
             raise ModelError(
                 f"the model's processor makes {len(tokens)} tokens of this image, too many for "
                 "one; scale it down"
@@ -124,18 +134,23 @@ class ModelImageProcessor:
 
     @cached_property
     def _processor(self) -> Any:
-        """Made by the worker that needs it, since some processors add tokens to the tokenizer."""
-        whole, for_images = self._classes
-        names = inspect.signature(whole).parameters.keys() - {"chat_template", "kwargs"}
+        """The processor. Each worker builds its own, since some add tokens to the tokenizer."""
+        processor_class, image_class = self._classes
+        names = inspect.signature(processor_class).parameters.keys() - {"chat_template", "kwargs"}
         settings = {name: self._settings[name] for name in names & self._settings.keys()}
         # The parts for video and audio stay None, which the library would refuse.
-        lenient = type(whole.__name__, (whole,), {"check_argument_for_proper_class": _any_class})
+        lenient_class = type(
+            processor_class.__name__,
+            (processor_class,),
+            {"check_argument_for_proper_class": _accept_any_class},
+        )
         try:
-            image_processor = for_images.from_dict(self._image_settings)
+            image_processor = image_class.from_dict(self._image_settings)
             if self._vision.mrope:
                 _limit_area(image_processor)
             parts = {"image_processor": image_processor, "tokenizer": self._tokenizer}
-            return lenient(**settings | dict.fromkeys(whole.get_attributes()) | parts)
+            absent_parts = dict.fromkeys(processor_class.get_attributes())
+            return lenient_class(**(settings | absent_parts | parts))
         except Exception as error:
             raise ModelError(
                 f"the model's processor cannot be loaded; pull it again: {error!s:.200}"
@@ -149,42 +164,47 @@ def _limit_area(qwen: Any) -> None:
     qwen.size.longest_edge = min(qwen.size.longest_edge, pixels)
 
 
-def _any_class(*_: object) -> None:
+def _accept_any_class(*_: object) -> None:
     pass
 
 
 def _classes(architecture: str) -> tuple[Any, Any]:
-    """The processor, and the image processor that uses Pillow, so that all nodes resize alike."""
+    """Import the processor and the Pillow image processor, with which all nodes resize alike."""
     from transformers.models.auto.image_processing_auto import IMAGE_PROCESSOR_MAPPING_NAMES
     from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
 
-    for_images = _class(IMAGE_PROCESSOR_MAPPING_NAMES[architecture]["pil"], "image_processing_pil")
+    image_class = _import_class(
+        IMAGE_PROCESSOR_MAPPING_NAMES[architecture]["pil"], "image_processing_pil"
+    )
     traits = family_of(architecture).vision or VisionTraits()
     with (
-        without_torchvision(for_images.__module__) if traits.imports_torchvision else nullcontext()
+        without_torchvision(image_class.__module__) if traits.imports_torchvision else nullcontext()
     ):
         name = PROCESSOR_MAPPING_NAMES[traits.processor or architecture]
-        return _class(name, "processing"), for_images
+        return _import_class(name, "processing"), image_class
 
 
-def _class(name: Any, prefix: str) -> Any:
+def _import_class(name: Any, prefix: str) -> Any:
     """Import a class from its own module: the package has only a dummy of some without PyTorch."""
-    model = re.sub(r"(?<=\d)_?VL$", "_vl", re.sub(r"(Image)?Processor(Pil)?$", "", name)).lower()
+    model = re.sub(r"(Image)?Processor(Pil)?$", "", name)
+    model = re.sub(r"(?<=\d)_?VL$", "_vl", model).lower()
     return getattr(import_module(f"transformers.models.{model}.{prefix}_{model}"), name)
 
 
 def _check_settings(settings: Config, *, has_areas: bool) -> None:
-    """Bound what decides the size of arrays and texts. With `has_areas`, `size` counts pixels; its
-    upper end is harmless, since it only scales images down."""
+    """Raise `ModelError` if a setting that sizes arrays or texts is out of bounds.
+
+    With `has_areas`, `size` counts pixels. Its upper end is harmless, as it only scales down.
+    """
     for name, value in settings.items():
         is_area = name == "min_pixels" or (has_areas and name == "size")
         if not (is_area or name.endswith(("size", "seq_len", "seq_length"))):
             continue
         if is_area and isinstance(value, dict):
             value = value.get("shortest_edge")
-        each = value.values() if isinstance(value, dict) else np.ravel(np.array(value, object))
+        sizes = value.values() if isinstance(value, dict) else np.ravel(np.array(value, object))
         limit = MAX_PIXELS if is_area else MAX_SETTING
-        if any(n is not None and not (isinstance(n, int) and 0 < n <= limit) for n in each):
+        if any(n is not None and not (isinstance(n, int) and 0 < n <= limit) for n in sizes):
             raise ModelError(
                 f"the {name:.40} of the model's processor is not from 1 to {limit}; pull it again"
             )

@@ -19,16 +19,16 @@ class ImageLayout(msgspec.Struct, frozen=True, kw_only=True):
     placeholder: _Token
     """What the chat template writes for an image."""
     expansion: Annotated[bytes, msgspec.Meta(max_length=8192)]
-    """The text that replaces it, compressed with zlib. It is not kept as tokens, because its ends
-    may merge with the text around it."""
+    """The text that replaces the placeholder, compressed with zlib. It is not kept as tokens,
+    because its ends may merge with the text around it."""
     token: TokenId
     token_text: _Token
     """The token that the vision encoder's embeddings replace."""
+    # These four fields are copied to the image's `ImageSpan`.
     count: Count
     rows: Count
     columns: Count
     bidirectional: bool
-    """These four are those of its `ImageSpan`."""
 
 
 PromptImages = Sequence[tuple[ImageDigest, ImageLayout]]
@@ -38,26 +38,38 @@ PromptImages = Sequence[tuple[ImageDigest, ImageLayout]]
 def expand_images(
     text: str, images: PromptImages, encode: Callable[[str], list[int]]
 ) -> tuple[list[int], tuple[ImageSpan, ...]]:
-    """The tokens and spans of a `text` with one mark for each image. Raises `ModelError`."""
+    """Replace each mark in `text` with its image's expansion, and return the tokens and spans.
+
+    Raises:
+        ModelError: `text` lacks exactly one mark per image, or the tokens do not fit the layouts.
+    """
+    # Even pieces are text, and odd pieces are images.
     pieces = MARK.split(text)
     order = [number_of(mark) for mark in pieces[1::2]]
     if sorted(order) != list(range(len(images))):
         raise ModelError("the arguments of a tool call contain an unpaired surrogate")
     pieces[1::2] = (zlib.decompress(images[number][1].expansion).decode() for number in order)
-    tokens, any_layout = encode("".join(pieces)), images[0][1]
-    places = [at for at, token in enumerate(tokens) if token == any_layout.token]
-    # The texts between the images may have the same token.
-    counts = [piece.count(any_layout.token_text) for piece in pieces]
-    if sum(counts) != len(places):
+    tokens = encode("".join(pieces))
+    _, first_layout = images[0]  # All layouts have the same image token.
+    positions = [index for index, token in enumerate(tokens) if token == first_layout.token]
+    # The texts between the images may have that token too.
+    counts = [piece.count(first_layout.token_text) for piece in pieces]
+    if sum(counts) != len(positions):
         raise _mismatch()
-    spans, seen = [], 0
-    for number, before, own in zip(order, counts[::2], counts[1::2], strict=False):
+    spans = []
+    num_seen = 0
+    for number, num_in_text, num_in_image in zip(order, counts[::2], counts[1::2], strict=False):
         digest, layout = images[number]
-        start, seen = places[seen + before], seen + before + own
-        if places[seen - 1] + 1 - start != layout.count:
+        start = positions[num_seen + num_in_text]
+        num_seen += num_in_text + num_in_image
+        end = positions[num_seen - 1] + 1
+        if end - start != layout.count:
             raise _mismatch()
-        grid = layout.rows, layout.columns
-        spans.append(ImageSpan(start, layout.count, digest, *grid, layout.bidirectional))
+        spans.append(
+            ImageSpan(
+                start, layout.count, digest, layout.rows, layout.columns, layout.bidirectional
+            )
+        )
     return tokens, tuple(spans)
 
 

@@ -1,5 +1,7 @@
-"""Encodes prompts for fill-in-the-middle (FIM), as the models' makers do: the texts before and
-after the gap are tokenised apart, and never give control tokens."""
+"""Encodes prompts for fill-in-the-middle (FIM), as the models' makers do.
+
+The texts before and after the gap are tokenized separately, and never yield control tokens.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -24,54 +26,61 @@ Encode = Callable[[str], list[int]]
 
 
 class InfillEncoder:
-    """For a transformers `tokenizer` and a template of `pxd.models.infill_templates`.
+    """Fills a template of `pxd.models.infill_templates`, with a transformers `tokenizer`.
 
     `piece` gives a token's bytes. `ends` are the ids that end the middle.
     """
 
     def __init__(self, tokenizer: Any, template: str, piece: Callable[[int], bytes]) -> None:
-        added, vocabulary = tokenizer.added_tokens_decoder, tokenizer.get_vocab()
-        ids = {each.content: token for token, each in added.items() if each.content.strip()}
-        self._parts = list(_parts(template, ids))
-        own = [part for part in self._parts if isinstance(part, int)]
-        borders = [vocabulary[text] for text in _END_TOKENS if text in vocabulary]
-        self.ends = tuple(dict.fromkeys((*own, *borders)))
-        control = {token for token, each in added.items() if each.special} | {*self.ends}
-        self._control = control & added.keys() - {tokenizer.unk_token_id}
+        added = tokenizer.added_tokens_decoder
+        vocabulary = tokenizer.get_vocab()
+        ids = {entry.content: token for token, entry in added.items() if entry.content.strip()}
+        self._parts = list(_split_template(template, ids))
+        template_ids = [part for part in self._parts if isinstance(part, int)]
+        end_ids = [vocabulary[text] for text in _END_TOKENS if text in vocabulary]
+        self.ends = tuple(dict.fromkeys((*template_ids, *end_ids)))
+
+        control = {token for token, entry in added.items() if entry.special} | {*self.ends}
+        self._control = control & (added.keys() - {tokenizer.unk_token_id})
         texts = [added[token].content.lstrip(_SPACE) for token in self._control]
         # The tokenizer of Code Llama makes a FIM prompt of its own around <FILL_ME>.
         self._control_texts = re.compile(f"(?={_any_of([*texts, '<FILL_ME>'])})")
-        marked, plain = tokenizer.encode("a"), tokenizer.encode("a", add_special_tokens=False)
-        self._spaces = b"".join(map(piece, plain)).startswith(b" ")
+
+        with_special = tokenizer.encode("a")
+        plain = tokenizer.encode("a", add_special_tokens=False)
+        self._adds_space = b"".join(map(piece, plain)).startswith(b" ")
         """Whether the tokenizer puts a space before a text."""
-        self._begin: list[int] = marked[: marked.index(plain[0])] if plain else []
+        self._bos_ids: list[int] = with_special[: with_special.index(plain[0])] if plain else []
 
     def encode(self, prefix: str, suffix: str, encode: Encode) -> Iterator[list[int]]:
-        """Yield the prompt's token ids in runs. `encode` tokenises a text without BOS. Raises
+        """Yield the prompt's token ids in runs. `encode` tokenizes a text without BOS. Raises
         `ModelError`, and what `encode` raises."""
-        spaced = f" {prefix}" if prefix and self._spaces else prefix
+        spaced = f" {prefix}" if prefix and self._adds_space else prefix
         texts = {PREFIX: prefix, SPACED_PREFIX: spaced, SUFFIX: suffix}
-        if self._parts[:1] != self._begin:
-            yield self._begin
+        if self._parts[:1] != self._bos_ids:
+            yield self._bos_ids
         for is_token, parts in groupby(self._parts, key=lambda part: isinstance(part, int)):
             if is_token:
                 yield list(map(int, parts))
                 continue
             text = "".join(texts.get(part, part) for part in map(str, parts))
-            # No piece holds the whole text of a control token.
-            cuts = (found.start() + 1 for found in self._control_texts.finditer(text))
+            # Cut inside the text of each control token, so that it is tokenized as plain text.
+            cuts = (match.start() + 1 for match in self._control_texts.finditer(text))
             for start, end in pairwise((0, *cuts, len(text))):
-                yield self._plain(text[start:end], encode)
+                yield self._encode_plain(text[start:end], encode)
 
-    def _plain(self, text: str, encode: Encode) -> list[int]:
-        for guard in _GUARDS if self._spaces else ("",):
-            before, tokens = encode(guard), encode(guard + text)
-            if tokens[: len(before)] == before and self._control.isdisjoint(tokens):
-                return tokens[len(before) :]
+    def _encode_plain(self, text: str, encode: Encode) -> list[int]:
+        """Encode `text` without an added leading space, and check that it has no control token."""
+        guards = _GUARDS if self._adds_space else ("",)
+        for guard in guards:
+            guard_ids = encode(guard)
+            tokens = encode(guard + text)
+            if tokens[: len(guard_ids)] == guard_ids and self._control.isdisjoint(tokens):
+                return tokens[len(guard_ids) :]
         raise ModelError("the model's tokenizer cannot encode this as plain text")
 
 
-def _parts(template: str, ids: dict[str, int]) -> Iterator[int | str]:
+def _split_template(template: str, ids: dict[str, int]) -> Iterator[int | str]:
     """Split a template into token ids, placeholders and other text."""
     # Ollama's templates write the token `▁<PRE>` with a space, or at their beginning without.
     spaced = {text[1:]: token for text, token in ids.items() if text.startswith(f"{_SPACE}<")}
@@ -83,5 +92,6 @@ def _parts(template: str, ids: dict[str, int]) -> Iterator[int | str]:
 
 
 def _any_of(texts: Iterable[str]) -> str:
-    """A regular expression for the longest of `texts`. Without any, it matches nothing."""
-    return "|".join(map(re.escape, sorted(filter(None, texts), key=len, reverse=True))) or "(?!)"
+    """Return a pattern for the longest of `texts`. Without any, it matches nothing."""
+    longest_first = sorted(filter(None, texts), key=len, reverse=True)
+    return "|".join(map(re.escape, longest_first)) or "(?!)"

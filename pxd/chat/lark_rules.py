@@ -8,10 +8,10 @@ from llguidance import regex_to_lark
 
 
 class LarkRules:
-    """Each method returns an expression, and adds the rules that it needs to `lines`."""
+    """A grammar in the making. Methods return an expression, and add its rules to `lines`."""
 
     def __init__(self, control: Mapping[str, int]) -> None:
-        """`control` has the ids of the tokens that no text matches, by their spelling."""
+        """`control` maps the text of each control token to its id. No lexeme matches those."""
         self.lines = ['%llguidance {"no_forcing": true}', "TEXT: /(?s:.*)/"]
         self._control = control
         self._names: dict[str, str] = {}
@@ -31,14 +31,15 @@ class LarkRules:
         return self._names[definition]
 
     def choice(self, expressions: Iterable[str]) -> str:
+        """Match any of `expressions`. An empty one matches the empty text."""
         return self.rule(" | ".join(dict.fromkeys(part.strip() or '""' for part in expressions)))
 
     def space(self) -> str:
-        """A little white space, or none."""
+        """Match up to eight spaces or line breaks."""
         return self.rule('(" " | "\\n"){0,8}')
 
     def literal(self, text: str) -> str:
-        """Exactly this text, which may contain control tokens.
+        """Match exactly this text, which may contain control tokens.
 
         The lexer is greedy and never backtracks. So each character is a lexeme, or markers that
         begin alike would hide each other.
@@ -54,7 +55,7 @@ class LarkRules:
         return self._literals.get(text, "")
 
     def up_to(self, marker: str, text: str = "TEXT") -> str:
-        """A text that matches the terminal `text`, and ends with the first `marker`."""
+        """Match the terminal `text`, and then the first occurrence of `marker`."""
         start = self._split(marker)[0]
         rest = self.literal(marker.removeprefix(start))
         if not start:
@@ -79,10 +80,10 @@ class LarkRules:
 
 
 def quoted(text: str) -> str:
-    """One lexeme for a plain text."""
+    """Return a Lark string literal, which is one lexeme."""
     return json.dumps(text, ensure_ascii=False)
 
 
 def escaped(text: str) -> str:
-    """A plain text as a part of a regular expression."""
+    """Escape `text` for use in a Lark regular expression."""
     return regex_to_lark(re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text))

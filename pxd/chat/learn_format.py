@@ -33,9 +33,13 @@ RenderTurn = Callable[[Message | None, Sequence[Tool]], str]
 """Returns what follows a user's question: an assistant's message, or the generation prompt for
 None. The result is empty if the template refuses."""
 
-REASONING, TEXT = "Reasoningqq", "Textqq"
-NAME, SECOND_NAME = "firstqq", "secondqq"
-KEY, SECOND_KEY = "keyqq", "otherqq"
+# The sentinels. They end in "qq", so that they stand out from a template's own text.
+REASONING = "Reasoningqq"
+TEXT = "Textqq"
+NAME = "firstqq"
+SECOND_NAME = "secondqq"
+KEY = "keyqq"
+SECOND_KEY = "otherqq"
 VALUE = "Valueqq"
 
 _STRING = {"type": "string", "description": "x"}
@@ -83,7 +87,7 @@ class FormatLearner:
             form = self._learn_calls(sample)
             # Raises for markers that are too long.
             msgspec.convert(msgspec.to_builtins(form), ToolCallFormat)
-            self._check(form)
+            self._check_round_trip(form)
         except (ValueError, msgspec.ValidationError):
             example = self._until_eos(sample).replace("qq", "").strip()[:_QUOTED_CHARACTERS]
             refusal = (
@@ -122,6 +126,7 @@ class FormatLearner:
         return text.rstrip()
 
     def _learn_reasoning(self) -> ReasoningMarkers | None:
+        """Return the markers around the reasoning, or None if the template prints none."""
         turn = self._turn(REASONING, TEXT)
         if REASONING not in turn:
             # Some templates keep only the reasoning before a call.
@@ -146,8 +151,9 @@ class FormatLearner:
         return ReasoningMarkers(begin.strip(), end)
 
     def _text_begin(self, reasoning: str = "", calls: Sequence[dict[str, Any]] = ()) -> str:
+        """Return the marker before the text of such a message, or "" if there is none."""
         before, text, _ = self._content(reasoning, TEXT, calls).partition(TEXT)
-        is_marker = text and "qq" not in before and len(before) <= MAX_MARKER_LENGTH
+        is_marker = bool(text) and "qq" not in before and len(before) <= MAX_MARKER_LENGTH
         # Without a generation prompt, the header of the turn would pass for a marker.
         has_header = self._until_eos(before) != before.rstrip()
         return before.lstrip() if is_marker and not has_header else ""
@@ -174,33 +180,38 @@ class FormatLearner:
         form, body = self._learn_notation(sample)
         body = _with_placeholders(body)
 
-        def around_bodies(text: str) -> list[str]:
+        def split_at_bodies(text: str) -> list[str]:
             return _with_placeholders(text).split(body)
 
-        first_head, tail = around_bodies(sample)
+        first_head, tail = split_at_bodies(sample)
         tail = self._until_eos(tail)
+        # A head is what precedes the first body. It may depend on what comes before the call.
         heads = [first_head.lstrip()]
         for reasoning, text in (("", TEXT), (REASONING, "")):
             content = self._content(reasoning, text, [_SIMPLE])
             content = content.rpartition(text or reasoning)[2]
-            head, *rest = around_bodies(content)
+            head, *rest = split_at_bodies(content)
             is_one_turn = self._until_eos(head) == head.rstrip()
             heads.append(head.lstrip() if rest and is_one_turn else heads[0])
-        head = _common_end(heads[0], _common_end(heads[1], heads[2]))
+        at_start, after_text, after_reasoning = heads
+        head = _common_end(at_start, _common_end(after_text, after_reasoning))
         unsorted = self._content(calls=[{SECOND_KEY: VALUE, KEY: VALUE}])
         form = replace(
             self._with_text_markers(form),
             sorts_keys=unsorted.find(KEY) < unsorted.find(SECOND_KEY),
-            lead_at_start=heads[0].removesuffix(head),
-            lead_after_text=heads[1].removesuffix(head),
-            lead_after_reasoning=heads[2].removesuffix(head),
+            lead_at_start=at_start.removesuffix(head),
+            lead_after_text=after_text.removesuffix(head),
+            lead_after_reasoning=after_reasoning.removesuffix(head),
         )
-        parts = around_bodies(self._content(calls=[_SIMPLE, _SIMPLE]))
+
+        # Two calls tell the markers of each call from those of the whole section.
+        parts = split_at_bodies(self._content(calls=[_SIMPLE, _SIMPLE]))
         if len(parts) != 3:
             return replace(form, call_begin=head, call_end=tail, is_parallel=False)
+        _, joint, last_tail = parts
         # Some templates close the section only after several calls.
-        tail = max(tail, self._until_eos(parts[2]), key=len)
-        call_end, separator, call_begin = _split_joint(head, parts[1], tail)
+        tail = max(tail, self._until_eos(last_tail), key=len)
+        call_end, separator, call_begin = _split_joint(head, joint, tail)
         return replace(
             form,
             section_begin=head.removesuffix(call_begin),
@@ -229,7 +240,7 @@ class FormatLearner:
         return ToolCallFormat("tags", tags=tags), body.replace("{key}", KEY)
 
     def _learn_tags(self, sample: str) -> ArgumentTags:
-        """Raises `ValueError`."""
+        """Derive the tags around arguments from a `sample` with one call. Raises `ValueError`."""
         before_value, tail = sample.split(VALUE)
         head, middle = before_value.split(KEY, 1)
         _, joint, _ = self._content(calls=[{KEY: VALUE, SECOND_KEY: VALUE}]).split(VALUE)
@@ -255,15 +266,16 @@ class FormatLearner:
         """
         sample = self._content(calls=[{f"{name}qq": make() for name, make in JSON_TYPES.items()}])
         for word in re.finditer(r"\w+", middle):
-            before, after = middle[: word.start()], middle[word.end() :]
+            before = middle[: word.start()]
+            after = middle[word.end() :]
             pattern = rf"({'|'.join(JSON_TYPES)})qq{re.escape(before)}(\w+){re.escape(after)}"
             names = dict(re.findall(pattern, sample))
             if len(set(names.values())) > 1:
                 return before + "{type}" + after, tuple(names.items())
         return middle, ()
 
-    def _check(self, form: ToolCallFormat) -> None:
-        """Raises `ValueError` unless the parser reads back what the template prints."""
+    def _check_round_trip(self, form: ToolCallFormat) -> None:
+        """Raise `ValueError` unless the parser reads back what the template prints."""
         cases: list[list[dict[str, Any]]] = [[_SIMPLE], [{}], [_SIMPLE, _SIMPLE]]
         if form.notation != "python":
             # Many templates forget to escape Python's literals. Their models know better.

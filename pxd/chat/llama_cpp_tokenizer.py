@@ -18,21 +18,25 @@ _ERROR = 4  # GGML_LOG_LEVEL_ERROR
 
 
 class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
-    """Has the interface of transformers' tokenizers. Raises `ModelError`.
+    """llama.cpp's tokenizer behind transformers' interface. Loading raises `ModelError`.
 
-    `tokens` are the names of all tokens by their ids, and `added` those that are never cut.
+    `tokens` are the names of all tokens by their ids, and `added` those that are never split.
     """
 
     def __init__(self, file: Path, tokens: list[str], added: dict[int, AddedToken]) -> None:
-        self._vocab = _llama.llama_model_get_vocab(_load(file))
+        self._vocab = _llama.llama_model_get_vocab(_load_vocab_only(file))
         if _llama.llama_vocab_type(self._vocab) == _llama.LLAMA_VOCAB_TYPE_NONE:
             raise ModelError("it has no tokenizer")
-        self._names, self._ids = tokens, {name: token for token, name in enumerate(tokens)}
+        self._names = tokens
+        self._ids = {name: token for token, name in enumerate(tokens)}
         self.pieces = [self._piece(token) for token in range(len(tokens))]
         """See `pxd.chat.token_pieces.pieces_of`."""
-        plain, marked = self._encode("a"), self._encode("a", add_special=True)
-        start = marked.index(plain[0]) if plain else len(marked)
-        self._first, self._last = marked[:start], marked[start + len(plain) :]
+        # A sample shows which special tokens llama.cpp puts around a text.
+        plain = self._encode("a")
+        with_special = self._encode("a", add_special=True)
+        start = with_special.index(plain[0]) if plain else len(with_special)
+        self._prefix_ids = with_special[:start]
+        self._suffix_ids = with_special[start + len(plain) :]
         self._adds_space = self._text(plain).startswith(" ")
         super().__init__(added_tokens_decoder=added)
 
@@ -49,8 +53,8 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
     def build_inputs_with_special_tokens(
         self, token_ids_0: list[int], token_ids_1: list[int] | None = None
     ) -> list[int]:
-        second = [] if token_ids_1 is None else token_ids_1 + self._last
-        return self._first + token_ids_0 + self._last + second
+        second = [] if token_ids_1 is None else token_ids_1 + self._suffix_ids
+        return self._prefix_ids + token_ids_0 + self._suffix_ids + second
 
     def convert_tokens_to_string(self, tokens: list[str]) -> str:
         text = self._text([self._ids[name] for name in tokens])
@@ -67,34 +71,39 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
 
     def _encode(self, text: str, *, add_special: bool = False) -> list[int]:
         data = text.encode()
-        count = -len(data) - 8
-        while count < 0:  # It says how many it needs.
-            tokens = (ctypes.c_int32 * -count)()
+        capacity = len(data) + 8
+        while True:
+            tokens = (ctypes.c_int32 * capacity)()
             count = _llama.llama_tokenize(
                 self._vocab, data, len(data), tokens, len(tokens), add_special, True
             )
-        return list(tokens[:count])
+            if count >= 0:
+                return list(tokens[:count])
+            capacity = -count  # A negative result is the capacity that llama.cpp needs.
 
     def _piece(self, token: int) -> bytes:
-        size = -64
-        while size < 0:
-            piece = ctypes.create_string_buffer(-size)
+        capacity = 64
+        while True:
+            piece = ctypes.create_string_buffer(capacity)
             size = _llama.llama_token_to_piece(self._vocab, token, piece, len(piece), 0, True)
-        return piece.raw[:size]
+            if size >= 0:
+                return piece.raw[:size]
+            capacity = -size
 
 
-def _load(file: Path) -> int:
+def _load_vocab_only(file: Path) -> int:
     errors: list[str] = []
 
-    def note(level: int, text: bytes, _: object) -> None:
+    def collect_error(level: int, text: bytes, _: object) -> None:
         if level == _ERROR:
             errors.append(text.decode(errors="replace").strip())
 
     parameters = _llama.llama_model_default_params()
     parameters.vocab_only = True
     # An executor's process has a callback of its own.
-    previous, data = _llama.llama_log_callback(), ctypes.c_void_p()
-    callback = _llama.llama_log_callback(note)
+    previous = _llama.llama_log_callback()
+    data = ctypes.c_void_p()
+    callback = _llama.llama_log_callback(collect_error)
     _llama._lib.llama_log_get(ctypes.byref(previous), ctypes.byref(data))
     _llama.llama_log_set(callback, None)
     try:
@@ -102,6 +111,8 @@ def _load(file: Path) -> int:
     finally:
         _llama.llama_log_set(previous, data)
     if not model:
+        first_error = errors[0] if errors else ""
         # The first two parts say which function has failed.
-        raise ModelError(f"llama.cpp says: {(errors or [''])[0].split(': ', 2)[-1][:300]}")
+        reason = first_error.split(": ", 2)[-1]
+        raise ModelError(f"llama.cpp says: {reason[:300]}")
     return model

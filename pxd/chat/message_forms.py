@@ -31,43 +31,47 @@ _EXAMPLE = ToolCall("call00001", "function-name", '{"argument-name": "value"}')
 
 
 _QUOTED_ARGUMENTS = 200
-"""Characters of a call's arguments by which a result names it."""
+"""How many characters of a call's arguments are quoted in the label of its result."""
 
 
 def canonical(chat: Chat) -> list[Message]:
-    """The chat in the one form that it has in all dialects, and that says by order and text alone
-    who speaks and which call a result answers: most templates print neither names nor ids."""
+    """Normalize a chat, so that it is the same whichever API it came through.
+
+    Most templates print neither names nor call ids. So speakers' names move into the text, and
+    tool results are put in the order of their calls.
+    """
     assistants = {message.name for message in chat if message.role == "assistant"} - {""}
-    results, written = _Results(), list[Message]()
+    matcher = _ResultMatcher()
+    normalized: list[Message] = []
     for are_results, messages in groupby(chat, lambda message: message.role == "tool"):
         if are_results:
-            written += results.in_order(list(messages))
+            normalized += matcher.in_order(list(messages))
             continue
         for message in messages:
             # A single assistant would only learn to begin its responses with its name.
-            named = message.role != "assistant" or len(assistants) > 1
-            if named and message.content and message.name not in ("", message.role):
+            shows_name = message.role != "assistant" or len(assistants) > 1
+            if shows_name and message.content and message.name not in ("", message.role):
                 message = replace(message, content=f"{message.name}: {message.content}")
             if message.role == "assistant":
-                message = replace(message, calls=tuple(map(_respelled, message.calls)))
-                same_turn = bool(written) and written[-1].role == "assistant"
-                results.expect(message.calls, same_turn=same_turn)
-            written.append(message)
-    return written
+                message = replace(message, calls=tuple(map(_normalize_arguments, message.calls)))
+                same_turn = bool(normalized) and normalized[-1].role == "assistant"
+                matcher.expect(message.calls, same_turn=same_turn)
+            normalized.append(message)
+    return normalized
 
 
-def _respelled(call: ToolCall) -> ToolCall:
-    """The call with its arguments as `pxd.chat.call_reader` writes them, if they are JSON."""
+def _normalize_arguments(call: ToolCall) -> ToolCall:
+    """Format a call's arguments as `pxd.chat.call_reader` does, if they are JSON."""
     with suppress(ValueError):
         value = json.loads(call.arguments or "{}")
         text = json.dumps(value, ensure_ascii=False, allow_nan=False)
-        # Raises for half a character, which no tokenizer takes.
+        # Raises for a lone surrogate, which no tokenizer takes.
         text.encode()
         return replace(call, arguments=text)
     return call
 
 
-class _Results:
+class _ResultMatcher:
     """Matches results with calls. Calls are numbered through the whole chat."""
 
     def __init__(self) -> None:
@@ -75,7 +79,7 @@ class _Results:
         self._by_id: dict[str, int] = {}
         self._by_name: dict[str, int] = {}
         self._unanswered: list[int] = []
-        # The call that a model takes the next result for.
+        # The call that a model would assume the next result to answer.
         self._next = 0
         # Each call's position in its turn, from 1.
         self._positions: list[int] = []
@@ -83,20 +87,25 @@ class _Results:
     def expect(self, calls: Sequence[ToolCall], *, same_turn: bool) -> None:
         """Note the calls of an assistant's message."""
         if not same_turn:
-            self._unanswered, self._next = [], len(self._calls)
+            self._unanswered = []
+            self._next = len(self._calls)
         for call in calls:
-            self._by_id[call.id] = self._by_name[call.name] = len(self._calls)
-            self._unanswered.append(len(self._calls))
+            number = len(self._calls)
+            self._by_id[call.id] = number
+            self._by_name[call.name] = number
+            self._unanswered.append(number)
             self._positions.append(len(self._unanswered))
             self._calls.append(call)
 
     def in_order(self, results: Sequence[Message]) -> list[Message]:
         """Sort results by their calls. Where that is not enough, because a result is missing or
         late, its text names the call."""
-        # Those with an id choose first.
+        # Results with a known id are matched first.
         results = sorted(results, key=lambda result: result.tool_call_id not in self._by_id)
         matched = [(self._match(result), result) for result in results]
-        first, ordered = self._next, []
+        first = self._next
+        ordered = []
+        # Late and unmatched results go last.
         for number, result in sorted(matched, key=lambda pair: (pair[0] < first, pair[0])):
             if number >= 0:
                 call = self._calls[number]
@@ -110,9 +119,13 @@ class _Results:
         return ordered
 
     def _match(self, result: Message) -> int:
-        """The number of a result's call; -1 if there is none. Without a known id, it is a call of
-        the tool that the result names, or else of any: the first unanswered one, or the latest."""
-        calls, unanswered = self._calls, self._unanswered
+        """Return the number of a result's call, or -1, and mark that call as answered.
+
+        Match by id, or else by the tool's name: the first unanswered such call, or the latest.
+        If neither is known, take the first unanswered call of any tool.
+        """
+        calls = self._calls
+        unanswered = self._unanswered
         if result.tool_call_id in self._by_id:
             fitting = (number for number in unanswered if calls[number].id == result.tool_call_id)
             number = next(fitting, self._by_id[result.tool_call_id])
@@ -127,7 +140,7 @@ class _Results:
 
 
 def as_function(tool: Tool) -> dict[str, object]:
-    """A tool as OpenAI's API and most templates have it."""
+    """Return a tool in the form of OpenAI's API, which most templates expect."""
     function = {
         "name": tool.name,
         "description": tool.description,
@@ -143,9 +156,9 @@ def with_plain_schema(tool: Tool) -> Tool:
 
 
 def _plain_schema(schema: Any) -> dict[str, Any]:
-    plain: dict[str, Any] = {"type": "any", "description": ""} | (
-        schema if isinstance(schema, dict) else {}
-    )
+    plain: dict[str, Any] = {"type": "any", "description": ""}
+    if isinstance(schema, dict):
+        plain |= schema
     if isinstance(plain["type"], list):
         plain["type"] = " | ".join(map(str, plain["type"]))
     if not isinstance(plain.get("default", ""), str):
@@ -158,7 +171,7 @@ def _plain_schema(schema: Any) -> dict[str, Any]:
 
 
 def with_tools(chat: Chat, tools: Sequence[Tool], form: ToolCallFormat) -> list[Message]:
-    """Have the system message say which tools there are, and how to call them."""
+    """Add a system message that lists the tools, and says how to call them."""
     listed = "\n".join(msgspec.json.encode(as_function(tool)).decode() for tool in tools)
     notation = "a JSON object of " if form.notation == "object" else ""
     text = _OFFER.format(tools=listed, notation=notation, example=form.write([_EXAMPLE]))
@@ -173,21 +186,19 @@ def calls_apart(chat: Chat) -> list[Message]:
         if message.calls:
             if message.content:
                 apart.append(Message("assistant", message.content))
-            reasonings = [message.reasoning, *[""] * len(message.calls)]
-            apart += [
-                Message("assistant", "", reasoning, (call,))
-                for reasoning, call in zip(reasonings, message.calls, strict=False)
-            ]
+            for index, call in enumerate(message.calls):
+                reasoning = message.reasoning if index == 0 else ""
+                apart.append(Message("assistant", "", reasoning, (call,)))
         elif message.role == "tool":
-            apart.insert(_behind_call(apart, message.tool_call_id), message)
+            apart.insert(_index_after_call(apart, message.tool_call_id), message)
         else:
             apart.append(message)
     return apart
 
 
-def _behind_call(chat: Chat, name: str) -> int:
+def _index_after_call(chat: Chat, call_id: str) -> int:
     for index in range(len(chat) - 1, -1, -1):
-        if any(call.id == name for call in chat[index].calls):
+        if any(call.id == call_id for call in chat[index].calls):
             return index + 1
         if chat[index].role == "user":
             break
@@ -206,7 +217,7 @@ def calls_as_text(chat: Chat, form: ToolCallFormat) -> list[Message]:
 
 
 def results_by_user(chat: Chat) -> list[Message]:
-    """Have the user report the results of calls."""
+    """Turn tool results into user messages."""
     return [
         Message("user", f"<tool_response>\n{message.content}\n</tool_response>")
         if message.role == "tool"
@@ -216,57 +227,62 @@ def results_by_user(chat: Chat) -> list[Message]:
 
 
 def taking_turns(chat: Chat, *, system: bool) -> list[Message]:
-    """Have user and assistant take turns, after at most one system message, if the template takes
-    one at all. What further ones say, users say."""
-    system = system and any(message.role == "user" for message in chat)
+    """Merge consecutive messages of one role, so that user and assistant alternate.
+
+    `system` says whether the template takes a leading system message. Any other system message
+    becomes a user message.
+    """
+    keeps_system = system and any(message.role == "user" for message in chat)
     turns: list[Message] = []
     for message in chat:
-        before = turns[-1] if turns else None
+        previous = turns[-1] if turns else None
         if message.role in SYSTEM:
-            leads = system and (before is None or before.role == "system")
-            message = Message("system" if leads else "user", message.content)
+            is_leading = keeps_system and (previous is None or previous.role == "system")
+            message = Message("system" if is_leading else "user", message.content)
         if message.role == "assistant" and not (message.content.strip() or message.calls):
             continue
-        if before is None or before.role != message.role or message.role == "tool":
+        if previous is None or previous.role != message.role or message.role == "tool":
             turns.append(message)
             continue
         turns[-1] = Message(
             message.role,
-            "\n\n".join(filter(None, (before.content, message.content))),
-            "\n\n".join(filter(None, (before.reasoning, message.reasoning))),
-            before.calls + message.calls,
+            "\n\n".join(filter(None, (previous.content, message.content))),
+            "\n\n".join(filter(None, (previous.reasoning, message.reasoning))),
+            previous.calls + message.calls,
         )
     return turns
 
 
 def images_by_user(chat: Chat, *, alternating: bool) -> list[Message]:
-    """Move the images of all others into the user's next turn, and leave a reference to each.
+    """Move the images of other roles into the user's next turn, and leave a reference to each.
 
     If `alternating`, the assistant speaks between a result and the user, as Mistral's templates
     demand.
     """
     moved: list[Message] = []
-    waiting = ""
+    pending_images = ""
 
     def add_user(message: Message) -> None:
-        nonlocal waiting
+        nonlocal pending_images
         if alternating and moved[-1].role == "tool":
             moved.append(Message("assistant", "I will look at the images."))
-        moved.append(replace(message, content=waiting + message.content))
-        waiting = ""
+        moved.append(replace(message, content=pending_images + message.content))
+        pending_images = ""
 
     for message in chat:
-        if waiting and message.role == "user":
+        if pending_images and message.role == "user":
             add_user(message)
             continue
-        if waiting and message.role == "assistant":
+        if pending_images and message.role == "assistant":
             add_user(Message("user", ""))
         if message.role != "user":
-            waiting += "".join(_reference(mark) + mark for mark in MARK.findall(message.content))
+            pending_images += "".join(
+                _reference(mark) + mark for mark in MARK.findall(message.content)
+            )
             content = MARK.sub(lambda mark: _reference(mark[0]), message.content)
             message = replace(message, content=content)
         moved.append(message)
-    if waiting:
+    if pending_images:
         add_user(Message("user", ""))
     return moved
 

@@ -27,7 +27,7 @@ QUESTIONS = (
     ("What day comes after Monday?", "Tuesday"),
     ("What is 2 + 2?", "4"),
 )
-"""For models that only know chats, like the bundled one."""
+"""Questions and their answers, for models that only know chats, like the bundled one."""
 
 
 class ProbePrompt(msgspec.Struct, frozen=True, array_like=True):
@@ -45,33 +45,37 @@ class ProbePrompts(msgspec.Struct, frozen=True, array_like=True):
 def probes_of(
     tokenizer: Any, encode_chat: Callable[[Sequence[Message]], list[int]]
 ) -> ProbePrompts:
-    """Raises `ModelError` if a question does not survive the chat template and tokenizer."""
+    """Tokenize `SENTENCES` and `QUESTIONS`.
+
+    Raises:
+        ModelError: A question does not survive the chat template and tokenizer.
+    """
     sentences = [list(tokenizer.encode(sentence)) for sentence in SENTENCES]
-    end = tokenizer.eos_token_id
+    eos_id = tokenizer.eos_token_id
     # Some tokenizers append an end-of-text token.
-    sentences = [ids[:-1] if ids and ids[-1] == end else ids for ids in sentences]
+    sentences = [ids[:-1] if ids and ids[-1] == eos_id else ids for ids in sentences]
     answers = []
     for question, answer in QUESTIONS:
         prompt = encode_chat([Message("user", question)])
-        _check(tokenizer, question, prompt)
+        _check_round_trip(tokenizer, question, prompt)
         ids = list(tokenizer.encode(answer, add_special_tokens=False))
         answers.append([*prompt, *ids[:1]])
-    return ProbePrompts(_probes(sentences), _probes(answers))
+    return ProbePrompts(_split_off_last_tokens(sentences), _split_off_last_tokens(answers))
 
 
-def _check(tokenizer: Any, question: str, prompt: list[int]) -> None:
-    read = tokenizer.decode(prompt)
-    if _letters(question) not in _letters(read):
+def _check_round_trip(tokenizer: Any, question: str, prompt: list[int]) -> None:
+    decoded = tokenizer.decode(prompt)
+    if _normalize(question) not in _normalize(decoded):
         raise ModelError(
-            f"its tokenizer changes texts: {question!r} becomes {read[-200:]!r}; "
+            f"its tokenizer changes texts: {question!r} becomes {decoded[-200:]!r}; "
             "fetch tokenizer.json and tokenizer_config.json again"
         )
 
 
-def _letters(text: str) -> str:
+def _normalize(text: str) -> str:
     """Ignore case and spaces, which some tokenizers drop."""
     return "".join(text.split()).casefold()
 
 
-def _probes(texts: Sequence[Sequence[int]]) -> tuple[ProbePrompt, ...]:
+def _split_off_last_tokens(texts: Sequence[Sequence[int]]) -> tuple[ProbePrompt, ...]:
     return tuple(ProbePrompt(tuple(ids[:-1]), ids[-1]) for ids in texts if len(ids) > 1)

@@ -39,32 +39,33 @@ class PythonReader:
     """Reads `text` from `position` on. All methods raise `ValueError` or `RecursionError`."""
 
     def __init__(self, text: str, position: int = 0) -> None:
-        self._text, self.position = text, position
+        self._text = text
+        self.position = position
 
     def calls(self) -> list[tuple[str, dict[str, Any]]]:
         """Read `name(key=value)`, or several of them in a list or one after the other."""
         if self._skip("["):
-            return self._until("]", self._call)
-        calls = [self._call()]
+            return self._read_items("]", self._read_call)
+        calls = [self._read_call()]
         while self._skip(",;") or _NAME.match(self._text, self.position):
-            calls.append(self._call())
+            calls.append(self._read_call())
         return calls
 
     def value(self) -> Any:
         """Read a literal."""
         if self._skip("["):
-            return self._until("]", self.value)
+            return self._read_items("]", self.value)
         if self._skip("("):
-            return self._tuple()
+            return self._read_tuple()
         if self._skip("{"):
-            entries = self._until("}", self._entry)
+            entries = self._read_items("}", self._read_entry)
             if entries and all(len(entry) == 1 for entry in entries):
                 return [value for [value] in entries]
             if any(isinstance(key, list | dict) for key, *_ in entries):
                 raise ValueError("not a key")
             return dict(entries)
         if _QUOTE.match(self._text, self.position):
-            return self._string()
+            return self._read_string()
         word = self._expect(_WORD).lower()
         if word in _CONSTANTS:
             return _CONSTANTS[word]
@@ -73,11 +74,11 @@ class PythonReader:
         except ValueError:
             return float(word)
 
-    def _call(self) -> tuple[str, dict[str, Any]]:
+    def _read_call(self) -> tuple[str, dict[str, Any]]:
         name = self._expect(_NAME)
-        return name, dict(self._until(")", lambda: (self._expect(_KEY), self.value())))
+        return name, dict(self._read_items(")", lambda: (self._expect(_KEY), self.value())))
 
-    def _tuple(self) -> Any:
+    def _read_tuple(self) -> Any:
         if self._skip(")"):
             return []
         first = self.value()
@@ -85,25 +86,28 @@ class PythonReader:
             return first
         if not self._skip(","):
             raise ValueError("a comma is missing")
-        return [first, *self._until(")", self.value)]
+        return [first, *self._read_items(")", self.value)]
 
-    def _entry(self) -> list[Any]:
+    def _read_entry(self) -> list[Any]:
+        """Read `[key, value]` of a dict, or `[item]` of a set."""
         key = self.value()
         return [key, self.value()] if self._skip(":") else [key]
 
-    def _string(self) -> str:
+    def _read_string(self) -> str:
         parts = []
         while opened := _QUOTE.match(self._text, self.position):
-            found = _STRINGS[opened[2]].match(self._text, opened.end())
-            if found is None:
+            prefix, quote = opened.groups()
+            match = _STRINGS[quote].match(self._text, opened.end())
+            if match is None:
                 raise Unfinished
-            self.position = found.end()
-            raw = opened[1] in ("r", "R")
-            parts.append(found[1] if raw else _ESCAPE.sub(_unescape, found[1]))
+            self.position = match.end()
+            is_raw = prefix in ("r", "R")
+            parts.append(match[1] if is_raw else _ESCAPE.sub(_unescape, match[1]))
         # Templates that print values as JSON teach models to write surrogate pairs.
         return "".join(parts).encode("utf-16", "surrogatepass").decode("utf-16")
 
-    def _until(self, end: str, read: Callable[[], T]) -> list[T]:
+    def _read_items(self, end: str, read: Callable[[], T]) -> list[T]:
+        """Read comma-separated items, through the closing bracket `end`."""
         items = []
         while not self._skip(end):
             items.append(read())
@@ -114,20 +118,20 @@ class PythonReader:
         return items
 
     def _skip(self, characters: str) -> bool:
-        """Pass the next character if it is one of these."""
-        found = _NEXT.match(self._text, self.position)
-        if not found or not found[1] or found[1] not in characters:
+        """Consume the next character if it is among `characters`, and return whether it was."""
+        match = _NEXT.match(self._text, self.position)
+        if not match or not match[1] or match[1] not in characters:
             return False
-        self.position = found.end()
+        self.position = match.end()
         return True
 
     def _expect(self, pattern: regex.Pattern[str]) -> str:
-        found = pattern.match(self._text, self.position)
-        if found is None:
+        match = pattern.match(self._text, self.position)
+        if match is None:
             raise ValueError("not Python")
-        self.position = found.end()
-        return str(found[1])
+        self.position = match.end()
+        return str(match[1])
 
 
-def _unescape(found: regex.Match[str]) -> str:
-    return codecs.decode(found[0], "unicode_escape")
+def _unescape(match: regex.Match[str]) -> str:
+    return codecs.decode(match[0], "unicode_escape")

@@ -45,117 +45,143 @@ KNOWN = (
     # Mistral.
     ReasoningMarkers("[THINK]", "[/THINK]"),
 )
-"""For templates that print no reasoning, from which `learn_format` could learn the markers."""
+"""Fallbacks for templates that print no reasoning, so that `learn_format` cannot learn markers."""
 _SPELLED = (
     *(markers for markers in KNOWN if not markers.after),
     # EXAONE Deep and Kimi-VL.
     ReasoningMarkers("<thought>", "</thought>"),
     ReasoningMarkers("◁think▷", "◁/think▷"),
 )
-"""Those that a model may write with ordinary tokens."""
+"""The markers that a model may write with ordinary tokens."""
 _TOKEN = re.compile(r"<[^<>]+>|\[[^\[\]]+\]")
 
 
 def markers_of(tokenizer: Any) -> ReasoningMarkers | None:
-    """The markers whose tokens a transformers tokenizer has, or else those that its chat
-    template spells out; None if there are none."""
+    """Return the known markers in a tokenizer's vocabulary, or else its chat template, if any."""
     vocabulary = tokenizer.get_vocab()
     for markers in KNOWN:
         if all(token in vocabulary for token in _TOKEN.findall("".join(markers))):
             return markers
     template = str(tokenizer.chat_template or "")
-    return next((each for each in _SPELLED if each.begin in template or each.end in template), None)
+    for markers in _SPELLED:
+        if markers.begin in template or markers.end in template:
+            return markers
+    return None
 
 
 class ReasoningParser:
     """Splits the output into (reasoning, content); returned text is final.
 
     Reasoning can only come first. White space around the markers belongs to them.
+
+    The state only moves forward: start, reasoning, gap (before the content), content. Text that
+    could be the beginning of a marker is held back until more text decides.
     """
 
     def __init__(self, markers: ReasoningMarkers | None, *, begun: bool = False) -> None:
         """`begun` says that the prompt already ends with the first marker."""
         self._markers = markers or ReasoningMarkers("", "")
         self._held = ""
-        self._at: Literal["start", "reasoning", "gap", "content"] = (
+        self._state: Literal["start", "reasoning", "gap", "content"] = (
             "start" if markers else "content"
         )
-        self._begun, self._thinks = begun, False
+        self._prompt_opens_reasoning = begun
+        self._has_reasoning = False
         self.call = "", ""
         """The markers around tool calls. A call that ends the output inside the reasoning counts as
         content, because some models forget to end their reasoning first."""
 
     @property
     def is_reasoning(self) -> bool:
-        return self._at == "reasoning" or (self._at == "start" and self._begun)
+        return self._state == "reasoning" or (
+            self._state == "start" and self._prompt_opens_reasoning
+        )
 
     @property
     def is_in_content(self) -> bool:
-        return self._at == "content"
+        return self._state == "content"
 
     def add(self, text: str) -> tuple[str, str]:
+        """Take more output, and return the new (reasoning, content)."""
         self._held += text
-        if self._at == "start":
+        if self._state == "start":
             self._find_start()
-        reasoning = self._take_reasoning() if self._at == "reasoning" else ""
-        if self._at == "gap":
-            self._held = self._held.lstrip()
-            after = self._markers.after
-            if self._held and (self._held == after or not after.startswith(self._held)):
-                self._held, self._at = self._held.removeprefix(after), "content"
-        return reasoning, self._take(len(self._held)) if self._at == "content" else ""
+        reasoning = self._take_reasoning() if self._state == "reasoning" else ""
+        if self._state == "gap":
+            self._skip_gap()
+        content = self._take(len(self._held)) if self._state == "content" else ""
+        return reasoning, content
 
     def finish(self) -> tuple[str, str]:
         """Return the text that was held back; the text has ended."""
         rest = self._take(len(self._held))
         if self.is_reasoning:
             begin, end = self.call
-            called = len(rest)
+            call_start = len(rest)
             if end and begin in rest and rest.rstrip().endswith(end):
-                called = rest.find(begin)
-            reasoning = rest[:called].rstrip()
-            return reasoning if self._thinks else reasoning.lstrip(), rest[called:]
+                call_start = rest.find(begin)
+            reasoning = rest[:call_start].rstrip()
+            if not self._has_reasoning:
+                reasoning = reasoning.lstrip()
+            return reasoning, rest[call_start:]
         return "", rest
 
     def _take(self, end: int) -> str:
-        taken, self._held = self._held[:end], self._held[end:]
+        taken = self._held[:end]
+        self._held = self._held[end:]
         return taken
 
     def _find_start(self) -> None:
-        begin, end, plain, _ = self._markers
+        begin = self._markers.begin
+        end = self._markers.end
+        plain = self._markers.plain
         text = self._held.lstrip()
         if text.startswith(begin):
-            self._held, self._at = text[len(begin) :], "reasoning"
+            self._held = text.removeprefix(begin)
+            self._state = "reasoning"
         elif plain and text.startswith(plain):
-            self._held, self._at = text[len(plain) :], "gap"
+            self._held = text.removeprefix(plain)
+            self._state = "gap"
         elif text.startswith(end):
             # Some models skip their reasoning this way.
-            self._held, self._at = text[len(end) :], "gap"
+            self._held = text.removeprefix(end)
+            self._state = "gap"
         elif not any(marker.startswith(text) for marker in (begin, end, plain)):
-            self._at = "reasoning" if self._begun else "content"
+            self._state = "reasoning" if self._prompt_opens_reasoning else "content"
 
     def _take_reasoning(self) -> str:
-        if not self._thinks:
+        if not self._has_reasoning:
             self._held = self._held.lstrip()
         end = self._markers.end
         index = self._held.find(end)
-        certain = index if index >= 0 else self._certain(end, self.call[0])
-        reasoning = self._held[:certain].rstrip()
+        length = index if index >= 0 else self._safe_length(end, self.call[0])
+        reasoning = self._held[:length].rstrip()
         if index >= 0:
-            self._held, self._at = self._held[index + len(end) :], "gap"
+            self._held = self._held[index + len(end) :]
+            self._state = "gap"
         else:
             self._held = self._held[len(reasoning) :]
-        self._thinks = self._thinks or bool(reasoning)
+        if reasoning:
+            self._has_reasoning = True
         return reasoning
 
-    def _certain(self, end: str, call: str) -> int:
-        """Where the end of the reasoning, or a call, may begin."""
-        if call and (index := self._held.find(call)) >= 0:
-            return index
-        return len(self._held) - max(_begun(end, self._held), _begun(call, self._held))
+    def _skip_gap(self) -> None:
+        self._held = self._held.lstrip()
+        after = self._markers.after
+        is_partial_marker = self._held != after and after.startswith(self._held)
+        if self._held and not is_partial_marker:
+            self._held = self._held.removeprefix(after)
+            self._state = "content"
+
+    def _safe_length(self, end: str, call: str) -> int:
+        """Return how much held text comes before any possible start of `end` or `call`."""
+        call_start = self._held.find(call) if call else -1
+        if call_start >= 0:
+            return call_start
+        return len(self._held) - max(_overlap(end, self._held), _overlap(call, self._held))
 
 
-def _begun(marker: str, text: str) -> int:
-    """How many characters of the beginning of `marker` the text ends with."""
+def _overlap(marker: str, text: str) -> int:
+    """Return the length of the longest proper prefix of `marker` that `text` ends with."""
     max_length = min(len(marker) - 1, len(text))
     return next((n for n in range(max_length, 0, -1) if text.endswith(marker[:n])), 0)

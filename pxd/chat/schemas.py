@@ -16,17 +16,17 @@ from pxd.chat.argument_types import Schema, resolve
 
 PARTS_BY_NAME = frozenset({"$defs", "definitions", "patternProperties", "properties"})
 
-_VALUES = frozenset({"const", "default", "enum", "examples"})
+_LITERAL_KEYWORDS = frozenset({"const", "default", "enum", "examples"})
 _FORMATS = frozenset(
     ["date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"],
 )
-"""Those that llguidance enforces. By JSON schema's rules, all others only describe."""
+"""The formats that llguidance enforces. JSON Schema lets all others be mere annotations."""
 _KEY_FORMATS = {
     "uuid": "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$",
     "date": "^[0-9]{4}-[0-9]{2}-[0-9]{2}$",
 }
 _MAX_SETS = 400
-"""Arrays that a grammar lists to keep their items unique: all orders of up to five values."""
+"""The most arrays that a grammar lists for `uniqueItems`: all orders of up to five values."""
 
 _APPROXIMATED = regex.compile(r'"(?:uniqueItems|propertyNames|oneOf)"|\(\?<?[=!]')
 _LOOKAROUND = regex.compile(
@@ -41,16 +41,18 @@ def needs_validation(schema: str) -> bool:
 
 
 def for_grammar(part: Any, root: Any) -> Any:
-    """A part of the schema `root`, with what pydantic and Zod write in keywords that llguidance
-    knows. See `needs_validation`."""
+    """Rewrite a part of the schema `root` with only the keywords that llguidance knows.
+
+    This covers what pydantic and Zod write. The result may allow more: see `needs_validation`.
+    """
     if isinstance(part, list):
-        return [for_grammar(each, root) for each in part]
+        return [for_grammar(child, root) for child in part]
     if not isinstance(part, dict):
         return part
     if part.get("not") in ({}, True):
         return False
-    part = _with_keys(part, root)
-    kept = {}
+    part = _rewrite_property_names(part, root)
+    rewritten = {}
     for keyword, value in part.items():
         if keyword == "format" and isinstance(value, str) and value not in _FORMATS:
             continue
@@ -59,25 +61,27 @@ def for_grammar(part: Any, root: Any) -> Any:
         if keyword == "pattern" and isinstance(value, str):
             value = _LOOKAROUND.sub("", value)
         elif keyword in PARTS_BY_NAME and isinstance(value, dict):
-            value = {name: for_grammar(each, root) for name, each in value.items()}
-        elif keyword not in _VALUES:
+            value = {name: for_grammar(child, root) for name, child in value.items()}
+        elif keyword not in _LITERAL_KEYWORDS:
             value = for_grammar(value, root)
-        kept[keyword] = value
-    if kept.pop("uniqueItems", False) and (arrays := _sets(kept, root)):
-        kept["enum"] = arrays
-    return kept
+        rewritten[keyword] = value
+    if rewritten.pop("uniqueItems", False):
+        arrays = _unique_arrays(rewritten, root)
+        if arrays:
+            rewritten["enum"] = arrays
+    return rewritten
 
 
-def _followed(part: Any, root: Any) -> Schema:
-    """A part together with what its `$ref` points to."""
+def _follow_ref(part: Any, root: Any) -> Schema:
+    """Return `part` merged with the target of its `$ref`."""
     if not isinstance(part, dict):
         return {}
     target = resolve(root, part.get("$ref"))
     return {**target, **part} if isinstance(target, dict) else part
 
 
-def _choices(part: Schema) -> list[Any] | None:
-    """All values that a part allows, if they are few."""
+def _allowed_values(part: Schema) -> list[Any] | None:
+    """Return all values that `part` allows, or None if they cannot be listed."""
     match part:
         case {"const": value}:
             return [value]
@@ -90,40 +94,43 @@ def _choices(part: Schema) -> list[Any] | None:
     return None
 
 
-def _with_keys(part: Schema, root: Any) -> Schema:
-    """Say `propertyNames` with other keywords, as far as they can."""
+def _rewrite_property_names(part: Schema, root: Any) -> Schema:
+    """Replace `propertyNames` with `properties` or `patternProperties`, where possible."""
     part = dict(part)
-    names = _followed(part.pop("propertyNames", None), root)
+    names = _follow_ref(part.pop("propertyNames", None), root)
     if not names or part.get("patternProperties"):
         return part
-    values, pattern = part.get("additionalProperties", True), names.get("pattern")
-    if (keys := _choices(names)) is not None:
-        own = _followed(part.get("properties"), None)
-        listed = {key: own.get(key, values) for key in keys if isinstance(key, str)}
+    value_schema = part.get("additionalProperties", True)
+    keys = _allowed_values(names)
+    if keys is not None:
+        properties = _follow_ref(part.get("properties"), None)
+        listed = {key: properties.get(key, value_schema) for key in keys if isinstance(key, str)}
         return part | {"properties": listed, "additionalProperties": False}
-    pattern = pattern or _KEY_FORMATS.get(str(names.get("format")))
+    pattern = names.get("pattern") or _KEY_FORMATS.get(str(names.get("format")))
     if not pattern and names.keys() & {"minLength", "maxLength"}:
         pattern = f"^(?s:.){{{names.get('minLength', 0)},{names.get('maxLength', '')}}}$"
     if not isinstance(pattern, str) or part.get("properties"):
         return part
-    by_pattern = {_LOOKAROUND.sub("", pattern): values}
+    by_pattern = {_LOOKAROUND.sub("", pattern): value_schema}
     return part | {"patternProperties": by_pattern, "additionalProperties": False}
 
 
-def _sets(part: Schema, root: Any) -> list[list[Any]]:
-    """All arrays without repeated items that a part allows; none if they are too many."""
-    values = _choices(_followed(part.get("items"), root))
+def _unique_arrays(part: Schema, root: Any) -> list[list[Any]]:
+    """Return all arrays of unique items that `part` allows, or [] if they are too many."""
+    values = _allowed_values(_follow_ref(part.get("items"), root))
     if values is None or part.get("type") != "array" or part.keys() & {"enum", "prefixItems"}:
         return []
-    longest = part.get("maxItems")
-    sizes = range(1 + min(len(values), longest if isinstance(longest, int) else len(values)))
+    max_size = len(values)
+    if isinstance(part.get("maxItems"), int):
+        max_size = min(max_size, part["maxItems"])
+    sizes = range(max_size + 1)
     if len(sizes) > _MAX_SETS or sum(math.perm(len(values), size) for size in sizes) > _MAX_SETS:
         return []
-    return [list(each) for size in sizes for each in permutations(values, size)]
+    return [list(items) for size in sizes for items in permutations(values, size)]
 
 
 def violation(schema: str, text: str) -> str:
-    """How the JSON `text` violates a schema; empty if it does not."""
+    """Return how the JSON `text` violates a schema, or "" if it is valid."""
     from jsonschema import (
         Draft7Validator,
         Draft202012Validator,
@@ -139,12 +146,13 @@ def violation(schema: str, text: str) -> str:
         if isinstance(value, str) and not regex.search(wanted, value):
             yield ValidationError(f"{value!r} does not match {wanted!r}")
 
-    def number(word: str) -> int | Decimal:
+    def parse_exactly(word: str) -> int | Decimal:
         # As a float, 0.3 is no multiple of 0.1.
         exact = Decimal(word)
         return int(exact) if exact.adjusted() < 400 and exact == int(exact) else exact
 
-    rules, value = (json.loads(each, parse_float=number) for each in (schema, text))
+    rules = json.loads(schema, parse_float=parse_exactly)
+    value = json.loads(text, parse_float=parse_exactly)
     has_old_tuples = regex.search(r'"items"\s*:\s*\[', schema)
     draft = Draft7Validator if has_old_tuples else Draft202012Validator
     validator = validators.extend(draft, {"pattern": pattern})

@@ -1,6 +1,10 @@
 """Renders chats with a model's chat template, and checks that nothing in them is lost.
 
 Most templates are written in Jinja. mlx-lm has some in Python, for models without their own.
+
+Templates silently drop what they do not support. So `ChatTemplate` first renders small chats of
+*sentinels*, unique words that can be searched for in the prompt, to learn what its template prints.
+A real chat is then tried in several forms (see `message_forms`), until one is printed in full.
 """
 
 import hashlib
@@ -37,7 +41,7 @@ from pxd.models.errors import ModelError
 Render = Callable[..., str]
 """Takes messages, `add_generation_prompt`, perhaps `tools`, and options; may raise anything."""
 
-_TRIED = (("user",), ("system", "user"), ("assistant", "user"), ("user", "assistant", "user"))
+_TEST_ROLES = (("user",), ("system", "user"), ("assistant", "user"), ("user", "assistant", "user"))
 _THINKING = {"enable_thinking": True, "thinking": True}
 _REPLACED = re.compile(r"""replace\(\s*["']([^"'\\]{3,64})["']""")
 """Finds the texts that a template removes or rewords on purpose, such as `/no_think`."""
@@ -59,7 +63,7 @@ class ChatTemplate:
     """
 
     placeholder = ""
-    """What it writes for an image. Set this before writing a chat with `image_marks`."""
+    """What the template writes for an image. Set this before writing a chat with image marks."""
 
     def __init__(
         self,
@@ -75,29 +79,27 @@ class ChatTemplate:
         Args:
             source: The template's text, if it is written in Jinja.
             eos: The texts of the tokens that end an output.
-            markers: Those of the model's reasoning, in case the template prints none.
+            markers: The reasoning markers to use if the template prints no reasoning.
         """
         self._render = render
-        self._developer = "developer" if "developer" in source else "system"
-        self._in_parts: frozenset[str] = frozenset()
+        self._developer_role = "developer" if "developer" in source else "system"
+        self._roles_in_parts: frozenset[str] = frozenset()
         self._style = _CallStyle()
         replaced = sorted(set(_REPLACED.findall(source)), key=len, reverse=True)
         self._replaced = re.compile("|".join(map(re.escape, replaced)) or "(?!)")
-        # A few templates refuse an assistant's message without this field.
+        # A few templates refuse an assistant's message without a reasoning field. Try without one.
         self._needs_reasoning = False
         self._needs_reasoning = not self._render_turn(Message("assistant", "x"))
-        for roles in _TRIED:
+        for roles in _TEST_ROLES:
             chat = _sentinel_chat(roles)
             if not self._prints(chat):
-                self._try_parts(chat)
+                self._detect_parts(chat)
         if not self._prints(_sentinel_chat(("developer", "user"))):
-            self._developer = "system"
+            self._developer_role = "system"
         self._takes_system = self._prints(_sentinel_chat(("system", "user")))
-        # Without a system message, and with one.
-        self._takes_tools = tuple(
-            self._prints(_sentinel_chat(roles), _TOOLS) for roles in (("user",), ("system", "user"))
-        )
-        self._try_calls()
+        self._takes_tools_alone = self._prints(_sentinel_chat(("user",)), _TOOLS)
+        self._takes_tools_with_system = self._prints(_sentinel_chat(("system", "user")), _TOOLS)
+        self._detect_call_style()
         learner = FormatLearner(self._render_turn, eos, markers)
         self.markers = learner.markers
         self.tool_format = learner.tool_format(source, added_tokens)
@@ -106,13 +108,16 @@ class ChatTemplate:
     def _render_turn(
         self, message: Message | None, tools: Sequence[Tool] = (), **options: Any
     ) -> str:
-        """See `RenderTurn`."""
-        [question] = chat = _sentinel_chat(("user",))
+        """Return what follows a user's question in the prompt. See `learn_format.RenderTurn`."""
+        chat = _sentinel_chat(("user",))
+        question = chat[0]
         if message:
             chat.append(message)
-        if tools and not self._takes_tools[False]:
-            tools = tools if self._takes_tools[True] else ()
-            chat = [Message("system", "x"), *chat] if tools else chat
+        if tools and not self._takes_tools_alone:
+            if self._takes_tools_with_system:
+                chat = [Message("system", "x"), *chat]
+            else:
+                tools = ()
         options |= _THINKING | {"add_generation_prompt": message is None}
         return self._try_write(chat, options, tools).partition(question.content)[2]
 
@@ -123,29 +128,29 @@ class ChatTemplate:
             return self.markers.begin in prompt
         return bool(self._try_write(_sentinel_chat(("user",)), options | _THINKING, ()))
 
-    def _try_parts(self, chat: Sequence[Message]) -> None:
+    def _detect_parts(self, chat: Sequence[Message]) -> None:
         """Pass texts as parts only for roles whose plain strings are not printed."""
-        before = self._in_parts
+        before = self._roles_in_parts
         for role in dict.fromkeys(message.role for message in chat):
-            self._in_parts = before | {role}
+            self._roles_in_parts = before | {role}
             if self._prints(chat):
                 return
-        self._in_parts = before
+        self._roles_in_parts = before
 
-    def _try_calls(self) -> None:
+    def _detect_call_style(self) -> None:
         """Find out in which form the template wants calls."""
         call = ToolCall(
             "functions.any:0", _sentinel(0, "name"), json.dumps({_sentinel(0, "key"): "x"})
         )
         result = Message("tool", _sentinel(2), tool_call_id=call.id)
         chat = [*_sentinel_chat(("user",)), Message("assistant", "", "", (call,)), result]
-        tools = _TOOLS if self._takes_tools[False] else ()
+        tools = _TOOLS if self._takes_tools_alone else ()
         ranks: dict[_CallStyle, tuple[bool, bool, int]] = {}
         for ids in ("any", "nine characters", "function and number"):
             for has_null_content, has_text_arguments in product((False, True), repeat=2):
                 self._style = _CallStyle(ids, has_null_content, has_text_arguments)
                 text = self._try_write(chat, {}, tools)
-                if all(part in text for part in _parts(chat[1])):
+                if all(part in text for part in _expected_texts(chat[1])):
                     # A template that expects text prints a dict as Python does.
                     prints_dict = str(json.loads(call.arguments)) in text
                     # The shortest prompt has neither "None" nor markers around an empty text.
@@ -168,8 +173,9 @@ class ChatTemplate:
             return ""
 
     def _prints(self, chat: Sequence[Message], tools: Sequence[Tool] = ()) -> bool:
+        """Whether the template prints all sentinels of `chat`, and the names of all `tools`."""
         text = self._try_write(chat, {}, tools)
-        parts = [part for message in chat for part in _parts(message)]
+        parts = [part for message in chat for part in _expected_texts(message)]
         return all(part in text for part in (*parts, *(tool.name for tool in tools)))
 
     def write(
@@ -187,25 +193,28 @@ class ChatTemplate:
             )
         options = self._options.resolve(options)
         refusal: Exception | None = None
-        for chat, left in self._offers(canonical(messages), tools):
+        for chat, template_tools in self._ways_to_offer_tools(canonical(messages), tools):
             for form in self._forms(chat):
                 try:
-                    return self._write_all(form, options, left)
+                    return self._write_checked(form, options, template_tools)
                 except Exception as error:  # noqa: BLE001 - templates refuse by any exception
                     refusal = refusal or error
         assert refusal is not None
         raise refusal
 
-    def _offers(
+    def _ways_to_offer_tools(
         self, chat: list[Message], tools: Sequence[Tool]
     ) -> Iterator[tuple[list[Message], Sequence[Tool]]]:
-        """The chat with what it takes for the tools to be in the prompt, and the tools that the
-        template is to print itself."""
+        """Yield pairs of a chat and the tools to pass to the template, the best first.
+
+        If the template cannot print the tools, a system message in the chat lists them.
+        """
         has_system = chat[0].role in SYSTEM
+        takes_tools = self._takes_tools_with_system if has_system else self._takes_tools_alone
         if not tools:
             yield chat, ()
-        elif self._takes_tools[has_system] or self._takes_tools[True]:
-            if not self._takes_tools[has_system]:
+        elif takes_tools or self._takes_tools_with_system:
+            if not takes_tools:
                 chat = [Message("system", ""), *chat]
             yield chat, tools
             yield chat, [with_plain_schema(tool) for tool in tools]
@@ -219,36 +228,39 @@ class ChatTemplate:
             yield with_tools(chat, tools, self.tool_format), ()
 
     def _forms(self, chat: list[Message]) -> Iterator[list[Message]]:
-        """The chat as it is, and in other forms, beginning with the most similar."""
+        """Return the distinct forms in which to try a chat, the least changed first."""
         in_turns = partial(taking_turns, system=self._takes_system)
         as_text = calls_as_text(chat, self.tool_format)
         forms = []
         if self.tool_format.origin == "template" or self.tool_format.refusal:
             forms = [chat, calls_apart(chat), in_turns(chat), calls_apart(in_turns(chat))]
-        elif any(self._takes_tools):
+        elif self._takes_tools_alone or self._takes_tools_with_system:
             forms = [as_text, in_turns(as_text)]
         forms += [results_by_user(as_text), in_turns(results_by_user(as_text))]
         if any(message.role != "user" and MARK.search(message.content) for message in chat):
             # Many templates drop or refuse these images.
-            forms = [each for form in forms for each in _with_images_moved(form)]
+            forms = [variant for form in forms for variant in _with_images_moved(form)]
         return (form for index, form in enumerate(forms) if form and form not in forms[:index])
 
-    def _write_all(
+    def _write_checked(
         self, chat: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
     ) -> str:
+        """Render a chat. Raise `ModelError` if the prompt lacks any of its texts or images."""
         text = self._write(chat, options, tools)
         sentinels = [_with_sentinels(index, message) for index, message in enumerate(chat)]
         try:
             # A prompt may contain a short text by chance, but a sentinel only if it was printed.
             printed = self._write(sentinels, options, tools)
         except Exception:  # noqa: BLE001 - a template may need texts of a certain form
-            printed = "".join(part for message in sentinels for part in _parts(message))
-        if _NUMBERED.findall(printed) != _NUMBERED.findall("".join(m.content for m in sentinels)):
+            printed = "".join(part for message in sentinels for part in _expected_texts(message))
+        if _IMAGE_SENTINEL.findall(printed) != _IMAGE_SENTINEL.findall(
+            "".join(m.content for m in sentinels)
+        ):
             raise ModelError("the model's chat template leaves out images, or changes their order")
-        at = 0
+        offset = 0
         for index, message in enumerate(chat):
-            at = _find(message, text, at, self._replaced)
-            if at < 0 or not all(part in printed for part in _parts(sentinels[index])):
+            offset = _find_message(message, text, offset, self._replaced)
+            if offset < 0 or not all(part in printed for part in _expected_texts(sentinels[index])):
                 raise ModelError(
                     f"the model's chat template drops all or part of the {message.role} text in "
                     f"message {index + 1}; move it to another message"
@@ -258,68 +270,72 @@ class ChatTemplate:
     def _write(
         self, chat: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
     ) -> str:
-        more = {**options, "tools": [as_function(tool) for tool in tools]} if tools else options
+        variables = (
+            {**options, "tools": [as_function(tool) for tool in tools]} if tools else options
+        )
         calls: dict[str, dict[str, Any]] = {}
         numbers = count()
         written = []
         for message in chat:
-            form = self._form(message, calls)
+            form = self._message_dict(message, calls)
             for call in message.calls:
-                calls[call.id] = self._call(call, next(numbers))
+                calls[call.id] = self._call_dict(call, next(numbers))
                 form.setdefault("tool_calls", []).append(calls[call.id])
             written.append(form)
         if marks := [mark for message in chat for mark in MARK.findall(message.content)]:
-            return render_images(self._render, self.placeholder, marks, written, more)
-        return self._render(written, **{"add_generation_prompt": True, **more})
+            return render_images(self._render, self.placeholder, marks, written, variables)
+        return self._render(written, **{"add_generation_prompt": True, **variables})
 
-    def _form(self, message: Message, calls: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
-        """A message as templates expect it, without its calls. `calls` are the earlier ones."""
-        role = self._developer if message.role == "developer" else message.role
-        in_parts = role in self._in_parts or MARK.search(message.content)
+    def _message_dict(
+        self, message: Message, calls: Mapping[str, dict[str, Any]]
+    ) -> dict[str, Any]:
+        """Return a message as templates expect it, without its calls. `calls` are earlier ones."""
+        role = self._developer_role if message.role == "developer" else message.role
+        in_parts = role in self._roles_in_parts or MARK.search(message.content)
         content = as_parts(message.content) if in_parts else message.content
         form: dict[str, Any] = {"role": role, "content": content}
         if message.reasoning or (self._needs_reasoning and role == "assistant"):
             form["reasoning_content"] = form["reasoning"] = message.reasoning
             if not (message.calls and message.content):
-                # What gpt-oss calls it, which refuses all three together.
+                # This is gpt-oss's field. It refuses thinking, content and calls in one message.
                 form["thinking"] = message.reasoning
         if message.calls and not message.content and self._style.has_null_content:
             form["content"] = None
         if message.role == "tool":
             call = calls.get(message.tool_call_id)
-            form["tool_call_id"] = call["id"] if call else self._id(message.tool_call_id)
+            form["tool_call_id"] = call["id"] if call else self._adapt_id(message.tool_call_id)
             form["name"] = call["function"]["name"] if call else message.name
         return form
 
-    def _call(self, call: ToolCall, number: int) -> dict[str, Any]:
+    def _call_dict(self, call: ToolCall, number: int) -> dict[str, Any]:
         arguments: Any = call.arguments
         if not self._style.has_text_arguments:
-            # If the model had written something else, it is to see that.
+            # Invalid JSON stays text, so that the model sees what it wrote.
             with suppress(ValueError):
                 arguments = json.loads(call.arguments or "{}")
         function = {"name": call.name, "arguments": arguments}
-        call_id = self._id(call.id)
+        call_id = self._adapt_id(call.id)
         if self._style.ids == "function and number":
             # Kimi's templates print only the id, and expect the name in it.
             call_id = f"functions.{call.name}:{number}"
         return {"type": "function", "id": call_id, "function": function}
 
-    def _id(self, name: str) -> str:
-        """Mistral's templates refuse all names but those of nine letters and digits."""
-        if self._style.ids != "nine characters" or re.fullmatch("[A-Za-z0-9]{9}", name):
-            return name
-        return hashlib.blake2b(name.encode(errors="replace"), digest_size=5).hexdigest()[:9]
+    def _adapt_id(self, call_id: str) -> str:
+        """Hash an id to nine letters and digits if the template demands that, as Mistral's do."""
+        if self._style.ids != "nine characters" or re.fullmatch("[A-Za-z0-9]{9}", call_id):
+            return call_id
+        return hashlib.blake2b(call_id.encode(errors="replace"), digest_size=5).hexdigest()[:9]
 
 
 def _with_images_moved(chat: list[Message]) -> list[list[Message]]:
-    return [chat, *(images_by_user(chat, alternating=each) for each in (False, True))]
+    return [chat, *(images_by_user(chat, alternating=alternating) for alternating in (False, True))]
 
 
 def _sentinel(index: int, kind: str = "word") -> str:
     return f"{kind}{index}{kind}"
 
 
-_NUMBERED = re.compile(r"image\d+image")
+_IMAGE_SENTINEL = re.compile(r"image\d+image")
 _PARAMETERS = {"properties": {"x": {"type": "string", "description": "x"}}, "required": ["x"]}
 _TOOLS = (Tool(_sentinel(0, "tool"), "x", _PARAMETERS),)
 
@@ -342,47 +358,49 @@ def _with_sentinels(index: int, message: Message) -> Message:
     return Message(message.role, content, "", calls, message.tool_call_id)
 
 
-def _parts(message: Message) -> list[str]:
-    """What a message with sentinels has to leave in the prompt."""
+def _expected_texts(message: Message) -> list[str]:
+    """Return the texts that a message of sentinels must leave in the prompt."""
     called = [part for call in message.calls for part in (call.name, *json.loads(call.arguments))]
     return [*MARK.split(message.content)[::2], *called]
 
 
-def _find(message: Message, text: str, begin: int, replaced: re.Pattern[str]) -> int:
-    """Where `text` has what a message says, searched from `begin` on first; -1 if nowhere."""
+def _find_message(message: Message, text: str, begin: int, replaced: re.Pattern[str]) -> int:
+    """Return an offset of a message's content in `text`, preferably from `begin` on, or -1."""
     if message.role == "assistant":
         # Templates correctly leave out its reasoning from earlier turns.
         return begin
-    for said in MARK.split(message.content)[::2]:
-        for part in replaced.split(said):
-            if (begin := _find_text(part.strip(), text, begin)) < 0:
+    for content in MARK.split(message.content)[::2]:
+        for part in replaced.split(content):
+            begin = _find_text(part.strip(), text, begin)
+            if begin < 0:
                 return -1
     return begin
 
 
-def _find_text(said: str, text: str, begin: int) -> int:
-    for written in (said, json.dumps(said, ensure_ascii=False)[1:-1]):
-        at = text.find(written, begin)
-        if at < 0:
-            at = text.find(written)
-        if at >= 0:
-            return at
-    return 0 if "".join(said.split()) in "".join(text.split()) else -1
+def _find_text(content: str, text: str, begin: int) -> int:
+    """Like `str.find`, but also accept JSON escapes, an earlier offset, or other white space."""
+    for spelling in (content, json.dumps(content, ensure_ascii=False)[1:-1]):
+        offset = text.find(spelling, begin)
+        if offset < 0:
+            offset = text.find(spelling)
+        if offset >= 0:
+            return offset
+    return 0 if "".join(content.split()) in "".join(text.split()) else -1
 
 
 _SPEAKERS = {"system": "", "user": "User: ", "assistant": "Assistant: "}
 PLAIN_STOPS = ("\n\nUser:", "\nUser:")
-"""Where a model goes on with the user's next words."""
+"""Stop strings for `plain_template`, or the model would write the user's next turn too."""
 
 
 def plain_template(messages: Sequence[Mapping[str, str]], **_: object) -> str:
     """Write a chat as people write a dialogue: for models that have never seen a template."""
-    said = [_SPEAKERS[message["role"]] + message["content"] for message in messages]
-    return "\n\n".join([*said, "Assistant:"])
+    turns = [_SPEAKERS[message["role"]] + message["content"] for message in messages]
+    return "\n\n".join([*turns, "Assistant:"])
 
 
 def python_template(name: Any) -> Render | None:
-    """mlx-lm's template for the `chat_template_type` of a tokenizer's configuration; None if unset.
+    """Return mlx-lm's template for a tokenizer's `chat_template_type`, or None if there is none.
 
     Runs only that one module: importing all of mlx-lm needs MLX, which a node that takes requests
     may lack. Raises `ModelError` for a name that mlx-lm does not know.

@@ -22,37 +22,38 @@ _BYTES = _bytes_of_characters()
 
 
 def pieces_of(tokenizer: Any) -> list[bytes | None]:
-    """For each id of a transformers tokenizer, the bytes that it adds in the middle of a text; None
-    for an unused id."""
+    """Return the bytes that each token id adds in the middle of a text; None for an unused id."""
     if pieces_from_llama_cpp := getattr(tokenizer, "pieces", None):
         return list(pieces_from_llama_cpp)
     names = {token: name for name, token in tokenizer.get_vocab().items()}
     added = set(tokenizer.added_tokens_decoder)
-    decoders = _decoders(tokenizer)
+    decoders = _decoder_types(tokenizer)
     if getattr(tokenizer, "backend_tokenizer", None) is None:
-        # One in Python does not expose its decoders, but the alphabet of GPT-2 has no space.
-        written = set().union(*(names[token] for token in names.keys() - added))
-        decoders = {"ByteLevel"} if written <= _BYTES.keys() else set()
+        # A slow tokenizer does not expose its decoders, so recognize byte-level by its alphabet.
+        alphabet = set().union(*(names[token] for token in names.keys() - added))
+        decoders = {"ByteLevel"} if alphabet <= _BYTES.keys() else set()
     pieces: list[bytes | None] = [None] * (max(names, default=-1) + 1)
-    others = []
+    ids_to_decode = []
     for token, name in names.items():
         if token in added:
             pieces[token] = name.encode()
         elif "ByteLevel" in decoders and all(character in _BYTES for character in name):
             pieces[token] = bytes(_BYTES[character] for character in name)
-        elif "ByteFallback" in decoders and (found := _BYTE.fullmatch(name)):
-            pieces[token] = bytes([int(found[1], 16)])
+        elif "ByteFallback" in decoders and (match := _BYTE.fullmatch(name)):
+            pieces[token] = bytes([int(match[1], 16)])
         elif _SPACE in name:
             pieces[token] = name.replace(_SPACE, " ").encode()
         else:
-            others.append(token)
-    for token, text in zip(others, _in_the_middle(tokenizer, names, others), strict=True):
+            ids_to_decode.append(token)
+    for token, text in zip(
+        ids_to_decode, _decode_after_word(tokenizer, names, ids_to_decode), strict=True
+    ):
         pieces[token] = text.encode()
     return pieces
 
 
-def _in_the_middle(tokenizer: Any, names: dict[int, str], tokens: list[int]) -> Iterator[str]:
-    """What each of `tokens` adds after a word: some decoders treat the first token differently."""
+def _decode_after_word(tokenizer: Any, names: dict[int, str], tokens: list[int]) -> Iterator[str]:
+    """Return what each token adds after a word: some decoders treat a first token differently."""
     word = next((token for token in tokens if names[token].isalpha()), None)
     begin = [] if word is None else [word]
     before, *texts = decode_each(tokenizer, [begin, *([*begin, token] for token in tokens)])
@@ -60,6 +61,7 @@ def _in_the_middle(tokenizer: Any, names: dict[int, str], tokens: list[int]) -> 
 
 
 def decode_each(tokenizer: Any, texts: list[list[int]]) -> list[str]:
+    """Decode each list of token ids, and keep special tokens."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is not None:
         # Much faster than decoding one by one.
@@ -67,8 +69,8 @@ def decode_each(tokenizer: Any, texts: list[list[int]]) -> list[str]:
     return [tokenizer.decode(text, clean_up_tokenization_spaces=False) for text in texts]
 
 
-def _decoders(tokenizer: Any) -> set[str]:
-    """The kinds of decoders that a tokenizer joins tokens with; empty for a slow tokenizer."""
+def _decoder_types(tokenizer: Any) -> set[str]:
+    """Return the types of a tokenizer's decoders; empty for a slow tokenizer."""
     decoder = getattr(getattr(tokenizer, "backend_tokenizer", None), "decoder", None)
     if decoder is None:
         return set()

@@ -32,13 +32,12 @@ from pxd.chat.templates import (
 )
 from pxd.chat.token_pieces import decode_each, pieces_of
 from pxd.chat.tokenizer_settings import safe_options
-from pxd.chat.tool_formats import GENERIC
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import infill_template
 from pxd.models.manifest import TOKENIZERS
-from pxd.models.pooling import read_embedding
+from pxd.models.pooling import EmbeddingConfig, read_embedding
 from pxd.models.template_files import DEFAULT, read_templates
 from pxd.patches import accept_llama_cpp_templates, index_transformers
 from pxd.weights.safetensors import check_pointer
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pxd.models")
 
-_BESIDE = ("*.json", "*.jinja", "merges.txt")
+_COMPANION_FILES = ("*.json", "*.jinja", "merges.txt")
 
 MAX_TOKENS = 1 << 24
 
@@ -60,8 +59,9 @@ def check_tokenizer(path: Path) -> None:
 
     For some models, transformers would make up an empty one.
     """
-    for file in (each for pattern in (*TOKENIZERS, *_BESIDE) for each in path.glob(pattern)):
-        check_pointer(file)
+    for pattern in (*TOKENIZERS, *_COMPANION_FILES):
+        for file in path.glob(pattern):
+            check_pointer(file)
     if not is_gguf(path) and not any(any(path.glob(pattern)) for pattern in TOKENIZERS):
         raise ModelError(
             f"{path} has no tokenizer; copy tokenizer.json and tokenizer_config.json there from "
@@ -72,8 +72,10 @@ def check_tokenizer(path: Path) -> None:
 def has_code(path: Path) -> bool:
     """Whether a model has remote code for its tokenizer. Raises `ModelError`."""
     config = path / "tokenizer_config.json"
-    found = read_json(config).get("auto_map") if config.is_file() else None
-    return isinstance(found, list) or (isinstance(found, dict) and "AutoTokenizer" in found)
+    auto_map = read_json(config).get("auto_map") if config.is_file() else None
+    return isinstance(auto_map, list) or (
+        isinstance(auto_map, dict) and "AutoTokenizer" in auto_map
+    )
 
 
 class OptionRefused(ModelError):
@@ -81,7 +83,7 @@ class OptionRefused(ModelError):
 
 
 class PromptTooLong(ModelError):
-    """The prompt has `tokens` tokens. Of one that is far too long, only a part is counted."""
+    """The prompt has at least `tokens` tokens. A far too long prompt is only counted in part."""
 
     def __init__(self, tokens: int) -> None:
         super().__init__(f"the conversation has at least {tokens} tokens")
@@ -99,15 +101,22 @@ class ChatTokenizer:
         self,
         tokenizer: Any,
         eos: tuple[int, ...] = (),
-        *more: Any,
+        *,
+        config: ModelConfig | None = None,
+        embedding: EmbeddingConfig | None = None,
         render: Render | None = None,
         modelfile: Modelfile | None = None,
         infill: str = "",
         image_template: str = "",
     ) -> None:
-        """`eos` and `more` are fields of `Vocabulary`. `infill` is the template for
-        fill-in-the-middle, and `image_template` that for chats with images, if it is another one.
-        Raises `ModelError`."""
+        """Wrap a transformers tokenizer. Raises `ModelError`.
+
+        Args:
+            eos: The ids that end an output.
+            config: The source of the model's defaults for requests.
+            infill: The template for fill-in-the-middle, if the model has one.
+            image_template: The template for chats with images, if it is a different one.
+        """
         self._image_source = image_template
         self._tokenizer = tokenizer
         self._modelfile = modelfile or Modelfile()
@@ -115,32 +124,26 @@ class ChatTokenizer:
         self._render = plain_template if self._is_plain else render
         pieces = pieces_of(tokenizer)
         added = tokenizer.added_tokens_decoder
-        [first] = decode_each(tokenizer, [[_spaced(pieces)]])
-        self.base_vocabulary = Vocabulary(
-            pieces,
-            self._is_plain or not first.startswith(" "),
-            markers_of(tokenizer),
-            GENERIC,
-            eos,
-            PLAIN_STOPS if self._is_plain else (),
-            tuple(token for token, each in added.items() if each.special),
-            *more,
-        )
-        self.base_vocabulary = msgspec.structs.replace(
-            self.base_vocabulary,
+        [decoded] = decode_each(tokenizer, [[_find_token_with_space(pieces)]])
+        vocabulary = Vocabulary(
+            pieces=pieces,
+            drops_space=self._is_plain or not decoded.startswith(" "),
+            markers=markers_of(tokenizer),
+            eos=eos,
+            stops=PLAIN_STOPS if self._is_plain else (),
+            control=tuple(token for token, entry in added.items() if entry.special),
+            embedding=embedding or EmbeddingConfig(),
+            has_chat_template=not self._is_plain or self._modelfile.has_template,
             knows_effort=render is None and "reasoning_effort" in str(tokenizer.chat_template),
             wrap_up=tuple(self._encode(WRAP_UP, MAX_TOKENS)),
         )
-        if self._is_plain and not self._modelfile.has_template:
-            self.base_vocabulary = msgspec.structs.replace(
-                self.base_vocabulary, has_chat_template=False
-            )
-        self._infill = (
-            InfillEncoder(tokenizer, infill, self.base_vocabulary.piece) if infill else None
-        )
+        if config is not None:
+            vocabulary = _with_request_defaults(vocabulary, config)
+        self._infill = InfillEncoder(tokenizer, infill, vocabulary.piece) if infill else None
         if self._infill:
-            ends = tuple(dict.fromkeys((*eos, *self._infill.ends)))
-            self.base_vocabulary = msgspec.structs.replace(self.base_vocabulary, infill_eos=ends)
+            infill_eos = tuple(dict.fromkeys((*eos, *self._infill.ends)))
+            vocabulary = msgspec.structs.replace(vocabulary, infill_eos=infill_eos)
+        self.base_vocabulary = vocabulary
 
     @cached_property
     def vocabulary(self) -> Vocabulary:
@@ -156,54 +159,58 @@ class ChatTokenizer:
 
     @classmethod
     def load(cls, path: Path, *, run_code: bool = False) -> "ChatTokenizer":
-        """Load from a model directory, which may take seconds. `run_code` lets a tokenizer that is
-        remote code do anything. Raises `ModelError`."""
+        """Load from a model directory, which may take seconds. Raises `ModelError`.
+
+        `run_code` is transformers' `trust_remote_code`: the model's code may then do anything.
+        """
         config = ModelConfig.read(path)
         tokenizer = _load_tokenizer(path, run_code=run_code)
         if templates := read_templates(path):
             tokenizer.chat_template = templates if len(templates) > 1 else templates[DEFAULT]
-        own = tokenizer.eos_token_id
-        eos = dict.fromkeys([*config.eos, *([own] if isinstance(own, int) else [])])
+        eos = list(config.eos)
+        if isinstance(tokenizer.eos_token_id, int):
+            eos.append(tokenizer.eos_token_id)
         render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
         embedding = read_embedding(path)
-        more = (*config.sampling, *config.penalties, embedding, config.defaults)
         # Some tokenizers add FIM tokens for which their models have no embeddings.
-        added, size = tokenizer.added_tokens_decoder.items(), config.vocabulary or MAX_TOKENS
-        usable = {each.content for token, each in added if token < size}
+        added = tokenizer.added_tokens_decoder
+        vocab_size = config.vocabulary or MAX_TOKENS
+        usable = {entry.content for token, entry in added.items() if token < vocab_size}
         infill = infill_template(usable, config.infill_template)
         for_images = read_templates(path, for_images=True) if "vision_config" in config.raw else {}
-        ours = cls(
+        chat_tokenizer = cls(
             tokenizer,
-            tuple(eos),
-            *more,
+            tuple(dict.fromkeys(eos)),
+            config=config,
+            embedding=embedding,
             render=render,
             modelfile=config.modelfile,
             infill=infill,
             image_template="" if for_images == templates else for_images.get(DEFAULT, ""),
         )
-        if not ours.base_vocabulary.has_chat_template and not embedding.encoder:
+        if not chat_tokenizer.base_vocabulary.has_chat_template and not embedding.encoder:
             log.warning(
                 "%s has no chat template: chats are written as plain dialogues; if it is a chat "
                 "model, put its chat_template.jinja beside config.json",
                 path,
             )
-        return ours
+        return chat_tokenizer
 
     def probes(self) -> ProbePrompts:
-        """Prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
+        """Return prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
         if self.base_vocabulary.embedding.encoder:
             return ProbePrompts((), ())
         return probes_of(self._tokenizer, self._encode_chat)
 
     def encode_input(self, text: str | TextPair, max_tokens: int, *, truncate: bool) -> InputTokens:
-        """Token ids of a text to embed, or of a pair to rerank. Raises `ModelError`."""
+        """Tokenize a text to embed, or a pair to rerank. Raises `ModelError`."""
         lowercase = self.base_vocabulary.embedding.lowercases
-        found = encode_input(
+        encoded = encode_input(
             self._tokenizer, text, max_tokens, truncate=truncate, lowercase=lowercase
         )
-        if len(found.tokens) > max_tokens:
-            raise PromptTooLong(len(found.tokens))
-        return found
+        if len(encoded.tokens) > max_tokens:
+            raise PromptTooLong(len(encoded.tokens))
+        return encoded
 
     def encode_chat(
         self,
@@ -212,12 +219,14 @@ class ChatTokenizer:
         max_tokens: int = MAX_TOKENS,
         tools: Sequence[Tool] = (),
     ) -> list[int]:
-        """Token ids of the templated chat, up to where the assistant's response begins. If the last
-        message is the assistant's, the model continues it.
+        """Apply the chat template, and return the token ids up to the assistant's response.
 
-        `options` are variables of the template. Raises `OptionRefused` for options that are not
-        allowed, `PromptTooLong` for more than `max_tokens` tokens, and `ModelError` if the template
-        refuses the messages.
+        If the last message is the assistant's, the model continues it.
+
+        Raises:
+            OptionRefused: One of `options`, the template's variables, is not allowed.
+            PromptTooLong: The prompt has more than `max_tokens` tokens.
+            ModelError: The template refuses the messages.
         """
         if self._is_plain and self._modelfile.has_template:
             raise ModelError(
@@ -234,10 +243,10 @@ class ChatTokenizer:
         tools: Sequence[Tool] = (),
     ) -> list[int]:
         text = self._write(self._template, messages, options or {}, tools)
+        if self._is_plain:
+            return self.encode_text(text, max_tokens)
         # Templates write special tokens at the beginning themselves.
-        return (
-            self.encode_text(text, max_tokens) if self._is_plain else self._encode(text, max_tokens)
-        )
+        return self._encode(text, max_tokens)
 
     def encode_with_images(
         self,
@@ -254,12 +263,13 @@ class ChatTokenizer:
                 "chat_template.jinja beside config.json, and use no other template"
             )
         template = self._image_template
-        template.placeholder = images[0][1].placeholder
+        _, first_layout = images[0]
+        template.placeholder = first_layout.placeholder
         text = self._write(template, with_marks(messages), options, tools)
         return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
 
     def image_processor(self, path: Path) -> "ModelImageProcessor | GgufImageProcessor":
-        """The processor of the model in `path`. Raises `ModelError`."""
+        """Return the image processor of the model in `path`. Raises `ModelError`."""
         # Not at the top: the daemon imports this module, and never decodes an image.
         from pxd.chat.gguf_images import GgufImageProcessor
         from pxd.chat.image_processor import ModelImageProcessor
@@ -275,11 +285,13 @@ class ChatTokenizer:
         options: Mapping[str, Any],
         tools: Sequence[Tool],
     ) -> str:
-        begun = ""
+        """Render the prompt's text, and turn the template's exceptions into `ModelError`s."""
+        response_prefix = ""
         self._check_options(options)
         if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
             *messages, last = messages
-            if MARK.search(begun := last.content):
+            response_prefix = last.content
+            if MARK.search(response_prefix):
                 raise ModelError(
                     "the model continues the last message, which is the assistant's, so that "
                     "cannot have images; put them in a user message"
@@ -301,21 +313,20 @@ class ChatTokenizer:
             raise ModelError(
                 f"the model's chat template rejects this conversation: {error}"
             ) from error
-        return self._before_content(text) + begun if begun else text
+        return self._skip_reasoning(text) + response_prefix if response_prefix else text
 
-    def _before_content(self, text: str) -> str:
-        """Let a prompt end where the content begins, after any reasoning."""
-        if self.vocabulary.markers is None:
+    def _skip_reasoning(self, text: str) -> str:
+        """Extend a prompt to where the content begins, after any reasoning."""
+        markers = self.vocabulary.markers
+        if markers is None:
             return text
-        begin, end, plain, after = self.vocabulary.markers
-        if text.rstrip().endswith(begin):
+        if text.rstrip().endswith(markers.begin):
             # This template opens the reasoning whatever the options say.
-            return text + end + (after or "\n\n")
-        return text.removesuffix(plain) + plain
+            return text + markers.end + (markers.after or "\n\n")
+        return text.removesuffix(markers.plain) + markers.plain
 
     def encode_text(self, text: str, max_tokens: int = MAX_TOKENS) -> list[int]:
-        """Token ids of a text that the model is to continue, after the special tokens with which
-        its texts begin. Raises `PromptTooLong`."""
+        """Tokenize a raw prompt, with BOS if the model uses it. Raises `PromptTooLong`."""
         ids = self._encode(text, max_tokens, special=True)
         end = self._tokenizer.eos_token_id
         # Some tokenizers append an end-of-text token.
@@ -323,7 +334,7 @@ class ChatTokenizer:
         return ids[:-1] if appended else ids
 
     def encode_infill(self, prefix: str, suffix: str, max_tokens: int = MAX_TOKENS) -> list[int]:
-        """Token ids of the prompt for the text between `prefix` and `suffix`. Raises
+        """Tokenize the prompt for the text between `prefix` and `suffix`. Raises
         `PromptTooLong`, and `ModelError` if the model cannot fill in."""
         if self._infill is None:
             raise ModelError("the model has no tokens for fill-in-the-middle")
@@ -355,14 +366,14 @@ class ChatTokenizer:
     def _template(self) -> ChatTemplate:
         if self._render is not None:
             return self._learn(self._render, "")
-        return self._jinja(None)
+        return self._load_jinja(None)
 
     @cached_property
     def _image_template(self) -> ChatTemplate:
-        return self._jinja(self._image_source) if self._image_source else self._template
+        return self._load_jinja(self._image_source) if self._image_source else self._template
 
-    def _jinja(self, source: str | None) -> ChatTemplate:
-        """None is the tokenizer's own."""
+    def _load_jinja(self, source: str | None) -> ChatTemplate:
+        """Load the template `source`, or the tokenizer's own for None."""
         render = partial(self._tokenizer.apply_chat_template, tokenize=False, chat_template=source)
         accept_llama_cpp_templates()
         text = source or self._tokenizer.chat_template
@@ -381,14 +392,29 @@ class ChatTokenizer:
 
     def _check_options(self, options: Mapping[str, Any]) -> None:
         # These include `chat_template`: clients must not choose which template runs here.
-        taken = {*inspect.signature(self._tokenizer.apply_chat_template).parameters, "messages"}
+        reserved = {*inspect.signature(self._tokenizer.apply_chat_template).parameters, "messages"}
         for name in options:
-            if name in taken or not name.isidentifier():
+            if name in reserved or not name.isidentifier():
                 raise OptionRefused(f"{name[:64]!r} cannot be set by a request")
 
 
-def _spaced(pieces: list[bytes | None]) -> int:
-    """A token that begins with a space; token 0 if there is none."""
+def _with_request_defaults(vocabulary: Vocabulary, config: ModelConfig) -> Vocabulary:
+    temperature, top_p, top_k, min_p = config.sampling
+    repetition_penalty, penalty_window = config.penalties
+    return msgspec.structs.replace(
+        vocabulary,
+        temperature=temperature,
+        top_p=top_p,
+        top_k=top_k,
+        min_p=min_p,
+        repetition_penalty=repetition_penalty,
+        penalty_window=penalty_window,
+        defaults=config.defaults,
+    )
+
+
+def _find_token_with_space(pieces: list[bytes | None]) -> int:
+    """Return a token that begins with a space, or 0 if there is none."""
     spaced = (token for token, piece in enumerate(pieces) if piece and piece[:1] == b" ")
     return next(spaced, 0)
 
@@ -436,13 +462,15 @@ def _load_from_gguf(path: Path) -> Any:
     try:
         return load_gguf_tokenizer(path)
     except Exception as error:
-        why = error if isinstance(error, ModelError) else f"it is damaged: {error!r:.300}"
-        raise ModelError(f"the tokenizer in its GGUF file cannot be loaded: {why}") from error
+        reason = error if isinstance(error, ModelError) else f"it is damaged: {error!r:.300}"
+        raise ModelError(f"the tokenizer in its GGUF file cannot be loaded: {reason}") from error
 
 
 def _with_modelfile(modelfile: Modelfile, chat: Sequence[Message]) -> list[Message]:
     """Put a Modelfile's messages before a chat, and its system message unless the chat has one."""
-    preset = [Message(each.role, each.content) for each in modelfile.messages]
+    preset = [Message(message.role, message.content) for message in modelfile.messages]
     if chat[0].role in ("system", "developer"):
         return [chat[0], *preset, *chat[1:]]
-    return [*([Message("system", modelfile.system)] if modelfile.system else []), *preset, *chat]
+    if modelfile.system:
+        return [Message("system", modelfile.system), *preset, *chat]
+    return [*preset, *chat]

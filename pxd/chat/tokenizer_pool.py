@@ -23,16 +23,17 @@ Kind = Literal["short", "long", "grammar", "image"]
 Fork = Callable[[socket.socket], Awaitable[psutil.Process]]
 """Starts a worker that reads from this socket."""
 
-CPU_SHARE, CPU_BURST_S = 0.05, 1.0
-"""What a queue may use of a processor at normal priority."""
+CPU_SHARE = 0.05
+"""The share of one CPU that a queue may use at normal priority, beyond a burst of `CPU_BURST_S`."""
+CPU_BURST_S = 1.0
 LOWEST_PRIORITY = 19
 BYTES_PER_S = 16 << 20
 """The throughput limit for a queue's jobs, which the event loop has to copy. One request may have
 many choices."""
 MAX_LARGE = 4
-"""Long chats and grammars that run at once, of all tenants. Each may take much memory."""
+"""How many long chats and grammars may run at once, over all tenants. Each may take much memory."""
 MAX_IMAGE_JOBS = 2
-"""The same for images, which have places of their own so that no text waits for them."""
+"""How many image jobs may run at once. With their own slots, they never delay text."""
 IMAGE_BURST = 8
 """A queue for images may use this many times more in a burst: one photo takes seconds."""
 MAX_KEPT = 64 << 20
@@ -53,18 +54,20 @@ class WorkerEnded(Exception):
 
 class _Worker:
     def __init__(self, stream: trio.SocketStream, process: psutil.Process) -> None:
-        self.stream, self.process = stream, process
+        self.stream = stream
+        self.process = process
         self.is_demoted = False
         self.seconds = 0.0
-        """The processor time that it had used when it was last measured."""
-        self.base = process.memory_info().rss
+        """The worker's total CPU time at the last measurement."""
+        self.initial_rss = process.memory_info().rss
 
     async def read_exactly(self, size: int) -> bytearray:
         data = bytearray()
         while len(data) < size:
-            if not (more := await self.stream.receive_some(min(size - len(data), 1 << 20))):
+            chunk = await self.stream.receive_some(min(size - len(data), 1 << 20))
+            if not chunk:
                 raise EOFError
-            data += more
+            data += chunk
         return data
 
 
@@ -76,12 +79,13 @@ class _Queue:
         self.used_at = trio.current_time()
         burst = IMAGE_BURST if kind == "image" else 1
         self._burst_s = burst * CPU_BURST_S
-        self._budget = TokenBucket(CPU_SHARE, self._burst_s)
-        self._bytes = TokenBucket(BYTES_PER_S, burst * BYTES_PER_S)
+        self._cpu_budget = TokenBucket(CPU_SHARE, self._burst_s)
+        self._byte_budget = TokenBucket(BYTES_PER_S, burst * BYTES_PER_S)
         self._worker: _Worker | None = None
 
     def close(self) -> None:
-        worker, self._worker = self._worker, None
+        worker = self._worker
+        self._worker = None
         if worker is not None:
             with suppress(psutil.NoSuchProcess):
                 worker.process.kill()
@@ -89,26 +93,28 @@ class _Queue:
             worker.stream.socket.close()
 
     async def run(self, fork: Fork, job: Job, memory: int) -> JobResult:
-        await trio.sleep_until(self._bytes.ready_at(0))
-        # Only now, so that jobs that wait hold no copies.
-        frame, reply = encode(job, 0, LIMITS), None
-        self._bytes.charge(trio.current_time(), len(frame))
+        await trio.sleep_until(self._byte_budget.ready_at(0))
+        # Encode only now, so that waiting jobs hold no copies.
+        frame = encode(job, 0, LIMITS)
+        reply = None
+        self._byte_budget.charge(trio.current_time(), len(frame))
         try:
-            reply = await self._ask(await self._ready(fork), frame, job.seconds, memory)
+            worker = await self._ensure_worker(fork)
+            reply = await self._run_with_limits(worker, frame, job.seconds, memory)
         except psutil.Error as error:
             raise WorkerEnded from error
         finally:
             self.used_at = trio.current_time()
-            # Also if the caller has left: nobody waits for that work.
+            # Kill the worker on cancellation too: nobody waits for its result.
             if reply is None:
                 self.close()
         return reply
 
-    async def _ready(self, fork: Fork) -> _Worker:
+    async def _ensure_worker(self, fork: Fork) -> _Worker:
         if worker := self._worker:
             # Only a new process gets the normal priority back.
             now = trio.current_time()
-            recovered = worker.is_demoted and self._budget.has(now, self._burst_s / 2)
+            recovered = worker.is_demoted and self._cpu_budget.has(now, self._burst_s / 2)
             # An idle worker sends nothing, unless it has ended.
             if not recovered and not worker.stream.socket.is_readable():
                 return worker
@@ -121,18 +127,25 @@ class _Queue:
         return self._worker
 
     def _measure(self, worker: _Worker) -> int:
-        """Charge the worker's processor time. Returns by how many bytes it has grown."""
-        now, seconds = trio.current_time(), sum(worker.process.cpu_times()[:2])
+        """Charge the worker's CPU time, and demote it if over budget. Return its RSS growth."""
+        now = trio.current_time()
+        cpu_times = worker.process.cpu_times()
+        seconds = cpu_times.user + cpu_times.system
         if not worker.is_demoted:
-            self._budget.charge(now, seconds - worker.seconds)
-            if not self._budget.has(now, 0):
+            self._cpu_budget.charge(now, seconds - worker.seconds)
+            if not self._cpu_budget.has(now, 0):
                 worker.process.nice(LOWEST_PRIORITY)
                 worker.is_demoted = True
         worker.seconds = seconds
-        return int(worker.process.memory_info().rss - worker.base)
+        return int(worker.process.memory_info().rss - worker.initial_rss)
 
-    async def _ask(self, worker: _Worker, frame: bytes, seconds: float, memory: int) -> JobResult:
-        exceeded, reply, until = "", None, worker.seconds + seconds
+    async def _run_with_limits(
+        self, worker: _Worker, frame: bytes, seconds: float, memory: int
+    ) -> JobResult:
+        """Send a job, and await the reply within `seconds` of CPU and `memory` bytes of growth."""
+        exceeded = ""
+        reply = None
+        cpu_deadline = worker.seconds + seconds
 
         async def watch() -> None:
             nonlocal exceeded
@@ -143,7 +156,7 @@ class _Queue:
                     if self._measure(worker) > memory:
                         exceeded = f"{memory >> 20} MiB of memory"
                         break
-                    if worker.seconds > until:
+                    if worker.seconds > cpu_deadline:
                         exceeded = f"{seconds:.0f} s of CPU time"
                         break
                 else:
@@ -170,7 +183,7 @@ class TokenizerPool:
         self._fork = fork
         self._queues: dict[tuple[str, Kind], _Queue] = {}
         large = trio.Semaphore(MAX_LARGE)
-        self._places = {"long": large, "grammar": large, "image": trio.Semaphore(MAX_IMAGE_JOBS)}
+        self._slots = {"long": large, "grammar": large, "image": trio.Semaphore(MAX_IMAGE_JOBS)}
 
     async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> JobResult:
         """Have a worker do a job, for which it may grow by `memory` bytes.
@@ -178,7 +191,7 @@ class TokenizerPool:
         Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.
         """
         queue = self._queues.setdefault((tenant, kind), _Queue(kind))
-        async with queue.lock, self._places.get(kind, nullcontext()):
+        async with queue.lock, self._slots.get(kind, nullcontext()):
             return await queue.run(self._fork, job, memory)
 
     async def close_idle(self) -> None:

@@ -68,12 +68,13 @@ from pxd.wire import ImageSpan, WireError, encode, read_frame
 log = logging.getLogger("pxd.models")
 
 MEMORY = 2 << 30
-GRAMMAR_S, GRAMMAR_MEMORY = 3.0, 512 << 20
+GRAMMAR_S = 3.0
+GRAMMAR_MEMORY = 512 << 20
 IMAGE_S = 20.0
 CHARACTERS_PER_S = 250_000
 """Long chats get another second of processor time for every this many characters."""
 MAX_SHORT = 64 << 10
-"""Bytes of a short chat."""
+"""The size in bytes up to which a chat goes to the queue for short jobs."""
 
 
 class TokenizerStopped(ModelError):
@@ -88,8 +89,8 @@ class EncodedPrompt:
     """The files of `images` by digest."""
 
 
-class _Fork:
-    """Asks for a worker on `connection`; its caller may have gone."""
+class _ForkRequest:
+    """A request for a worker on `connection`. The caller may have been cancelled since."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
@@ -102,8 +103,7 @@ class _Fork:
 
 
 async def start_process() -> ChildProcess:
-    """A process for any tokenizer, which imports its libraries until it is given one. Raises
-    `OSError`."""
+    """Start a process that imports its libraries and waits for a tokenizer. Raises `OSError`."""
     # -P keeps the daemon's working directory out of the module search path.
     command = [sys.executable, "-P", "-m", "pxd.chat.chat_worker"]
     return await ChildProcess.start(command, "tokenizer", worker_environment())
@@ -127,10 +127,12 @@ class TokenizerProcess:
     ) -> None:
         """`run_code` lets the tokenizer run remote code. `start` is like `start_process`."""
         self._start = start
-        self._name, self._path, self._run_code = name, path, run_code
-        self._whose = f"the tokenizer and chat template of {name}"
+        self._name = name
+        self._path = path
+        self._run_code = run_code
+        self._description = f"the tokenizer and chat template of {name}"
         # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
-        self._hand_in, self._forks = trio.open_memory_channel[_Fork](0)
+        self._send_forks, self._forks = trio.open_memory_channel[_ForkRequest](0)
         self._pool = TokenizerPool(self._fork)
         self._layouts = ImageLayoutCache(self._read_image)
         self._scope = trio.CancelScope()
@@ -144,8 +146,10 @@ class TokenizerProcess:
         *,
         tenant: str = "",
     ) -> EncodedPrompt:
-        """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
-        raise `TokenizerStopped` too. Images that cannot be used raise `ImagesRefused`."""
+        """Tokenize a chat or a raw prompt in a worker.
+
+        Raises `TokenizerStopped`, `ImagesRefused`, and what `ChatTokenizer.encode_chat` raises.
+        """
         command = Encode(prompt, dict(options), max_tokens, tools)
         command, files = await self._without_files(command, tenant)
         reply = await self._encode(command, tenant)
@@ -155,9 +159,10 @@ class TokenizerProcess:
     async def _without_files(
         self, command: Encode, tenant: str
     ) -> tuple[Encode, dict[bytes, bytes]]:
-        """The command with layouts instead of its image files, and those by digest."""
+        """Return the command with layouts in place of its image files, and the files by digest."""
         chat = () if isinstance(command.prompt, str) else command.prompt
-        if not (images := [image for message in chat for image in message.images]):
+        images = [image for message in chat for image in message.images]
+        if not images:
             return command, {}
         layouts = await self._layouts.lay_out(images, command.max_tokens, tenant)
         bare = tuple(
@@ -168,7 +173,7 @@ class TokenizerProcess:
         return replace(command, prompt=bare, images=layouts), files
 
     async def preprocess_image(self, file: bytes, *, tenant: str = "") -> ImageInputs:
-        """What the vision encoder takes for an image file. Raises `ModelError`, which is a
+        """Return the vision encoder's inputs for an image file. Raises `ModelError`, which is a
         `TokenizerStopped` only if the file is not to blame."""
         reply = await self._read_image(ReadImage("preprocess", file), tenant)
         assert isinstance(reply, Preprocessed)
@@ -181,7 +186,7 @@ class TokenizerProcess:
             raise UnusableImage("the image is too large; scale it down") from error
         except (LimitExceeded, WorkerEnded) as error:
             if self._scope.cancel_called:
-                raise self._stopped() from error
+                raise self._stopped_error() from error
             what = f"took more than {error}" if str(error) else "crashed the decoder"
             raise DecoderStopped(f"the image {what}; scale it down, or save it again") from error
         if isinstance(reply, JobRefused):
@@ -191,7 +196,7 @@ class TokenizerProcess:
     async def encode_input(
         self, text: str | TextPair, max_tokens: int, *, truncate: bool, tenant: str = ""
     ) -> InputTokens:
-        """See `ChatTokenizer.encode_input`; may raise `TokenizerStopped` too."""
+        """Run `ChatTokenizer.encode_input` in a worker. May also raise `TokenizerStopped`."""
         reply = await self._encode(EncodeInput(text, max_tokens, truncate), tenant)
         assert isinstance(reply, InputTokens)
         return reply
@@ -199,7 +204,7 @@ class TokenizerProcess:
     async def encode_infill(
         self, prefix: str, suffix: str, max_tokens: int, *, tenant: str = ""
     ) -> list[int]:
-        """See `ChatTokenizer.encode_infill`; may raise `TokenizerStopped` too."""
+        """Run `ChatTokenizer.encode_infill` in a worker. May also raise `TokenizerStopped`."""
         reply = await self._encode(EncodeInfill(prefix, suffix, max_tokens), tenant)
         assert isinstance(reply, Encoded)
         return reply.tokens
@@ -212,7 +217,7 @@ class TokenizerProcess:
         *,
         tenant: str = "",
     ) -> int:
-        """Like `encode`, but the tokens stay in the worker."""
+        """Return the number of tokens that `encode` would return."""
         command = Encode(prompt, dict(options), MAX_TOKENS, tools, count=True)
         command, _ = await self._without_files(command, tenant)
         reply = await self._encode(command, tenant)
@@ -236,16 +241,14 @@ class TokenizerProcess:
         is_chat: bool,
         tenant: str = "",
     ) -> CompiledGrammar:
-        """See `write_grammar` and `try_grammar` in `pxd.chat.grammars`, also for their errors;
-        may raise `TokenizerStopped`, too."""
+        """Write and test a grammar in a worker (see `pxd.chat.grammars`). Raises `ModelError`."""
         if self._run_code:
             raise ModelError(
                 "structured output is not possible with this model, because the last stage "
                 "would have to run the code of its tokenizer"
             )
-        command = WriteGrammar(
-            constraint, calls, is_chat and self.vocabulary.thinks(prompt), is_chat
-        )
+        thinks = is_chat and self.vocabulary.thinks(prompt)
+        command = WriteGrammar(constraint, calls, thinks=thinks, chat=is_chat)
         reply = await self._run(tenant, "grammar", command, GRAMMAR_S)
         assert isinstance(reply, CompiledGrammar)
         return reply
@@ -255,7 +258,7 @@ class TokenizerProcess:
         await self._run(tenant, "long", Validate(schema, text), CHAT_S)
 
     async def probes(self) -> ProbePrompts:
-        """See `ChatTokenizer.probes`."""
+        """Run `ChatTokenizer.probes` in a worker."""
         reply = await self._run("", "short", ReadProbes(), CHAT_S)
         assert isinstance(reply, Probed)
         return reply.probes
@@ -269,10 +272,10 @@ class TokenizerProcess:
             raise ModelError(f"it is too large or too deep: {error}") from error
         except (LimitExceeded, WorkerEnded) as error:
             if self._scope.cancel_called:
-                raise self._stopped() from error
+                raise self._stopped_error() from error
             if kind == "grammar":
                 raise GrammarRefused(TOO_COMPLEX) from error
-            stopped = self._exceeded(str(error))
+            stopped = self._limit_error(str(error))
             log.error("%s", stopped)
             raise stopped from error
         match reply:
@@ -282,17 +285,17 @@ class TokenizerProcess:
                 raise OptionRefused(reason) if options else ModelError(reason)
         return reply
 
-    def _exceeded(self, limit: str) -> TokenizerStopped:
+    def _limit_error(self, limit: str) -> TokenizerStopped:
         if limit:
-            return TokenizerStopped(f"{self._whose} took more than {limit} and were stopped")
-        return TokenizerStopped(f"the process of {self._whose} ended")
+            return TokenizerStopped(f"{self._description} took more than {limit} and were stopped")
+        return TokenizerStopped(f"the process of {self._description} ended")
 
     async def _fork(self, connection: socket.socket) -> psutil.Process:
-        fork = _Fork(connection)
+        fork = _ForkRequest(connection)
         try:
-            await self._hand_in.send(fork)
+            await self._send_forks.send(fork)
         except trio.BrokenResourceError:
-            raise self._stopped() from None
+            raise self._stopped_error() from None
         await fork.done.wait()
         if isinstance(fork.outcome, ModelError):
             raise fork.outcome
@@ -302,7 +305,7 @@ class TokenizerProcess:
     def stop(self) -> None:
         self._scope.cancel()
 
-    def _stopped(self) -> TokenizerStopped:
+    def _stopped_error(self) -> TokenizerStopped:
         return TokenizerStopped(f"{self._name} is no longer served, or its files have changed")
 
     async def run(
@@ -315,7 +318,9 @@ class TokenizerProcess:
                 fork = await self._serve(None, task_status)
                 while True:
                     # Do not start a process again before the next chat.
-                    fork = first = fork or await self._forks.receive()
+                    if fork is None:
+                        fork = await self._forks.receive()
+                    first = fork
                     try:
                         fork = await self._serve(first)
                     except ModelError as error:
@@ -323,15 +328,16 @@ class TokenizerProcess:
                         fork = None
             finally:
                 if fork is not None and not fork.done.is_set():
-                    fork.end(self._stopped())
+                    fork.end(self._stopped_error())
 
     async def _serve(
         self,
-        first: _Fork | None,
+        first: _ForkRequest | None,
         task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED,
-    ) -> _Fork | None:
-        """Run one fork server from start to end, for `first` first. Returns the request that found
-        it ended, for the next one.
+    ) -> _ForkRequest | None:
+        """Start a fork server, and pass it requests, beginning with `first`, until it dies.
+
+        Returns the request that found the server dead, so that the next server can take it.
 
         Raises `ModelError` if the process cannot take chats.
         """
@@ -343,15 +349,15 @@ class TokenizerProcess:
                 nursery.start_soon(self._pool.close_idle)
                 fork = first or await self._forks.receive()
                 try:
-                    while await _pass_on(fork, child):
+                    while await _request_worker(fork, child):
                         fork = await self._forks.receive()
                 except BaseException:
                     if not fork.done.is_set():
-                        fork.end(self._stopped())
+                        fork.end(self._stopped_error())
                     raise
                 nursery.cancel_scope.cancel()
         if fork is first:
-            raise TokenizerStopped(f"the process of {self._whose} ended: {child.explain()}")
+            raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
         return fork
 
     @asynccontextmanager
@@ -370,18 +376,19 @@ class TokenizerProcess:
 
     async def _load(self, child: ChildProcess) -> Vocabulary:
         """Have a new process load the tokenizer. Raises `ModelError`."""
-        over, reply = "", None
+        exceeded_limit = ""
+        reply = None
 
         async def watch() -> None:
-            nonlocal over
+            nonlocal exceeded_limit
             # Count checks instead of using the clock: a laptop's sleep is not the model's time.
             for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
                 await trio.sleep(POLL_S)
                 if child.resident > MEMORY:
-                    over = f"{MEMORY >> 20} MiB of memory"
+                    exceeded_limit = f"{MEMORY >> 20} MiB of memory"
                     break
             else:
-                over = f"{TIMEOUT_S:.0f} s"
+                exceeded_limit = f"{TIMEOUT_S:.0f} s"
             child.kill()
 
         async with trio.open_nursery() as nursery:
@@ -398,14 +405,14 @@ class TokenizerProcess:
             raise ModelError(reply.reason)
         await child.reap()
         if child.signal == signal.SIGXCPU:
-            over = "its share of CPU time"
-        if over:
-            raise self._exceeded(over)
-        raise TokenizerStopped(f"the process of {self._whose} ended: {child.explain()}")
+            exceeded_limit = "its share of CPU time"
+        if exceeded_limit:
+            raise self._limit_error(exceeded_limit)
+        raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
 
 
-async def _pass_on(fork: _Fork, server: ChildProcess) -> bool:
-    """Have the server start a worker; False if the server is of no more use."""
+async def _request_worker(fork: _ForkRequest, server: ChildProcess) -> bool:
+    """Ask the server to fork a worker. Return False if the server has died or hangs."""
     if fork.connection.fileno() < 0:
         # Its caller has gone.
         return True
@@ -415,7 +422,8 @@ async def _pass_on(fork: _Fork, server: ChildProcess) -> bool:
         fork.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
         with suppress(psutil.Error):
             # The server is not trusted to say which process may be killed.
-            if (worker := psutil.Process(pid)).ppid() == server.pid:
+            worker = psutil.Process(pid)
+            if worker.ppid() == server.pid:
                 fork.outcome = worker
         fork.done.set()
         return True

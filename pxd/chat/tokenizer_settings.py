@@ -15,7 +15,7 @@ from pxd.models.config import Config, names_file, read_json
 from pxd.models.errors import ModelError
 from pxd.wire import DECODE_ERRORS
 
-_LEFT_OVER = {
+_STALE_PATH_KEYS = {
     "added_tokens_file", "cache_dir", "full_tokenizer_file", "merges_file", "name_or_path",
     "special_tokens_map_file", "tokenizer_file", "vocab_file",
 }  # fmt: skip
@@ -26,33 +26,40 @@ _TOKENIZER_CLASS = re.compile(r"(?!Rag|Auto)\w*(Tokenizer|Backend)")
 
 
 def safe_options(directory: Path) -> dict[str, None]:
-    """The options with which transformers reads the tokenizer from `directory` alone. Raises
-    `ModelError` if a setting names another file."""
-    config, settings, tokens = (
-        read_json(directory / name) if (directory / name).is_file() else {}
-        for name in ("config.json", "tokenizer_config.json", "special_tokens_map.json")
-    )
-    used = {key: value for key, value in settings.items() if key not in _LEFT_OVER}
+    """Return the `from_pretrained` options that confine the tokenizer to `directory`.
+
+    Raises:
+        ModelError: A setting names another file, or a class that may read one.
+    """
+    config = _read_if_present(directory / "config.json")
+    settings = _read_if_present(directory / "tokenizer_config.json")
+    tokens = _read_if_present(directory / "special_tokens_map.json")
+    used = {key: value for key, value in settings.items() if key not in _STALE_PATH_KEYS}
     # transformers merges special_tokens_map.json into the settings, over the options.
     for name, values in (("tokenizer_config.json", used), ("special_tokens_map.json", tokens)):
-        for keys, text in _strings(values):
+        for keys, text in _walk_strings(values):
             if _is_path(keys, text):
                 raise names_file(directory / name, ".".join(keys))
     _check_vocabulary(directory / "tokenizer.json")
     _check_class(directory / "config.json", config)
     _check_class(directory / "tokenizer_config.json", settings)
-    return dict.fromkeys(settings.keys() & _LEFT_OVER - {"name_or_path"})
+    keys_to_unset = settings.keys() & (_STALE_PATH_KEYS - {"name_or_path"})
+    return dict.fromkeys(keys_to_unset)
 
 
-def _strings(settings: Config) -> Iterator[tuple[tuple[str, ...], str]]:
+def _read_if_present(path: Path) -> Config:
+    return read_json(path) if path.is_file() else {}
+
+
+def _walk_strings(settings: Config) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield each string with the keys that lead to it."""
-    left: list[tuple[tuple[str, ...], Any]] = [((), settings)]
-    while left:
-        keys, value = left.pop()
+    stack: list[tuple[tuple[str, ...], Any]] = [((), settings)]
+    while stack:
+        keys, value = stack.pop()
         if isinstance(value, dict):
-            left += (((*keys, key), each) for key, each in value.items())
+            stack += (((*keys, key), child) for key, child in value.items())
         elif isinstance(value, list):
-            left += ((keys, each) for each in value)
+            stack += ((keys, child) for child in value)
         elif isinstance(value, str) and value:
             yield keys, value
 
@@ -75,6 +82,7 @@ class _Tokenizer(msgspec.Struct):
 
 
 def _check_vocabulary(path: Path) -> None:
+    """Raise `ModelError` if tokenizer.json has a string, and so a path, as vocab or merges."""
     if not path.is_file():
         return
     try:
@@ -87,14 +95,16 @@ def _check_vocabulary(path: Path) -> None:
 
 
 def _check_class(path: Path, settings: Config) -> None:
-    """transformers takes any of its classes for `tokenizer_class`, also those that load further
-    models and tokenizers by other settings."""
+    """Raise `ModelError` if `tokenizer_class` names a class that is not a plain tokenizer.
+
+    transformers accepts any of its classes there, even those that load further models.
+    """
     import transformers
 
     is_rag = settings.get("model_type") == "rag"
     name = "RagTokenizer" if is_rag else str(settings.get("tokenizer_class"))
     name = re.sub(r"(Fast)+$", "", name[:200])
-    # Its `dir` takes quadratic time: a tenth of a second.
+    # `dir(transformers)` takes quadratic time: a tenth of a second.
     names = {*transformers.__all__, *vars(transformers)}
     if not _TOKENIZER_CLASS.fullmatch(name) and {name, f"{name}Fast"} & names:
         raise ModelError(

@@ -14,8 +14,9 @@ from pxd.chat.python_calls import Unfinished
 from pxd.chat.tool_formats import GENERIC, TAG, ToolCallFormat
 
 MAX_CALL_LENGTH = 1 << 20
+"""A call with more characters is treated as text."""
 MAX_EOS_TOKENS = 64
-"""A longer call is text, and so is one with more end markers in its arguments."""
+"""A call with this many end markers inside its arguments is treated as text."""
 
 _LOOKBACK = 1024
 """How many characters a marker may have, with the names and the white space in it."""
@@ -72,23 +73,27 @@ class ToolCallParser:
         self._num_calls = 0
         # The call in progress: its opening in the held text, and the search for its end.
         self._opening: regex.Match[str] | None = None
-        self._searched = 0
+        self._search_from = 0
         self._num_ends = 0
 
     def add(self, text: str) -> tuple[str, tuple[CallDelta, ...]]:
+        """Take more content, and return the text and the calls that are now complete."""
         self._held += text
-        return self._divide(final=False)
+        return self._parse_held(final=False)
 
     def finish(self, *, cut: bool = False) -> tuple[str, tuple[CallDelta, ...]]:
-        """Return what was held back; the text has ended, or was `cut`.
+        """Return what was held back, now that the output has ended.
 
-        Clients would take what was cut off behind complete calls for content.
+        If the output was `cut` short, a partial call after complete ones is dropped. Clients would
+        take it for content.
         """
         self._cut = cut
-        content, calls = self._divide(final=True)
-        return content if content.strip() or not self._num_calls else "", calls
+        content, calls = self._parse_held(final=True)
+        if self._num_calls and not content.strip():
+            content = ""
+        return content, calls
 
-    def _divide(self, *, final: bool) -> tuple[str, tuple[CallDelta, ...]]:
+    def _parse_held(self, *, final: bool) -> tuple[str, tuple[CallDelta, ...]]:
         content = ""
         calls: list[CallDelta] = []
         while True:
@@ -98,11 +103,12 @@ class ToolCallParser:
             if taken is None:
                 return content, tuple(calls)
             self._opening = None
-            content += taken[0]
-            calls += taken[1]
+            text, deltas = taken
+            content += text
+            calls += deltas
 
     def _take_text(self, *, final: bool) -> str:
-        """Take what comes before a call, without what may belong to one."""
+        """Take the text before the next call, and drop markup. Set `_opening` if a call begins."""
         content = ""
         is_cut_off = self._cut and self._num_calls > 0
         if is_cut_off:
@@ -119,7 +125,7 @@ class ToolCallParser:
             if match["markup"] is None:
                 self._take(len(before))
                 self._opening = markers.match(self._held, match.start() - len(before))
-                self._searched = match.end() - len(before)
+                self._search_from = match.end() - len(before)
                 self._num_ends = 0
                 return content
             self._take(match.end())
@@ -149,31 +155,34 @@ class ToolCallParser:
             return self._accept([ToolCall("", opening["name"], "{}")], opening, opening.end())
         reader = reader_for(GENERIC if opening["generic"] else self._form)
         while True:
-            closing = reader.end.search(self._held, self._searched) if reader.end else None
+            closing = reader.end.search(self._held, self._search_from) if reader.end else None
             too_long = len(self._held) > MAX_CALL_LENGTH or self._num_ends == MAX_EOS_TOKENS
             if too_long:
                 # What follows may still belong to an argument.
                 self._schemas = {}
                 return self._take(len(self._held)), []
             if closing is None and not final:
-                self._searched = max(self._searched, len(self._held) - _LOOKBACK)
+                self._search_from = max(self._search_from, len(self._held) - _LOOKBACK)
                 return None
             end = closing.end() if closing else len(self._held)
             try:
                 calls, end = reader.read(self._held[:end], opening, self._schemas)
             except (RecursionError, ValueError) as error:
                 if closing and isinstance(error, Unfinished):
-                    self._searched = end
+                    self._search_from = end
                     self._num_ends += 1
                     continue
                 text = self._take(end)
-                is_cut_off = closing is None and self._cut and self._num_calls
-                return "" if is_cut_off else text, []
+                is_cut_off = closing is None and self._cut and self._num_calls > 0
+                if is_cut_off:
+                    return "", []
+                return text, []
             return self._accept(calls, opening, end)
 
     def _accept(
         self, calls: Sequence[ToolCall], opening: regex.Match[str], end: int
     ) -> tuple[str, list[CallDelta]]:
+        """Consume the held text up to `end`, and return its calls with ids and indices."""
         is_marked = self._position == "after call" or "<" in opening[0] or TAG.search(opening[0])
         text = self._take(end)
         if not is_marked and any(call.name not in self._schemas for call in calls):
