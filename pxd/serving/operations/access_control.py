@@ -44,10 +44,11 @@ PUSH_TIMEOUT_S = 5.0
 PULL_RETRY_S = 1.0
 STORE_AGAIN_S = 2.0
 MAX_GRACE_S = 30 * 86400.0
-CHANGES_PER_S, CHANGES_AT_ONCE = 0.5, 20.0
-"""How often one member may make this node store new keys or bans by pushing them."""
+# How often one member may make this node store new keys or bans by pushing them.
+CHANGES_PER_S = 0.5
+CHANGES_AT_ONCE = 20.0
 NAMED = 8
-"""How many peers the log of one change names."""
+"""How many peers are listed when a change of bans is logged."""
 
 
 class AccessError(Exception):
@@ -78,8 +79,11 @@ Changed = Callable[[Keyring, frozenset[str]], Awaitable[None]]
 
 
 class AccessControl:
-    """Keeps keys and bans the same on all members while `run` runs. Each change is stored first.
-    `changed` is then awaited, and must have put it in force when it returns."""
+    """Replicates keys, bans and model settings while `run` runs.
+
+    A change is first written to disk. Then the callback `changed` is awaited, which must put it in
+    force. If the write fails, bans, revocations and settings still apply, and the write is retried.
+    """
 
     def __init__(
         self,
@@ -98,13 +102,16 @@ class AccessControl:
         self.bans = bans
         self.api_keys = api_keys
         self._changed = changed
-        self._changing = trio.Lock()
-        self._acting = trio.Lock()
-        self._behind, self._store_failed = trio.Event(), trio.Event()
+        self._state_lock = trio.Lock()
+        self._command_lock = trio.Lock()
+        self._behind = trio.Event()
+        self._store_failed = trio.Event()
         self._compared: dict[str, tuple[str, str]] = {}
+        """By peer: its digest and ours after the last complete pull from it."""
         self._allowances: dict[str, TokenBucket] = {}
-        self._tried: dict[str, int] = {}
-        self._unstored = ""
+        self._last_attempt: dict[str, int] = {}
+        """By peer: the sequence number of the last pull from it, until one is complete."""
+        self._store_error = ""
         """Why the bans, API keys and model settings in force are not on disk; empty if they are."""
         network.serve(PUSH, self._serve_push)
         network.serve(PULL, self._serve_pull)
@@ -128,17 +135,19 @@ class AccessControl:
         if not 0 <= grace <= MAX_GRACE_S:
             limit = f"{MAX_GRACE_S / 86400:.0f} days"
             raise AccessError("bad_grace", f"the grace period must be between 0 and {limit}")
-        async with self._acting:
+        async with self._command_lock:
             return await self._rotate(grace)
 
     async def move(self, ticket: Ticket, *, alone: bool) -> None:
-        """Take over the key of another cluster, if this node has always been `alone` in its own, or
-        a later key of the same cluster. Raises `AccessError`."""
+        """Adopt the ticket's cluster key. Raises `AccessError`.
+
+        It must be a later key of the same cluster, unless this node has always been `alone`.
+        """
         read = partial(identity.read_keyring, self._files.cluster_key, ticket, alone=alone)
-        async with self._acting, self._changing:
+        async with self._command_lock, self._state_lock:
             before = self.ring.cluster
             try:
-                await self._use(await trio.to_thread.run_sync(read))
+                await self._use_keyring(await trio.to_thread.run_sync(read))
             except IdentityError as error:
                 raise AccessError("other_cluster", str(error)) from error
             except OSError as error:
@@ -148,42 +157,45 @@ class AccessControl:
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
         """Ban the node that `wanted` names. Raises `AccessError`."""
-        async with self._acting:
-            node = self._resolve(wanted, self._known())
+        async with self._command_lock:
+            node = self._resolve(wanted, self._known_names())
             if node.id == self._network.peer_id:
                 message = "a node cannot kick itself; `pxd stop` makes it leave the cluster"
                 raise AccessError("own_node", message)
             if self.bans.is_full and node.id not in self.bans.banned:
                 message = "the list of banned nodes is full; `pxd kick --undo` some of them"
                 raise AccessError("full", message)
-            confirmations = await self._decide(node, banned=True)
-            key = ", and the key was not replaced" if rotate else ""
-            self._check_stored(f"{node.name or node.id} is banned{key}")
+            confirmations = await self._set_banned(node, banned=True)
+            key_note = ", and the key was not replaced" if rotate else ""
+            self._check_stored(f"{node.name or node.id} is banned{key_note}")
             rotation = await self._rotate_after(node) if rotate else None
         return KickResult(node=node, banned=True, confirmations=confirmations, rotation=rotation)
 
     def banned(self) -> list[Ban]:
-        """The bans in force, the latest first."""
+        """Return the bans in force, the latest first."""
         bans = (ban for ban in self.bans.entries if ban.banned)
         return sorted(bans, key=lambda ban: ban.order, reverse=True)
 
     async def pardon(self, wanted: str) -> KickResult:
         """Let a banned node in again. Raises `AccessError`."""
-        async with self._acting:
+        async with self._command_lock:
             banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
             node = self._resolve(wanted, banned, known_only=True)
-            confirmations = await self._decide(node, banned=False)
+            confirmations = await self._set_banned(node, banned=False)
         return KickResult(node=node, banned=False, confirmations=confirmations)
 
     async def change_api_keys(self, *keys: ApiKey) -> Confirmations:
-        """Add new API keys, or replace keys by their revocations. Raises `AccessError` if that
-        cannot be stored; only a revocation counts even then."""
+        """Add new API keys, or replace keys by their revocations.
+
+        Raises:
+            AccessError: The change cannot be stored. A revocation applies even then.
+        """
         revokes = any(key.revoked for key in keys)
-        async with self._changing:
+        async with self._state_lock:
             if not revokes:
                 merged = self.api_keys.merge(keys, MAX_COUNT)
                 await _store_first(partial(write_api_keys, self._files.api_keys, merged))
-            await self._learn((), keys, self._network.peer_id)
+            await self._merge_bans_and_api_keys((), keys, self._network.peer_id)
         confirmations = await self._publish()
         if revokes:
             self._check_stored(f"the key {keys[0].name} is revoked")
@@ -192,9 +204,12 @@ class AccessControl:
     async def change_model_settings(
         self, change: Callable[[SettingsTable], SettingsTable]
     ) -> Confirmations:
-        """Apply `change` to the table in force. Raises what that raises, and `AccessError` if the
-        result cannot be stored; it counts even then."""
-        async with self._changing:
+        """Apply `change` to the model settings, and publish the result.
+
+        Raises:
+            AccessError: The result cannot be stored. It applies even then.
+        """
+        async with self._state_lock:
             await self._use_settings(change(self._cluster.model_settings))
         confirmations = await self._publish()
         self._check_stored("the model's settings were changed")
@@ -203,16 +218,17 @@ class AccessControl:
     async def set_revision(
         self, model: str, revision: Revision, offline: tuple[str, ...] = ()
     ) -> None:
-        """See `SettingsTable.with_revision`. It counts even if it cannot be stored yet."""
+        """Publish a model's revision (see `SettingsTable.with_revision`), even if storing fails."""
         if offline or self._cluster.model_settings.revision_of(model) != revision:
-            async with self._changing:
-                table, now = self._cluster.model_settings, self._cluster.now()
+            async with self._state_lock:
+                table = self._cluster.model_settings
+                now = self._cluster.now()
                 await self._use_settings(table.with_revision(now, model, revision, offline))
             await self._publish()
 
     def on_change(self) -> None:
         """Check whether a member's record shows different keys or bans."""
-        if self._source() is not None:
+        if self._next_pull_source() is not None:
             self._behind.set()
 
     async def run(self) -> None:
@@ -220,36 +236,36 @@ class AccessControl:
         that could not be stored at first."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_stored)
-            await self._pull()
+            await self._pull_when_behind()
 
     async def _keep_stored(self) -> None:
         while True:
             await self._store_failed.wait()
             self._store_failed = trio.Event()
             await trio.sleep(STORE_AGAIN_S)
-            async with self._changing:
+            async with self._state_lock:
                 await self._store()
 
-    async def _pull(self) -> None:
+    async def _pull_when_behind(self) -> None:
         while True:
             await self._behind.wait()
             self._behind = trio.Event()
-            source = self._source()
+            source = self._next_pull_source()
             if source is None:
                 continue
-            peer, theirs = source
-            level = logging.DEBUG if peer in self._tried else logging.INFO
-            self._tried[peer] = 1 + max(self._tried.values(), default=0)
+            peer, peer_digest = source
+            level = logging.DEBUG if peer in self._last_attempt else logging.INFO
+            self._last_attempt[peer] = 1 + max(self._last_attempt.values(), default=0)
             try:
                 state = await self._network.call(peer, PULL, None, timeout=PUSH_TIMEOUT_S)
-                whole = await self._take(peer, state)
+                is_complete = await self._merge_state(peer, state)
             except (NetworkError, OSError) as error:
                 log.log(level, "could not get keys and bans from %s yet: %s", peer, error)
-                whole = False
-            if whole:
+                is_complete = False
+            if is_complete:
                 # If they still differ, the peer lacks something and will ask for it.
-                self._compared[peer] = (theirs, self.digest)
-                del self._tried[peer]
+                self._compared[peer] = (peer_digest, self.digest)
+                del self._last_attempt[peer]
             else:
                 await trio.sleep(PULL_RETRY_S)
             self.on_change()
@@ -260,8 +276,8 @@ class AccessControl:
         except LookupError as error:
             raise AccessError("unknown_node", str(error)) from error
 
-    def _known(self) -> dict[str, str]:
-        """Names by peer id, of members and of nodes that were ever banned."""
+    def _known_names(self) -> dict[str, str]:
+        """Return names by peer id, of members and of nodes that were ever banned."""
         names = {ban.peer: ban.name for ban in self.bans.entries}
         return names | self._cluster.node_names()
 
@@ -285,8 +301,8 @@ class AccessControl:
         # and known to no other member. All of this takes a few seconds at most.
         with trio.CancelScope(shield=True):
             try:
-                async with self._changing:
-                    await self._use(ring)
+                async with self._state_lock:
+                    await self._use_keyring(ring)
             except OSError as error:
                 message = f"cannot store the new key: {error.strerror or error}; the old one stays"
                 raise AccessError("storage", message) from error
@@ -298,13 +314,13 @@ class AccessControl:
             superseded=superseded,
         )
 
-    async def _decide(self, node: NodeRef, *, banned: bool) -> Confirmations:
+    async def _set_banned(self, node: NodeRef, *, banned: bool) -> Confirmations:
         ban = self.bans.next(node.id, banned=banned, by=self._network.peer_id, name=node.name)
-        async with self._changing:
+        async with self._state_lock:
             if not banned:
                 merged = self.bans.merge((ban,), MAX_COUNT)
                 await _store_first(partial(write_bans, self._files.bans, merged))
-            await self._learn((ban,), (), self._network.peer_id)
+            await self._merge_bans_and_api_keys((ban,), (), self._network.peer_id)
         return await self._publish()
 
     async def _publish(self) -> Confirmations:
@@ -327,34 +343,35 @@ class AccessControl:
 
     async def _push(self, node: NodeRef, state: AccessState, confirmations: Confirmations) -> None:
         try:
-            held = await self._network.call(node.id, PUSH, state, timeout=PUSH_TIMEOUT_S)
+            peer_digest = await self._network.call(node.id, PUSH, state, timeout=PUSH_TIMEOUT_S)
         except NetworkError as error:
             log.warning("%s has not confirmed a change of keys or bans: %s", node.id, error)
             confirmations.unconfirmed.append(node)
             return
         confirmations.confirmed.append(node)
-        if held != self.digest:
+        if peer_digest != self.digest:
             self._behind.set()
 
     async def _serve_push(self, peer: str, state: AccessState) -> str:
-        self._check(peer)
-        now, before = trio.current_time(), self.digest
+        self._refuse_if_banned(peer)
+        now = trio.current_time()
+        old_digest = self.digest
         allowance = self._allowance(peer)
         if not allowance.has(now):
             raise CallFailed("too-often", "the sender changes keys and bans too often")
         try:
-            await self._take(peer, state)
-            if self.digest != before:
+            await self._merge_state(peer, state)
+            if self.digest != old_digest:
                 allowance.take(now)
         except OSError as error:
             log.error("cannot store a new cluster key, so it is not used: %s", error)
             raise CallFailed("storage", "cannot store the key") from error
-        if self._unstored:
+        if self._store_error:
             raise CallFailed("storage", "cannot store bans, API keys and model settings")
         return self.digest
 
     async def _serve_pull(self, peer: str, _request: None) -> AccessState:
-        self._check(peer)
+        self._refuse_if_banned(peer)
         return self._state()
 
     def _allowance(self, peer: str) -> TokenBucket:
@@ -362,14 +379,14 @@ class AccessControl:
             del self._allowances[gone]
         return self._allowances.setdefault(peer, TokenBucket(CHANGES_PER_S, CHANGES_AT_ONCE))
 
-    def _check(self, peer: str) -> None:
+    def _refuse_if_banned(self, peer: str) -> None:
         """Refuse calls that a peer sent before it was banned."""
         if peer in self.bans.banned:
             raise CallFailed("banned", "this node was kicked out of the cluster")
 
     def _state(self) -> AccessState:
-        ring, now = self.ring, self._cluster.now()
-        grace = min(ring.grace(now), MAX_GRACE_S)
+        ring = self.ring
+        grace = min(ring.grace(self._cluster.now()), MAX_GRACE_S)
         return AccessState(
             key=ring.key,
             generation=ring.generation,
@@ -381,9 +398,11 @@ class AccessControl:
             model_settings=self._cluster.model_settings,
         )
 
-    async def _take(self, peer: str, state: AccessState) -> bool:
-        """Accept a member's keys and bans. Returns false if some are too far ahead of this clock
-        and must be fetched again. Raises OSError if a new key cannot be stored."""
+    async def _merge_state(self, peer: str, state: AccessState) -> bool:
+        """Merge a member's state into ours. Raises `OSError` if a new key cannot be stored.
+
+        Returns False if some entries are too far ahead of our clock, and must be pulled again.
+        """
         max_stamp = self._cluster.greatest_stamp
         ring = Keyring(
             key=state.key,
@@ -392,38 +411,38 @@ class AccessControl:
             previous=state.previous,
             previous_until=self._cluster.now() + state.grace,
         )
-        async with self._changing:
-            await self._learn(state.bans, state.api_keys, peer, max_stamp)
-            self._check(peer)
-            own = self._cluster.model_settings
-            await self._use_settings(own.merge(state.model_settings, max_stamp))
+        async with self._state_lock:
+            await self._merge_bans_and_api_keys(state.bans, state.api_keys, peer, max_stamp)
+            self._refuse_if_banned(peer)
+            settings = self._cluster.model_settings
+            await self._use_settings(settings.merge(state.model_settings, max_stamp))
             if ring.generation <= max_stamp and self.ring.accepts(ring):
-                await self._use(ring)
+                await self._use_keyring(ring)
                 log.warning("the cluster key was replaced by %s", peer)
         entries = *state.api_keys, *state.model_settings.all_entries
-        stamps = [ban.stamp for ban in state.bans] + [each.stamp for each in entries]
+        stamps = [ban.stamp for ban in state.bans] + [entry.stamp for entry in entries]
         return max([ring.generation, *stamps]) <= max_stamp
 
-    async def _learn(
+    async def _merge_bans_and_api_keys(
         self,
         bans: tuple[Ban, ...],
         api_keys: tuple[ApiKey, ...],
         source: str,
         max_stamp: int = MAX_COUNT,
     ) -> None:
-        merged, merged_keys = (
-            self.bans.merge(bans, max_stamp),
-            self.api_keys.merge(api_keys, max_stamp),
-        )
-        if merged != self.bans or merged_keys != self.api_keys:
+        merged_bans = self.bans.merge(bans, max_stamp)
+        merged_keys = self.api_keys.merge(api_keys, max_stamp)
+        if merged_bans != self.bans or merged_keys != self.api_keys:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):
                 if merged_keys != self.api_keys:
                     log.info("%s changed the API keys", source)
-                before, self.bans, self.api_keys = self.bans.banned, merged, merged_keys
+                banned_before = self.bans.banned
+                self.bans = merged_bans
+                self.api_keys = merged_keys
                 await self._store()
-                self._log_change(before, source)
-                await self._changed(self.ring, merged.banned)
+                self._log_change(banned_before, source)
+                await self._changed(self.ring, merged_bans.banned)
 
     async def _use_settings(self, table: SettingsTable) -> None:
         if table != self._cluster.model_settings:
@@ -437,61 +456,66 @@ class AccessControl:
         try:
             await trio.to_thread.run_sync(write_bans, self._files.bans, self.bans)
             await trio.to_thread.run_sync(write_api_keys, self._files.api_keys, self.api_keys)
-            if (table := self._cluster.model_settings).all_entries:
+            table = self._cluster.model_settings
+            if table.all_entries:
                 await trio.to_thread.run_sync(
                     write_model_settings, self._files.model_settings, table
                 )
-            self._unstored = ""
+            self._store_error = ""
         except OSError as error:
             # A ban that is forgotten at the next start beats one that never takes effect.
-            if not self._unstored:
+            if not self._store_error:
                 log.error("cannot store bans, API keys or model settings: %s", error)
-            self._unstored = error.strerror or str(error)
+            self._store_error = error.strerror or str(error)
             self._store_failed.set()
 
     def _check_stored(self, change: str) -> None:
-        if self._unstored:
-            raise AccessError("storage", not_stored(change, self._unstored))
+        if self._store_error:
+            raise AccessError("storage", not_stored(change, self._store_error))
 
     def _log_change(self, before: frozenset[str], source: str) -> None:
         banned = self.bans.banned
-        for peers, now in (
+        for peers, status in (
             (banned - before, "banned"),
             (before - banned, "no longer banned"),
         ):
             if peers:
                 named = ", ".join(sorted(peers)[:NAMED])
                 more = f" and {len(peers) - NAMED} more" if len(peers) > NAMED else ""
-                log.warning("%s%s: %s (reported by %s)", named, more, now, source)
+                log.warning("%s%s: %s (reported by %s)", named, more, status, source)
         if self._network.peer_id in banned - before:
             log.warning("this node was kicked out of the cluster")
 
-    async def _use(self, ring: Keyring) -> None:
+    async def _use_keyring(self, ring: Keyring) -> None:
         write = partial(identity.write_keyring, self._files.cluster_key, ring)
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(write)
             self.ring = ring
             await self._changed(self.ring, self.bans.banned)
 
-    def _source(self) -> tuple[str, str] | None:
-        """A member whose keys or bans differ and were not compared yet, and its digest."""
-        own, members = self.digest, self._cluster.members
-        for known in (self._compared, self._tried):
-            for peer in known.keys() - members.keys():
-                del known[peer]
+    def _next_pull_source(self) -> tuple[str, str] | None:
+        """Return a member whose digest differs and was not compared yet, and that digest."""
+        our_digest = self.digest
+        members = self._cluster.members
+        for by_peer in (self._compared, self._last_attempt):
+            for peer in by_peer.keys() - members.keys():
+                del by_peer[peer]
         # Try members that failed last, so that they do not keep this node from the others.
         differing = [
-            (self._tried.get(peer, 0), peer, member.record.access_digest)
+            (self._last_attempt.get(peer, 0), peer, member.record.access_digest)
             for peer, member in members.items()
             if member.live
-            and member.record.access_digest not in ("", own)
-            and self._compared.get(peer) != (member.record.access_digest, own)
+            and member.record.access_digest not in ("", our_digest)
+            and self._compared.get(peer) != (member.record.access_digest, our_digest)
         ]
-        return min(differing)[1:] if differing else None
+        if not differing:
+            return None
+        _, peer, digest = min(differing)
+        return peer, digest
 
 
 async def _store_first(write: Callable[[], None]) -> None:
-    """Store a change that lets somebody in before it counts. Raises `AccessError`."""
+    """Store a change that grants access, before it takes effect. Raises `AccessError`."""
     try:
         await trio.to_thread.run_sync(write)
     except OSError as error:

@@ -28,7 +28,7 @@ ASK_TIMEOUT_S = 2.0
 
 
 class KeyUsage(msgspec.Struct, frozen=True, array_like=True):
-    """What a node did for the key with that hash."""
+    """The requests and tokens that one node has served for the key with this hash."""
 
     hash: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     requests: Count
@@ -51,7 +51,7 @@ class ApiKeys:
         network.serve(USED, self._serve_used)
 
     def find(self, secret: str) -> ApiKey | None:
-        """The valid key with that text."""
+        """Return the valid key with this secret, or None."""
         return self._access.api_keys.find(secret, self._cluster.now())
 
     @contextmanager
@@ -68,11 +68,12 @@ class ApiKeys:
             raise KeyRevoked("the request's API key is no longer valid")
 
     def on_change(self) -> None:
-        """Call it whenever the keys may have changed."""
+        """Cancel the `until_revoked` blocks of keys that are no longer valid."""
         if self._scopes:
             valid = {key.hash for key in self._access.api_keys.valid(self._cluster.now())}
-            for scope in (scope for scope, hash in self._scopes.items() if hash not in valid):
-                scope.cancel()
+            for scope, key_hash in self._scopes.items():
+                if key_hash not in valid:
+                    scope.cancel()
 
     def count_request(self, key: ApiKey) -> None:
         self._requests[key.hash] += 1
@@ -91,8 +92,13 @@ class ApiKeys:
         shares_cache: bool = False,
         no_load: bool = False,
     ) -> NewApiKey:
-        """Make a key. Raises `AccessError`."""
-        now, table = self._cluster.now(), self._access.api_keys
+        """Create and publish a key. `expires_in` is in seconds, and None means never.
+
+        Raises:
+            AccessError: The name is taken, the table is full, or the key cannot be stored.
+        """
+        now = self._cluster.now()
+        table = self._access.api_keys
         if any(key.name == name for key in table.valid(now)):
             raise AccessError(
                 "exists", f"a key named {name!r} already exists; revoke it, or choose another name"
@@ -113,55 +119,57 @@ class ApiKeys:
             shares_cache=shares_cache,
             no_load=no_load,
         )
-        return NewApiKey(
-            name=name, key=secret, confirmations=await self._access.change_api_keys(key)
-        )
+        confirmations = await self._access.change_api_keys(key)
+        return NewApiKey(name=name, key=secret, confirmations=confirmations)
 
     async def launch_key(self, path: Path) -> str:
-        """The key of this node's `pxd launch`, which is kept at `path` and replaced once it is
+        """Return the key for `pxd launch`, which is kept at `path` and replaced once it is
         revoked. Raises `AccessError`."""
         async with self._launch_lock:
             try:
                 with suppress(FileNotFoundError):
-                    if self.find(secret := path.read_text(errors="replace")):
+                    secret = path.read_text(errors="replace")
+                    if self.find(secret):
                         return secret
                 name = f"launch@{self._cluster.record.name[:48]}"
-                if any(
-                    key.name == name for key in self._access.api_keys.valid(self._cluster.now())
-                ):
+                valid = self._access.api_keys.valid(self._cluster.now())
+                if any(key.name == name for key in valid):
                     name += f"-{secrets.token_hex(2)}"
-                made = await self.create(name, None, (), 0, shares_cache=True)
-                await trio.to_thread.run_sync(write_private, path, made.key.encode())
+                created = await self.create(
+                    name, expires_in=None, models=(), parallel=0, shares_cache=True
+                )
+                await trio.to_thread.run_sync(write_private, path, created.key.encode())
             except OSError as error:
                 message = f"cannot save a key in {path}: {error.strerror or error}"
                 raise AccessError("storage", message) from error
-            return made.key
+            return created.key
 
     async def revoke(self, name: str) -> RevokedApiKey:
-        """End the key of that name, for ever. Raises `AccessError`."""
+        """Revoke the key with this name for good. Raises `AccessError`."""
         valid = self._access.api_keys.valid(self._cluster.now())
         # Two members may have used a name at the same time.
-        found = [key for key in valid if key.name == name]
-        if not found:
+        matching = [key for key in valid if key.name == name]
+        if not matching:
             names = ", ".join(key.name for key in valid[:16]) or "none"
             raise AccessError(
                 "unknown_key", f"there is no API key {name!r}; existing keys: {names}"
             )
-        revoked = (msgspec.structs.replace(key, revoked=True) for key in found)
+        revoked = (msgspec.structs.replace(key, revoked=True) for key in matching)
         return RevokedApiKey(name=name, confirmations=await self._access.change_api_keys(*revoked))
 
     async def views(self) -> list[ApiKeyView]:
-        """The valid keys, with what all members that answer did for them."""
-        requests, tokens = Counter(self._requests), Counter(self._tokens)
+        """List the valid keys, with their usage summed over all members that respond."""
+        requests = Counter(self._requests)
+        tokens = Counter(self._tokens)
 
         async def ask(peer: str) -> None:
             try:
                 used = await self._network.call(peer, USED, None, timeout=ASK_TIMEOUT_S)
             except NetworkError:
                 return  # Its part is missing, as after a restart.
-            for each in used:
-                requests[each.hash] += each.requests
-                tokens[each.hash] += each.tokens
+            for usage in used:
+                requests[usage.hash] += usage.requests
+                tokens[usage.hash] += usage.tokens
 
         async with trio.open_nursery() as nursery:
             for peer, member in self._cluster.members.items():

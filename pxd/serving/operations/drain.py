@@ -18,8 +18,9 @@ from pxd.views.operation_types import DrainResult, DrainSeconds
 log = logging.getLogger("pxd.serving.drain")
 
 ASK_TIMEOUT_S = 5.0
-CHANGES_PER_S, CHANGES_AT_ONCE = 0.5, 20.0
-"""How often members may make this node write to its disk."""
+# How often members may make this node write to its disk.
+CHANGES_PER_S = 0.5
+CHANGES_AT_ONCE = 20.0
 CHECK_S = 1.0
 """How often to compare the end of a drain with the time of day. A timer would not count the time
 that the machine sleeps."""
@@ -32,7 +33,7 @@ class Drain(msgspec.Struct, frozen=True):
     force: bool = False
     """End its stages at once, whether or not other nodes can take over."""
     seconds: DrainSeconds | None = None
-    """Resume after this long. It is no time of day, as the clocks of nodes differ."""
+    """Resume after this long. It is a duration, because the clocks of nodes differ."""
 
 
 class DrainDone(msgspec.Struct, frozen=True):
@@ -71,10 +72,12 @@ class Drains:
         except NetworkError as error:
             member = cluster.members.get(node.id)
             is_live = member is not None and member.live
-            why = f"refused: {error}" if is_live else "is offline"
-            message = f"{node.name or node.id} {why}"
-            disk = isinstance(error, CallFailed) and error.code == "storage"
-            raise NodeCallError("storage" if disk else "unreachable", message) from error
+            reason = f"refused: {error}" if is_live else "is offline"
+            message = f"{node.name or node.id} {reason}"
+            is_storage_error = isinstance(error, CallFailed) and error.code == "storage"
+            raise NodeCallError(
+                "storage" if is_storage_error else "unreachable", message
+            ) from error
         return DrainResult(
             node=node,
             drained=request.drained,
@@ -84,8 +87,7 @@ class Drains:
         )
 
     async def run(self) -> None:
-        """Carry out the drain that this node has started with, and end drains that are over, until
-        cancelled."""
+        """Apply the drain that this node started with, and end expired drains, until cancelled."""
         await self._keep_executor_ready(not self._cluster.record.drained)
         while True:
             async with self._changing:
@@ -98,7 +100,8 @@ class Drains:
             await trio.sleep(CHECK_S)
 
     async def _serve(self, peer: str, request: Drain) -> DrainDone:
-        drained, force = request.drained, request.drained and request.force
+        drained = request.drained
+        force = drained and request.force
         until = self._cluster.now() + request.seconds if drained and request.seconds else 0.0
         async with self._changing:
             record = self._cluster.record
@@ -111,10 +114,10 @@ class Drains:
                     raise CallFailed(
                         "too-often", "too many drain and resume requests; try again shortly"
                     )
-                word = (
-                    "drained by force" if force else "drained" if drained else "no longer drained"
-                )
-                log.warning("this node is %s (requested by %s)", word, self._cluster.name_of(peer))
+                state = "drained" if drained else "no longer drained"
+                if force:
+                    state += " by force"
+                log.warning("this node is %s (requested by %s)", state, self._cluster.name_of(peer))
             try:
                 await self._save(drained=drained, force=force, until=until)
             except OSError as error:

@@ -1,4 +1,4 @@
-"""Finds a node by its name, its peer id or the beginning of that."""
+"""Finds a node by its name, its peer id, or a prefix of its peer id."""
 
 import re
 
@@ -17,7 +17,7 @@ class NodeCallError(Exception):
 
 
 def find_member(wanted: str, names: dict[str, str]) -> NodeRef:
-    """Like `resolve`, among `names` only. Raises `NodeCallError`."""
+    """Find the node that `wanted` names in `names` (by peer id). Raises `NodeCallError`."""
     try:
         return resolve(wanted, names, known_only=True)
     except LookupError as error:
@@ -29,20 +29,25 @@ def resolve(wanted: str, known: dict[str, str], *, known_only: bool = False) -> 
 
     Raises LookupError, with a message for people, if no node or more than one matches.
     """
-    # `pxd status` adds the end of the id to names that several nodes have.
-    named = [
-        peer for peer, name in known.items() if wanted and wanted in (name, f"{name}~{peer[-5:]}")
-    ]
-    begun = [peer for peer in known if wanted and peer.startswith(wanted)]
-    found = [wanted] if wanted in known else named or begun
-    if len(found) == 1:
-        return NodeRef(id=found[0], name=known[found[0]])
-    if found:
-        listed = ", ".join(f"{known[peer] or '-'} ({peer})" for peer in sorted(found)[:8])
+    matches = _matching_peers(wanted, known)
+    if len(matches) == 1:
+        return NodeRef(id=matches[0], name=known[matches[0]])
+    if matches:
+        listed = ", ".join(f"{known[peer] or '-'} ({peer})" for peer in sorted(matches)[:8])
         raise LookupError(
-            f"{wanted!r} matches {len(found)} nodes; specify the peer id of one: {listed}"
+            f"{wanted!r} matches {len(matches)} nodes; specify the peer id of one: {listed}"
         )
     if _PEER_ID.fullmatch(wanted) and not known_only:
         return NodeRef(id=wanted, name="")
     names = ", ".join(sorted(name or peer for peer, name in known.items())[:16]) or "none"
     raise LookupError(f"there is no such node: {wanted!r}; known nodes: {names}")
+
+
+def _matching_peers(wanted: str, known: dict[str, str]) -> list[str]:
+    if wanted in known:
+        return [wanted]
+    if not wanted:
+        return []
+    # `pxd status` adds the end of the id to names that several nodes have.
+    by_name = [peer for peer, name in known.items() if wanted in (name, f"{name}~{peer[-5:]}")]
+    return by_name or [peer for peer in known if peer.startswith(wanted)]

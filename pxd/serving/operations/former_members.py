@@ -1,5 +1,7 @@
-"""Keeps the machines that have gone in this node's record and on its disk, until they return or are
-forgotten. `pxd.cluster.former_members` says how nodes come to agree."""
+"""Remembers offline and stopped machines, until they return or are forgotten.
+
+The list is in this node's record and on disk. `pxd.cluster.former_members` says how nodes agree.
+"""
 
 import logging
 from pathlib import Path
@@ -32,19 +34,26 @@ class _Stored(msgspec.Struct, frozen=True):
 
 class FormerMembers:
     def __init__(self, cluster: Cluster, access: AccessControl, path: Path) -> None:
-        self._cluster, self._access, self._path = cluster, access, path
+        self._cluster = cluster
+        self._access = access
+        self._path = path
         self._stored = _read(path)
         self._cluster_id = self._stored.cluster
-        self._former, self._awaited = self._stored.former, self._stored.present
+        self._former = self._stored.former
+        self._awaited = self._stored.present
+        """The members from before this node's start that have not been seen since."""
         self._saving = trio.Lock()
 
     async def run(self) -> None:
-        began, due = self._cluster.now(), trio.current_time() + RECONNECT_S
+        """Update and save the list at each change of the cluster, until cancelled."""
+        started_at = self._cluster.now()
+        deadline = trio.current_time() + RECONNECT_S
         while True:
             changed = self._cluster.changed.event
-            if trio.current_time() >= due:
-                unseen = [msgspec.structs.replace(each, at=began) for each in self._awaited]
-                self._former, self._awaited = (*self._former, *unseen), ()
+            if trio.current_time() >= deadline:
+                unseen = [msgspec.structs.replace(entry, at=started_at) for entry in self._awaited]
+                self._former = (*self._former, *unseen)
+                self._awaited = ()
             self._update()
             try:
                 await self._save()
@@ -52,21 +61,21 @@ class FormerMembers:
                 log.error("cannot save which machines are offline: %s", error)
                 await trio.sleep(SAVE_AGAIN_S)
                 continue
-            with trio.move_on_at(due if self._awaited else float("inf")):
+            with trio.move_on_at(deadline if self._awaited else float("inf")):
                 await changed.wait()
 
     @property
     def all_left_on_purpose(self) -> bool:
         """Whether the machines that have gone were all stopped or forgotten by people."""
-        states = {each.state for each in self._former}
+        states = {entry.state for entry in self._former}
         return bool(states) and states <= {"left", "forgotten"}
 
     async def forget(self, wanted: str) -> NodeRef:
-        """Take a machine that has gone off all nodes' lists. Raises `AccessError`."""
+        """Remove a former member from all nodes' lists. Raises `AccessError`."""
         self._update()
-        gone = {each.id: each for each in self._former if each.state != "forgotten"}
-        names = {peer: each.name for peer, each in gone.items()}
-        # A machine that was set up anew has the name of the one that is meant.
+        gone = {entry.id: entry for entry in self._former if entry.state != "forgotten"}
+        names = {peer: entry.name for peer, entry in gone.items()}
+        # A reinstalled machine may be live under the same name. Prefer the former member.
         if wanted not in names.values():
             members = self._cluster.members.items()
             names |= {peer: member.record.name for peer, member in members if member.live}
@@ -87,11 +96,15 @@ class FormerMembers:
         return node
 
     def _update(self) -> None:
-        cluster, now = self._cluster, self._cluster.now()
+        """Merge what this node and others know of former members, and publish the result."""
+        cluster = self._cluster
+        now = cluster.now()
         if self._cluster_id != self._access.ring.cluster:
-            self._cluster_id, self._former, self._awaited = self._access.ring.cluster, (), ()
+            self._cluster_id = self._access.ring.cluster
+            self._former = ()
+            self._awaited = ()
         others = [member for peer, member in cluster.members.items() if peer != cluster.me]
-        seen = [
+        observed = [
             former_member(
                 member.record,
                 "left" if member.state == "left" else "dead",
@@ -101,10 +114,12 @@ class FormerMembers:
             for member in others
             if not member.live
         ]
-        heard = [each for member in others for each in member.record.former_members]
+        reported = [entry for member in others for entry in member.record.former_members]
         live = [cluster.record, *(member.record for member in others if member.live)]
-        self._former = merge((*self._former, *seen, *heard), live, self._access.bans.banned, now)
-        self._awaited = tuple(each for each in self._awaited if each.id not in cluster.members)
+        self._former = merge(
+            (*self._former, *observed, *reported), live, self._access.bans.banned, now
+        )
+        self._awaited = tuple(entry for entry in self._awaited if entry.id not in cluster.members)
         if self._former != cluster.record.former_members:
             cluster.update(former_members=self._former)
 

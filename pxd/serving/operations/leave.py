@@ -21,7 +21,7 @@ from pxd.serving.requests.generation import NotReady
 log = logging.getLogger("pxd.serving.shutdown")
 
 CLIENTS_GRACE_S = 2.0
-"""Time for its own clients' requests if no other node stays to serve them."""
+"""How long this node's clients have to finish, if no other node stays to serve them."""
 RETRY_AFTER_S = 5
 
 
@@ -38,7 +38,7 @@ class ActiveRequests:
     def request(self) -> Iterator[None]:
         """Count a request while it runs. Raises `NotReady` once this node refuses new ones."""
         if self._refusing:
-            raise _gone()
+            raise _leaving_error()
         self.count += 1
         try:
             yield
@@ -57,10 +57,10 @@ class ActiveRequests:
     async def wait_over(self) -> NotReady:
         """Wait until running requests must end, and return the error for their clients."""
         await self._over.wait()
-        return _gone()
+        return _leaving_error()
 
 
-def _gone() -> NotReady:
+def _leaving_error() -> NotReady:
     return NotReady("this node is leaving the cluster; use another node", RETRY_AFTER_S)
 
 
@@ -88,44 +88,46 @@ class GracefulShutdown:
         """
         cluster = self._cluster
         cluster.update(leaving=True)
-        began = trio.current_time()
-        self._wait_scope.deadline = began + self._limit
+        started_at = trio.current_time()
+        self._wait_scope.deadline = started_at + self._limit
         with self._wait_scope:
             while True:
                 event = cluster.changed.event
-                text = handing_over(cluster.me, cluster.plan, cluster.members)
-                if not text:
+                pending = handing_over(cluster.me, cluster.plan, cluster.members)
+                if not pending:
                     self._clients.refuse()
-                    text = _requests(self._clients.count) or _offloading(cluster.record)
-                self._say(text)
-                if not text:
+                    pending = _pending_requests(self._clients.count) or _pending_offload(
+                        cluster.record
+                    )
+                self._report_waiting(pending)
+                if not pending:
                     break
-                if not _stays(cluster.me, cluster.members):
-                    grace = began + CLIENTS_GRACE_S
+                if not _another_node_stays(cluster.me, cluster.members):
+                    grace = started_at + CLIENTS_GRACE_S
                     self._wait_scope.deadline = min(self._wait_scope.deadline, grace)
                 await event.wait()
         if self._wait_scope.cancelled_caught:
             log.warning("stopped waiting for %s", self.waits_for or "others")
-        self._say("")
+        self._report_waiting("")
         self._clients.refuse()
         self._clients.end()
 
-    def _say(self, text: str) -> None:
-        if text and text != self.waits_for:
-            log.info("leaving; waiting for %s, at most %g s in all", text, self._limit)
-            notify(f"STATUS=leaving; waiting for {text}")
-        self.waits_for = text
+    def _report_waiting(self, pending: str) -> None:
+        if pending and pending != self.waits_for:
+            log.info("leaving; waiting for %s, at most %g s in all", pending, self._limit)
+            notify(f"STATUS=leaving; waiting for {pending}")
+        self.waits_for = pending
 
 
 def handing_over(me: str, plan: Plan | None, members: Members) -> str:
     """Say what other nodes must still do to take over from `me`; empty if nothing, or if no other
     node stays."""
-    if plan is None or not _stays(me, members):
+    if plan is None or not _another_node_stays(me, members):
         return ""
-    return ", ".join(filter(None, (_of_model(me, model, members) for model in plan.models)))
+    return ", ".join(filter(None, (_pending_handover(me, model, members) for model in plan.models)))
 
 
-def _of_model(me: str, model: ModelPlan, members: Members) -> str:
+def _pending_handover(me: str, model: ModelPlan, members: Members) -> str:
     if _serves(me, model.pipelines, members):
         return f"a plan for {model.name} without this node"
     if not _serves(me, model.retiring, members):
@@ -149,19 +151,20 @@ def _serves(me: str, pipelines: tuple[PipelinePlan, ...], members: Members) -> b
     )
 
 
-def _stays(me: str, members: Members) -> bool:
+def _another_node_stays(me: str, members: Members) -> bool:
     """Whether there is another node that is not about to leave as well."""
     return any(
         member.live and not member.record.leaving for peer, member in members.items() if peer != me
     )
 
 
-def _offloading(record: NodeRecord) -> str:
+def _pending_offload(record: NodeRecord) -> str:
     is_offloading = not record.running and any(stage.offloading for stage in record.stages)
     return "its KV cache to be written to disk" if is_offloading else ""
 
 
-def _requests(count: int) -> str:
+def _pending_requests(count: int) -> str:
     if not count:
         return ""
-    return f"{'a request' if count == 1 else f'{count} requests'} from its own clients to finish"
+    requests = "a request" if count == 1 else f"{count} requests"
+    return f"{requests} from its own clients to finish"

@@ -11,8 +11,9 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
 
 ASK_TIMEOUT_S = 10.0
-READS_PER_S, READS_AT_ONCE = 20.0, 200.0
-"""How often members may make this node read from its disk."""
+# How often members may make this node read from its disk.
+READS_PER_S = 20.0
+READS_AT_ONCE = 200.0
 
 READ_LOG: Method[LogQuery, LogChunk] = Method("node.log", LogQuery, LogChunk, limit=256)
 

@@ -22,7 +22,7 @@ from pxd.views.operation_types import Confirmations, SettingsChange, SettingsVie
 
 FILES_TIMEOUT_S = 10.0
 DESCRIBE_TIMEOUT_S = 18.0
-"""Both timeouts together stay below the command's."""
+"""Together with `FILES_TIMEOUT_S`, this stays below the CLI's timeout."""
 
 
 class SettingsManager:
@@ -39,28 +39,31 @@ class SettingsManager:
         return self._cluster.model_settings
 
     def resolve(self, asked: str) -> str:
-        """See `resolve_alias`."""
+        """Return the model that the alias `asked` stands for, or else `asked` itself."""
         return resolve_alias(self._cluster, asked)
 
     def aliases(self) -> dict[str, str]:
-        """See `aliases_in_force`."""
+        """Return the model of each alias that is in force."""
         return aliases_in_force(self._cluster)
 
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.aliases().items() if target == model]
 
     async def show(self, asked: str) -> SettingsView:
-        """What is set for a model, and what its files say. This never asks the hub."""
-        name, files, problem = self._named(asked), {}, "the machines that have them are slow"
+        """Return a model's settings, and the defaults in its files. This never asks the hub."""
+        name = self._resolve_model(asked)
+        file_settings = {}
+        problem = "the machines that have them are slow"  # Stays if the timeout expires.
         with trio.move_on_after(FILES_TIMEOUT_S):
             try:
                 config = await self._model_manager.models.config(name)
-                files, problem = msgspec.to_builtins(config.settings), ""
+                file_settings = msgspec.to_builtins(config.settings)
+                problem = ""
             except (ModelError, OSError) as error:
                 problem = str(error)
         tools = self._model_manager.specs.tool_support(name)
         return SettingsView(
-            name, self.table.of(name), self.aliases_of(name), files, problem, tools.summary
+            name, self.table.of(name), self.aliases_of(name), file_settings, problem, tools.summary
         )
 
     async def show_with_split_note(self, asked: str) -> SettingsView:
@@ -77,10 +80,11 @@ class SettingsManager:
         """Say if a GGUF model cannot be split. It is described now, unless it has been before."""
         options = self.table.of(name).options
         members = self._cluster.members
-        if (planned := self._cluster.planned(name)) and planned.spec.is_known:
+        planned = self._cluster.planned(name)
+        if planned and planned.spec.is_known:
             return split_note(name, planned.spec, options.context, members)
-        held = (held for record in self._cluster.live_records() for held in record.models)
-        if not any(copy.name == name and copy.details.format == "gguf" for copy in held):
+        copies = (copy for record in self._cluster.live_records() for copy in record.models)
+        if not any(copy.name == name and copy.details.format == "gguf" for copy in copies):
             return ""
         try:
             spec = await self._model_manager.specs.spec(name, options)
@@ -95,20 +99,28 @@ class SettingsManager:
         aliases: Collection[str] = (),
         removed: Collection[str] = (),
     ) -> SettingsChange:
-        """Set `values` of a model, where None unsets one, give it `aliases`, and take the `removed`
-        ones away. An alias of another model moves to this one. Also raises `AccessError`."""
-        name, values = self._named(asked), checked_settings(values)
-        targets = {self._own_alias(name, alias): "" for alias in removed}
-        targets |= {self._free_alias(alias): name for alias in aliases}
+        """Change a model's settings and aliases. Also raises `AccessError` if storing fails.
+
+        Args:
+            values: New values by setting. None unsets one.
+            aliases: The aliases to add. An alias of another model moves to this one.
+            removed: The aliases to remove.
+        """
+        name = self._resolve_model(asked)
+        values = checked_settings(values)
+        targets = {self._find_alias_of(name, alias): "" for alias in removed}
+        targets |= {self._check_new_alias(alias): name for alias in aliases}
         if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":
             options = msgspec.structs.replace(self.table.of(name), **values).options
             try:
                 await self._model_manager.check_options(name, options)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 raise ChoiceError("bad_model", f"cannot change {name}: {error}") from error
-        moved = {
-            alias: old for alias in aliases if (old := self.resolve(alias)) not in (alias, name)
-        }
+        moved = {}
+        for alias in aliases:
+            old_target = self.resolve(alias)
+            if old_target not in (alias, name):
+                moved[alias] = old_target
         confirmations = await self.store(name, values, targets)
         return SettingsChange(
             name, self.table.of(name), self.aliases_of(name), moved, confirmations
@@ -117,7 +129,7 @@ class SettingsManager:
     async def store(
         self, name: str, values: Mapping[str, Any], targets: Mapping[str, str] | None = None
     ) -> Confirmations:
-        """Like `change`, for an exact name and values that are checked."""
+        """Publish checked `values`. `targets` maps aliases to their models, or to "" to remove."""
         change = partial(
             SettingsTable.changed,
             now=self._cluster.now(),
@@ -132,9 +144,10 @@ class SettingsManager:
                 "full", f"{error}; `pxd set MODEL --unset all` frees space"
             ) from error
 
-    def _named(self, asked: str) -> str:
-        """A model that is gone keeps its settings and aliases, so it can still be named."""
-        table, known = self.table, known_sources(self._cluster)
+    def _resolve_model(self, asked: str) -> str:
+        """Return a model's exact name. A removed model keeps its settings, so it is found too."""
+        table = self.table
+        known = known_sources(self._cluster)
         gone = {name: name for name in (*table.models, *table.targets.values())}
         name = asked_for(self.resolve(asked), gone | known)
         if name is None:
@@ -142,30 +155,32 @@ class SettingsManager:
             raise ChoiceError("unknown_model", f"there is no model {asked!r}; {advice}")
         return name
 
-    def _own_alias(self, name: str, asked: str) -> str:
+    def _find_alias_of(self, name: str, asked: str) -> str:
         alias = self.table.alias_called(asked)
         if alias is None or self.table.targets[alias] != name:
-            own = ", ".join(self.table.aliases_of(name)) or "none"
-            raise ChoiceError("bad_alias", f"{asked!r} is not an alias of {name}, which has {own}")
+            aliases = ", ".join(self.table.aliases_of(name)) or "none"
+            raise ChoiceError(
+                "bad_alias", f"{asked!r} is not an alias of {name}, which has {aliases}"
+            )
         return alias
 
-    def _free_alias(self, alias: str) -> str:
+    def _check_new_alias(self, alias: str) -> str:
         if not re.match(ALIAS_PATTERN, alias):
             raise ChoiceError(
                 "bad_alias",
                 f"{alias[:100]!r} cannot be an alias: use up to 96 letters, digits and _.:+@-, "
                 "and begin with a letter or digit",
             )
-        known = known_sources(self._cluster) | {each.name: each.name for each in catalogue()}
-        if real := asked_for(alias, known):
+        known = known_sources(self._cluster) | {entry.name: entry.name for entry in catalogue()}
+        if model := asked_for(alias, known):
             raise ChoiceError(
-                "bad_alias", f"{alias} already refers to the model {real}; choose another"
+                "bad_alias", f"{alias} already refers to the model {model}; choose another"
             )
         return alias
 
 
 def checked_settings(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Like `checked_values`, but raises `ChoiceError`."""
+    """Validate settings with `checked_values`, and raise `ChoiceError` for a bad one."""
     try:
         return checked_values(values)
     except ValueError as error:

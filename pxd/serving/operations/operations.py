@@ -1,4 +1,4 @@
-"""Gathers what the commands that control a cluster act through."""
+"""Bundles the services behind the commands that control a cluster."""
 
 from typing import NamedTuple
 
@@ -24,7 +24,7 @@ class Operations(NamedTuple):
     restarter: Restarter
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run the services' background loops until cancelled."""
         async with trio.open_nursery() as nursery:
             for part in (self.served_models, self.remover, self.drains, self.former_members):
                 nursery.start_soon(part.run)

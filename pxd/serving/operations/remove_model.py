@@ -31,13 +31,17 @@ from pxd.wire import Count, Name
 log = logging.getLogger("pxd.serving.remove")
 
 UNLOAD_TIMEOUT_S = 90.0
-"""How long to wait for running answers to end."""
-CHECK_TIMEOUT_S, DELETE_TIMEOUT_S = 10.0, 120.0
+"""How long to wait for running requests to end."""
+CHECK_TIMEOUT_S = 10.0
+DELETE_TIMEOUT_S = 120.0
 SHOWN_WITHIN_S = 3.0
+"""How long to wait for the members' records to show a removal."""
 RETRY_S = 10.0
 MAX_LEFT = 4
-CALLS_PER_S, CALLS_AT_ONCE = 2.0, 100.0
-"""How often members may make this node write to its disk."""
+"""How many paths that were left on disk a node reports."""
+# How often members may make this node write to its disk.
+CALLS_PER_S = 2.0
+CALLS_AT_ONCE = 100.0
 
 
 class Removal(msgspec.Struct, frozen=True):
@@ -65,70 +69,87 @@ class ModelRemover:
         set_revision: Callable[[str, Revision, tuple[str, ...]], Awaitable[None]],
         kv_offload: Path,
     ) -> None:
-        """`unload` has a model on demand unloaded once it is idle. `set_revision` is that of
-        `AccessControl`. `kv_offload` is the directory of offloaded KV."""
+        """Serve other members' requests for removals.
+
+        Args:
+            unload: Asks for an on-demand model to be unloaded once it is idle.
+            set_revision: `AccessControl.set_revision`.
+            kv_offload: The directory of the offloaded KV cache.
+        """
         self._kv_offload = kv_offload
-        self._ask_to_unload, self._set_revision = unload, set_revision
+        self._ask_to_unload = unload
+        self._set_revision = set_revision
         self._network = network
         self._cluster = cluster
         self._downloads = downloads
-        self._choices = choices
+        self._served_models = choices
         self._allowance = TokenBucket(CALLS_PER_S, CALLS_AT_ONCE)
         network.serve(CHECK, self._check)
         network.serve(DELETE, self._delete)
 
     async def remove(self, asked: str) -> Removed:
-        """Remove a model once its running answers have ended. Raises `ChoiceError`, and then
-        nothing is deleted."""
-        cluster, name = self._cluster, self._name_of(asked)
+        """Remove a model from all nodes, once its running requests have ended.
+
+        Raises:
+            ChoiceError: The model is unknown, built in, pinned or in use. Nothing is deleted.
+        """
+        cluster = self._cluster
+        name = self._name_of(asked)
         if name == DEMO_MODEL:
             raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
-        self._refuse_chosen(name)
+        self._refuse_if_pinned(name)
         await self._unload(name)
         removal = Removal(name)
-        live = [peer for peer, member in cluster.members.items() if member.live]
-        checked = await self._ask_all(live, CHECK, removal, CHECK_TIMEOUT_S)
-        for peer, answer in checked.items():
-            if isinstance(answer, CallFailed) and answer.code == "in_use":
-                raise ChoiceError(
-                    "in_use", f"{name} is in use on {cluster.name_of(peer)}: {answer}"
-                )
-        online = [peer for peer in live if isinstance(checked[peer], _Deleted)]
+        online = await self._check_removable(removal)
         holders = self._holders(name)
         # Membership soon drops a machine that is offline, and then nobody knows what it stores.
         unknown = [peer for peer in cluster.node_names() if peer not in cluster.members]
         offline = tuple(peer for peer in (*holders, *unknown) if peer not in online)[:MAX_OFFLINE]
         # Half a removal would be worse than none, so it goes on if the client leaves.
         with trio.CancelScope(shield=True):
-            answers = await self._ask_all(online, DELETE, removal, DELETE_TIMEOUT_S)
-            self._choices.forget_source(name)
+            replies = await self._ask_all(online, DELETE, removal, DELETE_TIMEOUT_S)
+            self._served_models.forget_source(name)
             await self._set_revision(name, Revision(), offline)
-        done = {peer for peer, answer in answers.items() if isinstance(answer, _Deleted)}
+        done = {peer for peer, reply in replies.items() if isinstance(reply, _Deleted)}
         with trio.move_on_after(SHOWN_WITHIN_S):
             while done & {*self._holders(name)}:
                 await cluster.changed.event.wait()
         return Removed(
             model=name,
             copies=[
-                self._copy(peer, answers[peer])
+                self._describe_removal(peer, replies[peer])
                 for peer in sorted(online, key=cluster.name_of)
-                if peer in holders or answers[peer] != _Deleted()
+                if peer in holders or replies[peer] != _Deleted()
             ],
             offline=sorted(cluster.node_names().get(peer, peer) for peer in offline),
         )
+
+    async def _check_removable(self, removal: Removal) -> list[str]:
+        """Return the members that agree to a removal. Raise `ChoiceError` if one uses the model."""
+        live = [peer for peer, member in self._cluster.members.items() if member.live]
+        replies = await self._ask_all(live, CHECK, removal, CHECK_TIMEOUT_S)
+        for peer, reply in replies.items():
+            if isinstance(reply, CallFailed) and reply.code == "in_use":
+                message = f"{removal.model} is in use on {self._cluster.name_of(peer)}: {reply}"
+                raise ChoiceError("in_use", message)
+        return [peer for peer in live if isinstance(replies[peer], _Deleted)]
 
     def _name_of(self, asked: str) -> str:
         cluster = self._cluster
         known = {name: cluster.sources_of(name)[0] for name in self._downloads.names}
         for record in (member.record for member in cluster.members.values()):
             known |= {
-                each.model: each.model for each in record.downloads if each.model not in known
+                download.model: download.model
+                for download in record.downloads
+                if download.model not in known
             }
             known |= {held.name: held.source or held.name for held in record.models}
         known |= served(cluster.choice)
-        if (name := asked_for(asked, known)) is None:
+        name = asked_for(asked, known)
+        if name is None:
             # In Ollama, removing a second name leaves the model.
-            if (model := resolve_alias(cluster, asked)) != asked:
+            model = resolve_alias(cluster, asked)
+            if model != asked:
                 remedy = f"`pxd set {model} --unalias {asked}` removes the alias"
                 raise ChoiceError("bad_alias", f"{asked} is an alias of {model}; {remedy}")
             message = f"no machine has a model named {asked!r}; {others(asked, known)}"
@@ -136,20 +157,20 @@ class ModelRemover:
         return name
 
     def _holders(self, name: str) -> list[str]:
-        """Also the offline members, by their last records."""
+        """Return the members, including offline ones, whose records list the model."""
         return [
             peer
             for peer, member in self._cluster.members.items()
             if any(held.name == name for held in member.record.models)
         ]
 
-    def _copy(self, peer: str, answer: _Deleted | NetworkError) -> RemovedCopy:
+    def _describe_removal(self, peer: str, reply: _Deleted | NetworkError) -> RemovedCopy:
         name = self._cluster.name_of(peer)
-        if isinstance(answer, NetworkError):
-            return RemovedCopy(node=peer, name=name, error=str(answer) or "it is not responding")
-        return RemovedCopy(node=peer, name=name, freed=answer.freed, left=list(answer.left))
+        if isinstance(reply, NetworkError):
+            return RemovedCopy(node=peer, name=name, error=str(reply) or "it is not responding")
+        return RemovedCopy(node=peer, name=name, freed=reply.freed, left=list(reply.left))
 
-    def _refuse_chosen(self, name: str) -> None:
+    def _refuse_if_pinned(self, name: str) -> None:
         choice = self._cluster.choice
         if name in choice.names:
             raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {name}` first")
@@ -170,9 +191,10 @@ class ModelRemover:
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             while is_loaded():
                 changed = cluster.changed.event
-                self._refuse_chosen(name)
+                self._refuse_if_pinned(name)
                 # Every new request renews the keep-alive.
-                model, use = cluster.planned(name), cluster.model_uses().get(name)
+                model = cluster.planned(name)
+                use = cluster.model_uses().get(name)
                 if model and model.on_demand and use and use.keep_alive:
                     await self._ask_to_unload(name)
                 await changed.wait()
@@ -185,19 +207,19 @@ class ModelRemover:
     async def _ask_all(
         self, peers: list[str], method: Method[Removal, _Deleted], removal: Removal, timeout: float
     ) -> dict[str, _Deleted | NetworkError]:
-        answers: dict[str, _Deleted | NetworkError] = {}
+        replies: dict[str, _Deleted | NetworkError] = {}
 
         async def ask(peer: str) -> None:
             try:
-                answer = await self._network.call(peer, method, removal, timeout=timeout)
-                answers[peer] = answer
+                reply = await self._network.call(peer, method, removal, timeout=timeout)
+                replies[peer] = reply
             except NetworkError as error:
-                answers[peer] = error
+                replies[peer] = error
 
         async with trio.open_nursery() as nursery:
             for peer in peers:
                 nursery.start_soon(ask, peer)
-        return answers
+        return replies
 
     async def _check(self, _peer: str, removal: Removal) -> _Deleted:
         try:
@@ -218,19 +240,20 @@ class ModelRemover:
         return _Deleted(freed, tuple(path[:512] for path in left[:MAX_LEFT]))
 
     async def _delete_here(self, name: str) -> Deleted:
-        self._refuse_chosen(name)
-        self._choices.stop_preparing(name)
+        self._refuse_if_pinned(name)
+        self._served_models.stop_preparing(name)
         freed, left = await self._downloads.remove(name)
         freed += await trio.to_thread.run_sync(delete_model, self._kv_offload, name)
         return Deleted(freed, left)
 
     async def run(self) -> None:
         """Carry out the removals that this node has missed, until cancelled."""
-        cluster, done = self._cluster, set[RevisionEntry]()
+        cluster = self._cluster
+        done: set[RevisionEntry] = set()
         while True:
             changed = cluster.changed.event
             missed = {
-                each for each in cluster.model_settings.revisions if cluster.me in each.offline
+                entry for entry in cluster.model_settings.revisions if cluster.me in entry.offline
             }
             for removal in missed - done:
                 try:
@@ -239,4 +262,7 @@ class ModelRemover:
                 except ChoiceError as error:
                     log.info("%s is not removed here yet: %s", removal.model, error)
             done &= missed
-            await (changed.wait() if done == missed else trio.sleep(RETRY_S))
+            if done == missed:
+                await changed.wait()
+            else:
+                await trio.sleep(RETRY_S)

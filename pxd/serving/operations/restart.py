@@ -17,20 +17,23 @@ from pxd.views.operation_types import NodeRef, Restarting
 log = logging.getLogger("pxd.node")
 
 CHECK_TIMEOUT_S = 300.0
-"""A new single file has to unpack itself first."""
+"""This is long, because a new single-file build has to unpack itself first."""
 
 
 class Restart(msgspec.Struct, frozen=True):
     now: bool = False
-    """Whether to wait for nothing."""
+    """Whether to restart without waiting for other nodes to take over."""
 
 
 RESTART: Method[Restart, Restarting] = Method("node.restart", Restart, Restarting, limit=256)
 
 
 class Restarter:
-    """`leave(now)` makes this node leave and then start again. It returns the max seconds that it
-    waits for others, or None if the node is stopping for good."""
+    """Asks members to restart, and restarts this node when asked.
+
+    `leave(now)` makes this node leave and then start again. It returns the max seconds that the
+    node waits for others, or None if the node is stopping for good.
+    """
 
     def __init__(
         self, network: Network, cluster: Cluster, leave: Callable[[bool], float | None]
@@ -68,21 +71,27 @@ class Restarter:
 
 
 async def _check() -> list[str]:
-    """Try the command that the restart will run. Raises `CallFailed`."""
+    """Dry-run the command that the restart will run, and return `Restarting.overridden`.
+
+    Raises:
+        CallFailed: The command fails, so the node would not start again.
+    """
     environment = {**os.environ, self_restart.PURPOSE: self_restart.CHECK}
-    why = f"pxd did not respond within {CHECK_TIMEOUT_S:g} s"
+    reason = f"pxd did not respond within {CHECK_TIMEOUT_S:g} s"
     with trio.move_on_after(CHECK_TIMEOUT_S):
         try:
-            done = await trio.run_process(
+            process = await trio.run_process(
                 self_restart.command(), env=environment, capture_stdout=True, capture_stderr=True
             )
         except subprocess.CalledProcessError as error:
-            last = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            why = last.removeprefix("pxd: ")[:500] or f"exit code {error.returncode}"
+            last_line = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            reason = last_line.removeprefix("pxd: ")[:500] or f"exit code {error.returncode}"
         except OSError as error:
-            why = str(error)
+            reason = str(error)
         else:
-            return done.stdout.decode(errors="replace").rstrip("\n").rpartition("\n")[2].split()
+            output = process.stdout.decode(errors="replace").rstrip("\n")
+            last_line = output.rpartition("\n")[2]
+            return last_line.split()
     raise CallFailed(
-        "cannot-start", f"it is still running, because it would fail to start again: {why}"
+        "cannot-start", f"it is still running, because it would fail to start again: {reason}"
     )

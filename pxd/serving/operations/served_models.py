@@ -1,4 +1,9 @@
-"""Changes which models the cluster serves. Every record carries the choice; the last one wins."""
+"""Pins and unpins models.
+
+The set of pinned models is the *choice*. Every node's record carries one, and the latest wins.
+The *startup model* is the one named when this node started. It is pinned once the node has found
+its cluster, and the model's files are prepared.
+"""
 
 import logging
 import os
@@ -32,16 +37,19 @@ from pxd.wire import ModelOptions
 log = logging.getLogger("pxd.serving.choice")
 
 SETTLE_S = 20.0
-"""Programs that ask for a choice wait at least this long for the response."""
+"""How long a command waits for this node to find its cluster. Clients must wait longer."""
 SAVE_AGAIN_S = 10.0
 """How soon to retry storing a choice, however often it changes meanwhile."""
-RETRY_S, MAX_RETRY_S = 30.0, 3600.0
-"""The first and the maximum pause after the model that was named at the start has failed."""
+# The first and the longest pause before the startup model is tried again.
+RETRY_S = 30.0
+MAX_RETRY_S = 3600.0
 
 
 class ServedModels:
-    """Changes the set of served models, and adopts other nodes' changes. `asked` is the model named
-    when this node started. `store_settings` is `SettingsManager.store`."""
+    """Changes the pinned models, and adopts other nodes' changes.
+
+    `asked` is the startup model, and `store_settings` is `SettingsManager.store`.
+    """
 
     def __init__(
         self,
@@ -53,55 +61,62 @@ class ServedModels:
         self._store_settings = store_settings
         self._cluster = cluster
         self._model_manager = manager
-        self._asked = asked or cluster.state.asked
-        """None once it is part of the choice, or people have chosen something else."""
+        self._startup_model = asked or cluster.state.asked
+        """None once that model is pinned, or the user has chosen something else."""
         self._settled = trio.Event()
         self._preparing = trio.CancelScope()
-        self._replacing = 0
+        self._num_replacing = 0
         """How many commands are preparing a model that is to be the only one."""
 
     def on_change(self) -> None:
         """Take over the latest choice, and the model last used, from the members' records."""
-        own, choice, asked = self._cluster.record, self._cluster.choice, self._asked
-        if asked is not None and own.seniority > 0 and not self._settled.is_set():
+        record = self._cluster.record
+        choice = self._cluster.choice
+        asked = self._startup_model
+        if asked is not None and record.seniority > 0 and not self._settled.is_set():
             self._settled.set()
-            self._announce()
+            self._publish_preparing()
             name = known_name(self._cluster, asked)
-            # Of all other models, the revision has to be settled first.
+            # Only a plain name is pinned at once. Other models need their revision settled first.
             is_plain = "/" not in asked and not _is_copied(asked)
             if name is not None and is_plain and not may_be_gguf(asked) and not entry_called(asked):
-                self._cluster.update(choice=self._with_asked(name, asked))
-                self._forget_asked()
+                self._cluster.update(choice=self._choice_with_startup_model(name, asked))
+                self._forget_startup_model()
                 return
         if choice.by and choice != self._cluster.record.choice:
             self._cluster.update(choice=choice)
-        if (last := self._cluster.last_used) > own.last_used:
-            self._cluster.update(last_used=last)
+        last_used = self._cluster.last_used
+        if last_used > record.last_used:
+            self._cluster.update(last_used=last_used)
 
-    def _forget_asked(self) -> None:
-        if self._asked is not None:
-            self._asked = None
+    def _forget_startup_model(self) -> None:
+        if self._startup_model is not None:
+            self._startup_model = None
             self._preparing.cancel()
             self._cluster.report_problem("model", "")
-            self._announce()
+            self._publish_preparing()
             self._cluster.changed.notify()
 
-    def _announce(self) -> None:
-        self._cluster.update(prepares_model=self._asked is not None or self._replacing > 0)
+    def _publish_preparing(self) -> None:
+        self._cluster.update(
+            prepares_model=self._startup_model is not None or self._num_replacing > 0
+        )
 
     @contextmanager
     def _preparing_only(self, *, wanted: bool) -> Iterator[None]:
-        """If `wanted`, requests that name no model get no other one during the block."""
-        self._replacing += wanted
-        self._announce()
+        """If `wanted`, keep requests that name no model from getting another during the block."""
+        if wanted:
+            self._num_replacing += 1
+        self._publish_preparing()
         try:
             yield
         finally:
-            self._replacing -= wanted
-            self._announce()
+            if wanted:
+                self._num_replacing -= 1
+            self._publish_preparing()
 
-    def _with_asked(self, name: str, asked: str) -> ModelChoice:
-        """The choice with the model that was asked for when this node started."""
+    def _choice_with_startup_model(self, name: str, asked: str) -> ModelChoice:
+        """Return the choice with the startup model pinned."""
         remember_source(self._cluster, name, asked)
         choice = self._cluster.choice
         # Restarting with the same option must not stop models chosen since.
@@ -120,11 +135,19 @@ class ServedModels:
         trust_code: bool | None = None,
         hub_only: bool = False,
     ) -> ModelChoiceResult:
-        """Have the cluster serve a model. `trust_code` says whether its remote code may run here
-        from now on; None changes nothing.
-        `located` explains `hub_only`. Raises `ChoiceError`, also if there is no such model."""
-        await self._settle()
-        cluster, manager = self._cluster, self._model_manager
+        """Prepare a model and pin it.
+
+        Args:
+            only: Unpin all other models.
+            trust_code: Whether the model's remote code may run here. None changes nothing.
+            hub_only: Passed to `located`, which finds the model's source.
+
+        Raises:
+            ChoiceError: The model cannot be found or loaded, or the choice cannot be stored.
+        """
+        await self._wait_until_settled()
+        cluster = self._cluster
+        manager = self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
         is_here = asked == DEMO_MODEL or os.path.isdir(asked)
         with self._preparing_only(wanted=only and not is_here):
@@ -141,20 +164,24 @@ class ServedModels:
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
             # With an entry in the table, a node that joins cannot bring other settings along.
             if name not in cluster.model_settings.models:
-                # If the disk is full, the choice must count anyway. `_choose` then reports it.
+                # The choice must apply even if the disk is full. `_apply_choice` reports that.
                 with suppress(AccessError):
                     await self._store_settings(name, {})
             choice = use(cluster.choice, cluster.me, name, self._source(name), only=only)
             if only:
-                self._forget_asked()
-            result = await self._choose(name, choice, left_out)
+                self._forget_startup_model()
+            result = await self._apply_choice(name, choice, left_out)
             return msgspec.structs.replace(result, notes=tuple(notes))
 
     async def _trust(self, source: str, *, trust: bool) -> None:
         # A name can mean something else tomorrow, and other nodes have a say in that.
         if "/" not in source:
             raise ModelError("specify the Hugging Face ID or directory whose code you trust")
-        trusted = {*self._cluster.state.trusted} - {source} | ({source} if trust else set())
+        trusted = set(self._cluster.state.trusted)
+        if trust:
+            trusted.add(source)
+        else:
+            trusted.discard(source)
         try:
             await self._cluster.save(trusted=tuple(sorted(trusted)))
         except OSError as error:
@@ -162,22 +189,26 @@ class ServedModels:
 
     async def stop(self, name: str) -> ModelChoiceResult:
         """Stop serving a model. Raises `ChoiceError`."""
-        await self._settle()
+        await self._wait_until_settled()
         current = self._cluster.choice
         name = known_name(self._cluster, name) or name
         name = asked_for(name, served(current)) or name
         chosen = stop(current, self._cluster.record.id, name)
-        return await self._choose(name, chosen)
+        return await self._apply_choice(name, chosen)
 
     def is_pinned(self, name: str) -> bool:
-        """Also while it goes on until its successor is loaded."""
-        choice, model = self._cluster.choice, self._cluster.planned(name)
-        return name in choice.names or bool(model and model.state == "outgoing")
+        """Whether a model is pinned, or stays loaded until its replacement is ready."""
+        model = self._cluster.planned(name)
+        is_outgoing = model is not None and model.state == "outgoing"
+        return name in self._cluster.choice.names or is_outgoing
 
     def stop_preparing(self, name: str) -> None:
-        """Give up the model that was named at the start, if it is this one."""
-        if self._asked is not None and known_name(self._cluster, self._asked) == name:
-            self._forget_asked()
+        """Give up the startup model, if it is `name`."""
+        if (
+            self._startup_model is not None
+            and known_name(self._cluster, self._startup_model) == name
+        ):
+            self._forget_startup_model()
 
     def forget_source(self, name: str) -> None:
         """Free the name of a model that is removed, so that no node looks for its files."""
@@ -185,7 +216,7 @@ class ServedModels:
         if name in dict(choice.sources) and name not in choice.names:
             self._cluster.update(choice=without_source(choice, self._cluster.me, name))
 
-    async def _settle(self) -> None:
+    async def _wait_until_settled(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
         with trio.move_on_after(SETTLE_S):
             while self._cluster.record.seniority == 0:
@@ -194,12 +225,15 @@ class ServedModels:
             message = "this node is still looking for its cluster; try again in a few seconds"
             raise ChoiceError("not_settled", message)
 
-    async def _choose(
+    async def _apply_choice(
         self, model: str, choice: ModelChoice, left_out: tuple[str, ...] = ()
     ) -> ModelChoiceResult:
-        """The choice counts even if it cannot be stored: stopping a model is how one frees a full
-        disk."""
-        changed, names = choice != self._cluster.choice, ", ".join(choice.names) or "no model"
+        """Publish and store a choice.
+
+        It applies even if it cannot be stored: stopping a model is how one frees a full disk.
+        """
+        changed = choice != self._cluster.choice
+        names = ", ".join(choice.names) or "no model"
         if changed:
             log.info("pinned: %s", names)
             self._cluster.update(choice=choice)
@@ -209,27 +243,26 @@ class ServedModels:
             message = not_stored(f"the cluster will serve {names}", error.strerror or str(error))
             raise ChoiceError("storage", message) from error
         options = self._cluster.options_of(model)
-        # The choice still names those that have ended long ago.
-        outgoing = [
-            name
-            for name in choice.outgoing
-            if (old := self._cluster.planned(name)) and old.state != "stopped"
-        ]
+        # `choice.outgoing` still names models that stopped long ago.
+        outgoing = []
+        for name in choice.outgoing:
+            planned = self._cluster.planned(name)
+            if planned and planned.state != "stopped":
+                outgoing.append(name)
         return ModelChoiceResult(model, list(choice.names), outgoing, changed, left_out, options)
 
-    async def _serve_asked(self) -> None:
-        """Choose what was asked for when this node started, after checking its files. If that
-        fails, the node's record says why, and it tries again."""
+    async def _pin_startup_model(self) -> None:
+        """Prepare and pin the startup model. Report failures in the node's record, and retry."""
         pause = RETRY_S
         with self._preparing:
             await self._settled.wait()
-            while (asked := self._asked) is not None:
+            while (asked := self._startup_model) is not None:
                 before = self._cluster.choice
                 try:
                     source = await self._model_manager.models.located(asked)
                     async with named(self._cluster, source, typed=asked) as name:
                         await self._prepare(name, source)
-                        self._cluster.update(choice=self._with_asked(name, source))
+                        self._cluster.update(choice=self._choice_with_startup_model(name, source))
                     break
                 except (ModelError, ExecutorError, ExecutorDied, OSError, ChoiceError) as error:
                     problem = f"{name_for(asked)} cannot be loaded: {error}"
@@ -240,10 +273,10 @@ class ServedModels:
                         await self._cluster.changed.event.wait()
                     break  # People have chosen something else.
                 pause = min(2 * pause, MAX_RETRY_S)
-        self._forget_asked()
+        self._forget_startup_model()
 
     async def _prepare(self, name: str, source: str) -> None:
-        """Make what must be there before the cluster plans the model that was asked for."""
+        """Prepare the files that must exist before the cluster plans the startup model."""
         if _is_copied(source):
             await self._model_manager.choose(name, ModelOptions())
         elif "/" in source:
@@ -254,7 +287,7 @@ class ServedModels:
     async def _save(self) -> None:
         last = self._cluster.record.last_used
         changes: identity.StateChanges = {
-            "asked": self._asked,
+            "asked": self._startup_model,
             "last_used": (last.stamp, last.name),
         }
         if choice := self._cluster.record.choice:
@@ -264,11 +297,10 @@ class ServedModels:
         await self._cluster.save(**changes)
 
     async def run(self) -> None:
-        """Serve what was asked for at the start, and remember the latest choice across restarts,
-        until cancelled."""
+        """Pin the startup model, and save each new choice to disk, until cancelled."""
         async with trio.open_nursery() as nursery:
-            if self._asked is not None:
-                nursery.start_soon(self._serve_asked)
+            if self._startup_model is not None:
+                nursery.start_soon(self._pin_startup_model)
             while True:
                 event = self._cluster.changed.event
                 try:
@@ -282,7 +314,7 @@ class ServedModels:
 
 
 def _is_copied(asked: str) -> bool:
-    """Whether a model is made here, of a GGUF file or with an adapter."""
+    """Whether this node builds the model's directory, from a GGUF file or with an adapter."""
     return os.path.isfile(asked) or bool(split_adapter(asked)[1])
 
 
@@ -291,4 +323,6 @@ def to_state(choice: ModelChoice) -> identity.Models:
 
 
 def from_state(state: identity.NodeState) -> ModelChoice | None:
-    return state.models and ModelChoice(*state.models, state.sources)
+    if not state.models:
+        return None
+    return ModelChoice(*state.models, state.sources)
