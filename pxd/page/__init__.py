@@ -1,0 +1,1 @@
+"""The web page at `/` and the guides at `/docs`: routes, templates, scripts and Markdown."""

@@ -15,7 +15,7 @@ ANY_KEY = "YOUR_KEY"
 
 class AgentsQuery(msgspec.Struct):
     url: Annotated[str, msgspec.Meta(max_length=512)]
-    """The node's, as the browser knows it."""
+    """The node's URL, as the browser knows it."""
     model: Name = ""
 
     def __post_init__(self) -> None:
@@ -31,19 +31,21 @@ class AgentCard(msgspec.Struct, frozen=True):
 
 
 def agent_cards(model: ModelView, url: str, *, needs_key: bool, is_here: bool) -> list[AgentCard]:
-    """`is_here` says that `pxd launch` finds the node by itself."""
+    """Return a card for each agent. `is_here` says that `pxd launch` finds the node by itself."""
     key = ANY_KEY if needs_key else NO_KEY
     vision = "vision" in model.capabilities
     target = AgentTarget(url=url, key=key, model=model.name, context=model.context, vision=vision)
-    options = ["--model", model.name, *(() if is_here else ("--node", url))]
-    variable = f"PXD_API_KEY={key} " if needs_key and not is_here else ""
+    options = ["--model", model.name]
+    if not is_here:
+        options += ["--node", url]
+    key_prefix = f"PXD_API_KEY={key} " if needs_key and not is_here else ""
     return [
         AgentCard(
-            agent.title,
-            variable + shlex.join(["pxd", "launch", name, *options]),
-            agent.recipe(target).for_shell(),
-            agent.install,
-            context_warning(agent, model),
+            title=agent.title,
+            launch=key_prefix + shlex.join(["pxd", "launch", name, *options]),
+            settings=agent.recipe(target).for_shell(),
+            install=agent.install,
+            warning=context_warning(agent, model),
         )
         for name, agent in AGENTS.items()
     ]

@@ -43,7 +43,7 @@ from pxd.views.status_types import (
 from pxd.views.stored import disk_notes
 
 HUES = 8
-"""Up to this many machines get their own colour from the style sheet. With more, only problems
+"""Up to this many machines get their own color from the style sheet. With more, only problems
 stand out."""
 MAX_DETAILS = 3
 """Up to this many pipelines, each shows its own metrics."""
@@ -74,7 +74,7 @@ class PipelineBar(msgspec.Struct, frozen=True):
     token_ms: float
     """How long a token takes through all parts; 0 if not known."""
     token_time: str
-    """The same, formatted."""
+    """`token_ms`, formatted."""
     breakdown: list[Segment]
     """Where this time goes, in microseconds; empty if not known."""
     kind: str = ""
@@ -106,7 +106,7 @@ class MachineCard(msgspec.Struct, frozen=True):
     is_drained: bool
     """Whether somebody took it out of service."""
     drained_until: str
-    """When that ends, in ISO 8601; empty if it does not."""
+    """When the drain ends, in ISO 8601; empty if it has no end."""
     can_drain: bool
     """Whether it is in service, or still holds layers that a forced drain would free."""
     bars: list[tuple[str, str, list[Segment]]]
@@ -133,7 +133,7 @@ class Dashboard(msgspec.Struct, frozen=True):
     me: str
     served: list[tuple[str, str]]
     vision: list[str]
-    """Those of `served` that support images."""
+    """The served models that support images."""
 
 
 def build_dashboard(status: ClusterStatus) -> Dashboard:
@@ -145,23 +145,23 @@ class _Builder:
         self._status = status
         self._rows = StatusRows(status)
         self._name = self._rows.name
-        colourful = len(status.nodes) <= HUES
+        colorful = len(status.nodes) <= HUES
         self._hues = {
-            node.id: number if colourful else 0 for number, node in enumerate(status.nodes)
+            node.id: number if colorful else 0 for number, node in enumerate(status.nodes)
         }
 
     def dashboard(self) -> Dashboard:
         status = self._status
-        models = [self._model(model) for model in (*status.models, *status.pending)]
+        models = [self._model_card(model) for model in (*status.models, *status.pending)]
         # Among fifty cards, those with a problem must come first.
         nodes = sorted(self._rows.nodes(), key=lambda node: node.state not in ("suspect", "dead"))
         headline = self._rows.headline()
         return Dashboard(
             health=headline.health,
             headline=headline.text,
-            limit=self._limit(),
+            limit=self._describe_bottleneck(),
             count=self._rows.count(),
-            machines=[self._machine(node) for node in nodes],
+            machines=[self._machine_card(node) for node in nodes],
             models=models,
             problems=self._rows.problems(),
             events=event_lines(reversed(status.events), status.nodes),
@@ -174,8 +174,8 @@ class _Builder:
             vision=[clean(name) for name in vision_models(status)],
         )
 
-    def _limit(self) -> str:
-        """What would have to change first for more speed."""
+    def _describe_bottleneck(self) -> str:
+        """Say what limits the cluster's speed most, or return "" if nothing stands out."""
         waiting = sum(node.waiting for node in self._status.nodes if node.state == "alive")
         if waiting:
             return f"{plural(waiting, 'request')} in the queue"
@@ -195,15 +195,18 @@ class _Builder:
             return "This is the only machine: add another to share the load"
         return ""
 
-    def _model(self, model: ModelView) -> ModelCard:
-        rows = [self._bar(model, row) for row in self._rows.pipelines(model)]
+    def _model_card(self, model: ModelView) -> ModelCard:
+        rows = [self._pipeline_bar(model, row) for row in self._rows.pipelines(model)]
         nodes = dict.fromkeys(
-            n for placement in model.pipelines for stage in placement for n in stage.nodes
+            node_id
+            for placement in model.pipelines
+            for stage in placement
+            for node_id in stage.nodes
         )
         name = clean(model.name)
-        on = f" on {listed(map(self._name, nodes))}" if nodes else ""
+        location = f" on {listed(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
-        notes = [each.text for each in self._rows.notes(model, brief_reason(self._status, model))]
+        notes = [note.text for note in self._rows.notes(model, brief_reason(self._status, model))]
         if len(model.pipelines) > MAX_DETAILS:
             notes.append(f"{len(model.pipelines)} replicas serve in parallel")
         return ModelCard(
@@ -213,54 +216,54 @@ class _Builder:
             rows=rows,
             context=format_context(model) if model.context else "",
             notes=notes,
-            summary=model_sentence(model) + on,
+            summary=model_sentence(model) + location,
         )
 
-    def _bar(self, model: ModelView, row: PipelineRow) -> PipelineBar:
+    def _pipeline_bar(self, model: ModelView, row: PipelineRow) -> PipelineBar:
         parts = [
             Segment(
                 size=stage.view.end - stage.view.start,
                 name=stage.name,
                 layers=stage.layers,
                 hue=self._hues.get(stage.view.node, 0),
-                state=_kind(stage.state),
+                state=_segment_state(stage.state),
                 label=stage.label,
                 slowest=stage.name == row.slowest,
             )
             for stage in row.stages
         ]
-        measured, few = row.speed or SpeedMetrics(), len(model.pipelines) <= MAX_DETAILS
-        token_ms, head = measured.token_ms or 0.0, row.stages[0].view.node
+        measured = row.speed or SpeedMetrics()
+        token_ms = measured.token_ms or 0.0
+        shows_details = len(model.pipelines) <= MAX_DETAILS
+        head_id = row.stages[0].view.node
         return PipelineBar(
             parts=parts,
             speed=rate(1000 / token_ms) if token_ms else "",
-            details=" · ".join(row.facts) if few else "",
+            details=" · ".join(row.facts) if shows_details else "",
             token_ms=token_ms,
             token_time=short_time(token_ms / 1000),
-            breakdown=self._breakdown(row, token_ms, measured.network_ms) if few else [],
+            breakdown=self._breakdown(row, token_ms, measured.network_ms) if shows_details else [],
             kind="retiring" if row.retires else "",
             is_running=any(
-                node.id == head and node.state == "alive" and node.running > 0
+                node.id == head_id and node.state == "alive" and node.running > 0
                 for node in self._status.nodes
             ),
         )
 
     def _breakdown(self, row: PipelineRow, token_ms: float, network_ms: float) -> list[Segment]:
-        """Where the time of a token goes: to the machines' computing, the network, and waiting."""
-        shares = [stage.report.decode_s * 1000 if stage.report else 0.0 for stage in row.stages]
+        """Split a token's time into each stage's computing, the network, and waiting."""
+        compute_ms = [stage.report.decode_s * 1000 if stage.report else 0.0 for stage in row.stages]
         # With speculation, a token takes less than a step.
-        if not all(shares) or sum(shares) > 1.2 * token_ms:
+        if not all(compute_ms) or sum(compute_ms) > 1.2 * token_ms:
             return []
-        rest = max(token_ms - sum(shares), 0.0)
-        network = min(network_ms, rest)
+        other_ms = max(token_ms - sum(compute_ms), 0.0)
+        network = min(network_ms, other_ms)
         times = [
-            *(
-                (stage.name, share, self._hues.get(stage.view.node, 0), "ready")
-                for stage, share in zip(row.stages, shares, strict=True)
-            ),
-            ("network", network, 0, "network"),
-            ("waiting", rest - network, 0, "waiting"),
+            (stage.name, ms, self._hues.get(stage.view.node, 0), "ready")
+            for stage, ms in zip(row.stages, compute_ms, strict=True)
         ]
+        times.append(("network", network, 0, "network"))
+        times.append(("waiting", other_ms - network, 0, "waiting"))
         return [
             Segment(
                 size=round(ms * 1000), name=name, label=short_time(ms / 1000), hue=hue, state=state
@@ -269,36 +272,33 @@ class _Builder:
             if ms >= token_ms / 100
         ]
 
-    def _machine(self, node: NodeView) -> MachineCard:
-        name = self._name(node.id)
-        more = {
-            "relay": node.relay and node.state == "alive",
-            f"{node.running} running": node.running,
-            f"{node.waiting} waiting": node.waiting,
-        }
-        roles = self._rows.roles(node) + [role for role, has in more.items() if has]
+    def _roles(self, node: NodeView) -> list[str]:
+        roles = list(self._rows.roles(node))
+        if node.relay and node.state == "alive":
+            roles.append("relay")
+        if node.running:
+            roles.append(f"{node.running} running")
+        if node.waiting:
+            roles.append(f"{node.waiting} waiting")
         roles += self._rows.limits(node)
-        end = node.drained_until
         if len(self._status.nodes) == 1:
-            roles = [role for role in roles if role not in ("this node", "leader")]
-        devices = [
-            f"{clean(each.label)} · {gib(each.memory_gib * GIB)} · {device(each.name)}"
-            for each in node.devices
-            if len(node.devices) > 1
-        ]
-        only = device(node.device.partition(": ")[2] or node.device)
+            return [role for role in roles if role not in ("this node", "leader")]
+        return roles
+
+    def _machine_card(self, node: NodeView) -> MachineCard:
+        drain_end = node.drained_until
         return MachineCard(
             id=node.id,
-            name=name,
+            name=self._name(node.id),
             state=node.state,
             offline_state="" if node.state == "alive" else node_state(node),
             hue=self._hues[node.id],
             icon=_ICONS.get(node.device.partition(":")[0], "cpu"),
-            devices=[] if node.endpoint else devices or [only],
+            devices=_device_labels(node),
             memory="" if node.endpoint else gib(node.memory_gib * GIB),
-            roles=roles,
+            roles=self._roles(node),
             is_drained=node.drained,
-            drained_until=datetime.fromtimestamp(end, UTC).isoformat() if end else "",
+            drained_until=datetime.fromtimestamp(drain_end, UTC).isoformat() if drain_end else "",
             can_drain=not node.endpoint and (not node.drained or bool(node.stages)),
             bars=[
                 (
@@ -319,7 +319,7 @@ class _Builder:
                 filter(None, (layer_range(stage.start, stage.end), format_shard(stage)))
             ),
             hue=self._hues[node.id],
-            state=_kind(stage.state),
+            state=_segment_state(stage.state),
             label=stage_state(stage.state, stage),
         )
         return [
@@ -329,7 +329,18 @@ class _Builder:
         ]
 
 
-def _kind(state: str) -> str:
+def _device_labels(node: NodeView) -> list[str]:
+    if node.endpoint:
+        return []
+    if len(node.devices) <= 1:
+        return [device(node.device.partition(": ")[2] or node.device)]
+    return [
+        f"{clean(view.label)} · {gib(view.memory_gib * GIB)} · {device(view.name)}"
+        for view in node.devices
+    ]
+
+
+def _segment_state(state: str) -> str:
     if state in ("failed", "dead", "left", "drained"):
         return "failed"
     return "ready" if state == "ready" else "loading"

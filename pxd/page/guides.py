@@ -22,7 +22,8 @@ class Guides:
         self, template: Template, render: Callable[[str], str], headers: Mapping[str, str]
     ) -> None:
         """`render` turns a guide into HTML, and may block."""
-        self._template, self._render = template, render
+        self._template = template
+        self._render = render
         # The search form works without scripts.
         policy = headers["content-security-policy"]
         policy = policy.replace("form-action 'none'", "form-action 'self'")
@@ -38,7 +39,9 @@ class Guides:
         if topic and topic not in docs.titles():
             return self._respond(404, query=topic[:MAX_QUERY])
         # URLs are relative, so the index needs a trailing slash, and a guide must not have one.
-        if request.scope["raw_path"].endswith(b"/") == bool(topic):
+        has_slash = request.scope["raw_path"].endswith(b"/")
+        needs_slash = not topic
+        if has_slash != needs_slash:
             path = f"../{topic}" if topic else "docs/"
             query = f"?{request.url.query}" if request.url.query else ""
             return RedirectResponse(path + query, 302, self._headers)
@@ -51,11 +54,11 @@ class Guides:
         return self._respond(200, topic=topic)
 
     def _respond(self, status: int, *, topic: str = "", query: str = "") -> Response:
-        shown = self._template.render(
+        html = self._template.render(
             titles=docs.titles(),
             topic=topic,
             content=self._rendered.get(topic, ""),
             query=query,
             results=docs.search(query) if query else [],
         )
-        return Response(shown, status, self._headers, "text/html")
+        return Response(html, status, self._headers, "text/html")

@@ -26,8 +26,8 @@ from pxd.page.markdown_process import Rendered
 
 log = logging.getLogger("pxd.page")
 
-MAX_COLOURED = 16 << 10
-"""Characters of a code block. Longer ones have no colours, since those take time."""
+MAX_COLORED = 16 << 10
+"""Code blocks with more characters are not highlighted, since that takes time."""
 MAX_FORMULA = 2000
 
 _LINE_END = re.compile(r"\r\n?|\n")
@@ -40,7 +40,7 @@ _FORMULA = re.compile(
 )
 _DEFINES = re.compile(r"\\(new|renew|provide|def|let|Declare)")
 """A formula that defines commands could grow without end."""
-_HARMLESS = {
+_SAFE_ATTRIBUTES = {
     *("display", "mathvariant", "stretchy", "fence", "form", "separator", "accent", "columnalign"),
     *("linethickness", "scriptlevel", "displaystyle", "minsize", "maxsize", "width", "lspace"),
     *("rspace", "movablelimits", "columnspacing", "rowspacing", "columnlines", "rowlines"),
@@ -48,24 +48,28 @@ _HARMLESS = {
 """Attributes of MathML that a formula may have. `href` would be a link."""
 
 
-def render(text: str, *, colours: bool = True) -> Rendered:
+def render(text: str, *, colors: bool = True) -> Rendered:
     """Render a completion that may still grow. May take any time and memory, so the daemon
     runs it in `pxd.page.markdown_worker`."""
     tokens = _MARKDOWN.parse(text)
-    last = max((n for n, token in enumerate(tokens) if _begins_block(token)), default=0)
-    lines = [0, *(end.end() for end in _LINE_END.finditer(text))]
-    begin = lines[(tokens[last].map or [0])[0]] if tokens else 0
-    done, rest = (
-        _MARKDOWN.renderer.render(part, _MARKDOWN.options, {"colours": colours})
-        for part in (tokens[:last], tokens[last:])
+    # Only the last block can still change.
+    last_block = max(
+        (index for index, token in enumerate(tokens) if _begins_block(token)), default=0
     )
-    return Rendered(done, rest, len(text[:begin].encode("utf-16-le")) // 2)
+    done = _MARKDOWN.renderer.render(tokens[:last_block], _MARKDOWN.options, {"colors": colors})
+    rest = _MARKDOWN.renderer.render(tokens[last_block:], _MARKDOWN.options, {"colors": colors})
+
+    line_offsets = [0, *(match.end() for match in _LINE_END.finditer(text))]
+    line_range = tokens[last_block].map if tokens else None
+    rest_offset = line_offsets[line_range[0]] if line_range else 0
+    utf16_length = len(text[:rest_offset].encode("utf-16-le")) // 2
+    return Rendered(done, rest, utf16_length)
 
 
 def render_guide(text: str) -> str:
     """Render one of pxd's own guides: headings get ids, and links may lead to other guides."""
     markdown = MarkdownIt("commonmark", {"html": False}, renderer_cls=_GuideRenderer)
-    return str(markdown.enable("table").render(text, {"colours": True}))
+    return str(markdown.enable("table").render(text, {"colors": True}))
 
 
 def _begins_block(token: Token) -> bool:
@@ -73,32 +77,35 @@ def _begins_block(token: Token) -> bool:
 
 
 def formula(latex: str, display: str) -> str:
-    """MathML, or the formula as it was written if it cannot be understood."""
+    """Convert LaTeX to MathML, or show its source if that fails."""
     if len(latex) <= MAX_FORMULA and not _DEFINES.search(latex):
         try:
-            return tostring(_harmless(convert_to_element(latex, display=display)), "unicode")
+            return tostring(_sanitize(convert_to_element(latex, display=display)), "unicode")
         except Exception as error:  # noqa: BLE001  (it raises whatever its parser stumbles over)
             log.debug("a formula is shown as it was written: %s", type(error).__name__)
     return f'<code class="formula">{html.escape(latex)}</code>'
 
 
-def _harmless(element: Element) -> Element:
-    """Its texts are half HTML: `&#x0002B;`, but also `<` as it was written."""
+def _sanitize(element: Element) -> Element:
+    """Drop unsafe attributes from MathML, and unescape its texts.
+
+    The converter escapes only some characters: it writes `&#x0002B;`, but leaves `<` as it is.
+    """
     for part in element.iter():
         part.text = html.unescape(part.text or "")
-        part.attrib = {name: part.attrib[name] for name in part.attrib if name in _HARMLESS}
+        part.attrib = {name: part.attrib[name] for name in part.attrib if name in _SAFE_ATTRIBUTES}
     return element
 
 
 def _find_formula(state: StateInline, silent: bool) -> bool:
-    found = _FORMULA.match(state.src, state.pos) if state.src[state.pos] in "$\\" else None
-    if found is None:
+    match = _FORMULA.match(state.src, state.pos) if state.src[state.pos] in "$\\" else None
+    if match is None:
         return False
     if not silent:
         token = state.push("formula", "math", 0)
-        token.content = found[found.lastgroup or 0].strip()
-        token.meta = {"display": "block" if found.lastgroup in ("block", "bracket") else "inline"}
-    state.pos = found.end()
+        token.content = match[match.lastgroup or 0].strip()
+        token.meta = {"display": "block" if match.lastgroup in ("block", "bracket") else "inline"}
+    state.pos = match.end()
     return True
 
 
@@ -108,18 +115,19 @@ class _Renderer(RendererHTML):
 
     def image(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         source = html.escape(str(tokens[index].attrs["src"]))
-        words = html.escape(tokens[index].content or "image")
-        return f'<a href="{source}" {_ELSEWHERE}>{words}</a>'
+        label = html.escape(tokens[index].content or "image")
+        return f'<a href="{source}" {_NEW_TAB}>{label}</a>'
 
     def link_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return f'<a href="{html.escape(str(tokens[index].attrs["href"]))}" {_ELSEWHERE}>'
+        return f'<a href="{html.escape(str(tokens[index].attrs["href"]))}" {_NEW_TAB}>'
 
     def code_block(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return _code(tokens[index].content, "")
+        return _render_code(tokens[index].content, "")
 
     def fence(self, tokens: Sequence[Token], index: int, _: Any, env: Any) -> str:
-        language = (tokens[index].info.split() or [""])[0][:40]
-        return _code(tokens[index].content, language, colours=env["colours"])
+        info = tokens[index].info.split()
+        language = info[0][:40] if info else ""
+        return _render_code(tokens[index].content, language, colors=env["colors"])
 
     def table_open(self, *_: Any) -> str:
         return '<div class="table" tabindex="0" role="region" aria-label="Table"><table>'
@@ -128,7 +136,7 @@ class _Renderer(RendererHTML):
         return "</table></div>"
 
     def _aligned(self, tag: str, attributes: Iterable[tuple[str, object]]) -> str:
-        """Styles in the text are forbidden to this page, so a class says how a cell is aligned."""
+        """Open a table cell, aligned by a class, because the page's CSP forbids inline styles."""
         align = str(dict(attributes).get("style", "")).partition(":")[2]
         return f'<{tag} class="{align}">' if align in ("center", "right") else f"<{tag}>"
 
@@ -150,26 +158,26 @@ class _GuideRenderer(_Renderer):
         return f'<a href="{html.escape(target.replace(".md", ""))}">'
 
 
-_ELSEWHERE = 'target="_blank" rel="noopener noreferrer"'
+_NEW_TAB = 'target="_blank" rel="noopener noreferrer"'
 
 
-def _code(source: str, language: str, *, colours: bool = False) -> str:
-    shown = html.escape(source)
-    if colours and language and len(source) <= MAX_COLOURED:
+def _render_code(source: str, language: str, *, colors: bool = False) -> str:
+    code_html = html.escape(source)
+    if colors and language and len(source) <= MAX_COLORED:
         try:
             lexer = get_lexer_by_name(language, stripnl=False, ensurenl=False)
-            shown = highlight(source, lexer, HtmlFormatter(nowrap=True))
+            code_html = highlight(source, lexer, HtmlFormatter(nowrap=True))
         except ClassNotFound:
             pass
     label = html.escape(language) or "text"
     return (
         f'<figure class="code"><figcaption><span>{label}</span>'
         f'<button type="button" data-copy>Copy</button></figcaption>'
-        f'<pre tabindex="0"><code>{shown}</code></pre></figure>'
+        f'<pre tabindex="0"><code>{code_html}</code></pre></figure>'
     )
 
 
-def _markdown() -> MarkdownIt:
+def _build_parser() -> MarkdownIt:
     options = {"html": False, "linkify": False, "maxNesting": 40}
     markdown = MarkdownIt("commonmark", options, renderer_cls=_Renderer)
     markdown.enable(["table", "strikethrough"])
@@ -178,4 +186,4 @@ def _markdown() -> MarkdownIt:
     return markdown
 
 
-_MARKDOWN = _markdown()
+_MARKDOWN = _build_parser()

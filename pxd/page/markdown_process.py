@@ -17,12 +17,17 @@ log = logging.getLogger("pxd.page")
 FRAMES = Limits(header=4 << 20, body=0)
 IDLE_S = 30.0
 
-Style = Literal["colours", "no colours", "guide"]
+Style = Literal["colors", "no colors", "guide"]
 
 
 class Rendered(msgspec.Struct, frozen=True):
-    """`done` is the HTML of the first `length` characters, as browsers count them, which more text
-    would not change; `rest` is that of the last block."""
+    """The HTML of a text that may still grow.
+
+    Attributes:
+        done: The HTML of all blocks but the last, which more text would not change.
+        rest: The HTML of the last block.
+        length: How much of the text `done` covers, in UTF-16 code units, as browsers count.
+    """
 
     done: str
     rest: str
@@ -30,8 +35,7 @@ class Rendered(msgspec.Struct, frozen=True):
 
 
 class MarkdownRenderer:
-    """Starts its processes when they are needed, and ends them after `IDLE_S`. Threads may share
-    it."""
+    """A thread-safe pool of Markdown workers, which start on demand and end after `IDLE_S`."""
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
@@ -40,9 +44,11 @@ class MarkdownRenderer:
         self._used_at = 0.0
 
     def render(self, text: str) -> Rendered:
-        """See `pxd.page.markdown.render`. A text that exceeds the limits is rendered without
-        colours, or else shown as it is. Blocks."""
-        styles: tuple[Style, ...] = ("colours", "no colours")
+        """Render a completion in a worker, and block until it is done.
+
+        A text that exceeds the worker's limits is rendered without colors, or else as plain text.
+        """
+        styles: tuple[Style, ...] = ("colors", "no colors")
         for style in styles:
             try:
                 return self._ask(text, style)
@@ -51,7 +57,7 @@ class MarkdownRenderer:
         return Rendered("", f'<p class="plain">{html.escape(text)}</p>', 0)
 
     def render_guide(self, text: str) -> str:
-        """See `pxd.page.markdown.render_guide`. Blocks; raises `EOFError` and `OSError`."""
+        """Render a guide in a worker, and block until then. Raises `EOFError` and `OSError`."""
         return self._ask(text, "guide").done
 
     def _ask(self, text: str, style: Style) -> Rendered:
@@ -79,9 +85,12 @@ class MarkdownRenderer:
     def _end_when_idle(self) -> None:
         while True:
             with self._starting:
-                if (left := self._used_at + IDLE_S - time.monotonic()) <= 0:
-                    self._server, idle, self._idle = None, self._idle, []
+                remaining_s = self._used_at + IDLE_S - time.monotonic()
+                if remaining_s <= 0:
+                    self._server = None
+                    idle = self._idle
+                    self._idle = []
                     break
-            time.sleep(left)
+            time.sleep(remaining_s)
         for worker in idle:
             worker.close()

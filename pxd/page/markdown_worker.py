@@ -37,7 +37,7 @@ def main(descriptor: int) -> None:
                 if style == "guide":
                     frames.send(Rendered(render_guide(text), "", len(text)))
                 else:
-                    frames.send(render(text, colours=style == "colours"))
+                    frames.send(render(text, colors=style == "colors"))
 
     serve_forks(socket.socket(fileno=descriptor), work)
 

@@ -17,17 +17,17 @@ class ModelListItem(msgspec.Struct, frozen=True):
     name: str
     state: str
     tone: str
-    """The class that colours `state`."""
+    """The CSS class that colors `state`."""
     facts: str
     copies: str
     note: str
     progress: Progress
-    """Of its download or load."""
+    """The progress of the model's download or load."""
     can_pin: bool
     can_unpin: bool
     can_stop: bool
     removal: str
-    """What to ask before it is removed; empty if it cannot be."""
+    """The question that confirms the model's removal; empty if it cannot be removed."""
 
 
 class DiskItem(msgspec.Struct, frozen=True):
@@ -44,22 +44,17 @@ def disk_items(status: ClusterStatus) -> list[DiskItem]:
     names = stored.machine_names(status)
     return [
         DiskItem(
-            names[node.id],
-            stored.disk_size(stored.stored_on(status, node)),
-            stored.format_free(node),
+            machine=names[node.id],
+            models=stored.disk_size(stored.stored_on(status, node)),
+            free=stored.format_free(node),
         )
         for node in stored.online(status)
     ]
 
 
 def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
-    planned, names = model.planned, stored.machine_names(status)
-    facts = [stored.disk_size(model.size)] if model.size else []
-    facts += [format_context(planned)] if planned and planned.context else []
-    abilities = planned.capabilities if planned else model.stored.capabilities
-    facts += [clean(each) for each in abilities if each != "completion"]
-    if aliases := [clean(alias) for alias, name in status.aliases.items() if name == model.name]:
-        facts.append(f"also called {', '.join(aliases)}")
+    planned = model.planned
+    names = stored.machine_names(status)
     note = "" if model.name in status.progress else clean(_note(status, model))
     is_staying = planned is not None and planned.state != "stopping"
     is_pinned = is_staying and planned is not None and not planned.on_demand
@@ -69,7 +64,7 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         name=model.name,
         state=", ".join(filter(None, (model.label, model.until))),
         tone=tones.get(model.state, ""),
-        facts=" · ".join(facts),
+        facts=" · ".join(_list_facts(status, model)),
         copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
         note=note,
         progress=status.progress.get(model.name, Progress()),
@@ -78,6 +73,21 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         can_stop=is_staying,
         removal=stored.removal_question(status, model.stored) if removable else "",
     )
+
+
+def _list_facts(status: ClusterStatus, model: stored.ListedModel) -> list[str]:
+    planned = model.planned
+    facts = []
+    if model.size:
+        facts.append(stored.disk_size(model.size))
+    if planned and planned.context:
+        facts.append(format_context(planned))
+    capabilities = planned.capabilities if planned else model.stored.capabilities
+    facts += [clean(capability) for capability in capabilities if capability != "completion"]
+    aliases = [clean(alias) for alias, name in status.aliases.items() if name == model.name]
+    if aliases:
+        facts.append(f"also called {', '.join(aliases)}")
+    return facts
 
 
 def _note(status: ClusterStatus, model: stored.ListedModel) -> str:

@@ -74,7 +74,7 @@ IMAGE_LIMITS = {
     "count": MAX_IMAGES,
     "body": MAX_BODY,
 }
-"""For `static/image_formats.js`."""
+"""The limits on attached images, which `static/image_formats.js` reads."""
 _TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
@@ -83,13 +83,14 @@ class MarkdownText(msgspec.Struct):
 
 
 def page_routes(daemon: Daemon, sign_in: SignIn, others: Endpoint) -> list[RuledRoute]:
-    """For `create_app`."""
+    """Return the page's routes, for `create_app`. See `Page.routes`."""
     return Page(daemon, sign_in).routes(others)
 
 
 class Page:
     def __init__(self, daemon: Daemon, sign_in: SignIn) -> None:
-        self._daemon, self._sign_in = daemon, sign_in
+        self._daemon = daemon
+        self._sign_in = sign_in
         self._templates = Environment(
             # All at once: an update may replace the files while this daemon runs.
             loader=DictLoader({file.name: file.read_text() for file in TEMPLATES.iterdir()}),
@@ -112,14 +113,16 @@ class Page:
         self._markdown_limiter = trio.CapacityLimiter(2)
         self._renderer = MarkdownRenderer()
         self._rendered: dict[str, str] = {}
-        self._seen: object = None
+        self._cache_key: object = None
         self._checked_at = -FRESH_S
 
     def routes(self, others: Endpoint) -> list[RuledRoute]:
-        """`others` serves clients at `/` that are not browsers."""
+        """Return all routes. `others` serves the clients at `/` that are not browsers."""
 
         async def root(request: Request) -> Response:
-            return await (self.page if _is_browser(request) else others)(request)
+            if _is_browser(request):
+                return await self.page(request)
+            return await others(request)
 
         files = [file for file in STATIC.iterdir() if file.suffix in _TYPES]
         guides = Guides(
@@ -133,12 +136,12 @@ class Page:
             RuledRoute("/page/markdown", self.markdown, RENDER, "POST"),
             RuledRoute("/page/agents", self.agents, RENDER, "POST"),
             RuledRoute("/page/enter", self.enter, PUBLIC),
-            self._private("doctor", self._daemon.doctor),
-            self._private("invite", self._invitation),
-            self._private("recommendations", self._daemon.recommendations),
-            self._private("keys", self._keys),
+            self._private_route("doctor", self._daemon.doctor),
+            self._private_route("invite", self._invitation),
+            self._private_route("recommendations", self._daemon.recommendations),
+            self._private_route("keys", self._keys),
             RuledRoute("/page/new-key", self.new_key, CONTROL, "POST"),
-            *(RuledRoute(f"/page/{file.name}", _file(file), PUBLIC) for file in files),
+            *(RuledRoute(f"/page/{file.name}", _static_endpoint(file), PUBLIC) for file in files),
             RuledRoute("/page/model-settings", self.model_settings, CONTROL),
         ]
 
@@ -146,11 +149,11 @@ class Page:
         return _respond(request, await self._render("page.html"), "text/html")
 
     async def cluster(self, request: Request) -> Response:
-        """The parts of the page that show the cluster's state."""
+        """Serve the parts of the page that show the cluster's state."""
         return _respond(request, await self._render("cluster.html"), "text/html")
 
     async def model_settings(self, request: Request) -> Response:
-        """The form for the settings of a model."""
+        """Serve the form for the settings of a model."""
         view = await self._daemon.model_settings.show(request.query_params.get("model", "")[:256])
         return self._html(
             "model_settings.html",
@@ -162,10 +165,10 @@ class Page:
 
     async def markdown(self, request: Request) -> Response:
         text = decode_body(await read_json_body(request), MarkdownText).text
-        shown = await trio.to_thread.run_sync(
+        rendered = await trio.to_thread.run_sync(
             self._renderer.render, text, limiter=self._markdown_limiter
         )
-        return json_response(shown, headers=HEADERS)
+        return json_response(rendered, headers=HEADERS)
 
     async def enter(self, request: Request) -> Response:
         """Sign in the browser that opens the link of `pxd open`."""
@@ -185,15 +188,17 @@ class Page:
         return response
 
     async def agents(self, request: Request) -> Response:
-        asked = decode_body(await read_json_body(request), AgentsQuery)
-        status, needs_key = await self._daemon.status_with_speeds(), caller_of(request).needs_key
+        query = decode_body(await read_json_body(request), AgentsQuery)
+        status = await self._daemon.status_with_speeds()
+        needs_key = caller_of(request).needs_key
         models = loaded_for_agents(status, usable_models(request, status))
-        model = max(models, key=lambda each: each.name == asked.model, default=None)
-        is_here = asked.url.replace("//localhost:", "//127.0.0.1:") == status.http
-        cards = agent_cards(model, asked.url, needs_key=needs_key, is_here=is_here) if model else []
+        default = models[0] if models else None
+        model = next((view for view in models if view.name == query.model), default)
+        is_here = query.url.replace("//localhost:", "//127.0.0.1:") == status.http
+        cards = agent_cards(model, query.url, needs_key=needs_key, is_here=is_here) if model else []
         return self._html(
             "agents.html",
-            url=asked.url,
+            url=query.url,
             models=models,
             model=model,
             cards=cards,
@@ -202,24 +207,24 @@ class Page:
 
     async def new_key(self, request: Request) -> Response:
         """Lay out the key that the page has just made."""
-        made = decode_body(await read_json_body(request), NewApiKey)
-        if len(made.link) > MAX_LINK:
+        key = decode_body(await read_json_body(request), NewApiKey)
+        if len(key.link) > MAX_LINK:
             raise ApiError(400, "The link is too long for a QR code", param="link")
-        fields = msgspec.structs.asdict(made)
-        return self._html("new_key.html", **fields, qr_code=_qr_code(made.link))
+        fields = msgspec.structs.asdict(key)
+        return self._html("new_key.html", **fields, qr_code=_qr_code(key.link))
 
     def _html(self, template: str, status: int = 200, /, **values: object) -> Response:
-        """A part of the page that browsers must not cache."""
-        shown = self._templates.get_template(template).render(values)
-        return Response(shown, status, HEADERS | NOT_STORED, "text/html")
+        """Render a template into a response that browsers must not cache."""
+        rendered = self._templates.get_template(template).render(values)
+        return Response(rendered, status, HEADERS | NOT_STORED, "text/html")
 
     async def _keys(self) -> object:
         sharing = self._daemon.sharing.status()
         keys = await self._daemon.api_keys.views()
         return {"api_keys": keys, "sharing": sharing, "sentences": sharing_sentences(sharing)}
 
-    def _private(self, name: str, find: Callable[[], Awaitable[object]]) -> RuledRoute:
-        """A part of the page for browsers that are signed in."""
+    def _private_route(self, name: str, find: Callable[[], Awaitable[object]]) -> RuledRoute:
+        """Return a route for signed-in browsers that renders the result of `find`."""
 
         async def respond(_: Request) -> Response:
             return self._html(f"{name}.html", found=await find())
@@ -231,24 +236,25 @@ class Page:
         invitation = self._daemon.invite()
         return {
             "code": format_code(invitation.code),
-            "at": [shlex.quote(each) for each in invitation.at],
+            "at": [shlex.quote(address) for address in invitation.at],
             "line": line,
             "qr_code": _qr_code(line),
         }
 
     async def _render(self, template: str) -> str:
+        """Render a template with the dashboard. The HTML is cached until the status changes."""
         async with self._render_lock:
             now = trio.current_time()
             if now >= self._checked_at + FRESH_S:
-                seen = now // FORECAST_S, _shown(self._daemon.status())
-                if seen != self._seen:
+                cache_key = now // FORECAST_S, _without_volatile_fields(self._daemon.status())
+                if cache_key != self._cache_key:
                     self._dashboard = build_dashboard(await self._daemon.status_with_speeds())
-                    self._seen = seen
+                    self._cache_key = cache_key
                     self._rendered.clear()
                 self._checked_at = now
             if template not in self._rendered:
-                shown = self._templates.get_template(template).render(dashboard=self._dashboard)
-                self._rendered[template] = shown
+                rendered = self._templates.get_template(template).render(dashboard=self._dashboard)
+                self._rendered[template] = rendered
             return self._rendered[template]
 
 
@@ -276,8 +282,8 @@ def _qr_code(text: str) -> str:
     return segno.make(text, error="l", micro=False).svg_inline(omitsize=True)
 
 
-def _shown(status: ClusterStatus) -> ClusterStatus:
-    """The status without what changes all the time and is not on the page."""
+def _without_volatile_fields(status: ClusterStatus) -> ClusterStatus:
+    """Return the status without what changes all the time and is not on the page."""
     nodes = [
         msgspec.structs.replace(
             node, rtt_ms=None, since=0.0 if node.state == "alive" else node.since // 10
@@ -287,8 +293,9 @@ def _shown(status: ClusterStatus) -> ClusterStatus:
     return msgspec.structs.replace(status, nodes=nodes, uptime=0.0)
 
 
-def _file(path: Path) -> Endpoint:
-    content, media_type = path.read_text(), _TYPES[path.suffix]
+def _static_endpoint(path: Path) -> Endpoint:
+    content = path.read_text()
+    media_type = _TYPES[path.suffix]
 
     async def respond(request: Request) -> Response:
         return _respond(request, content, media_type)
@@ -297,7 +304,7 @@ def _file(path: Path) -> Endpoint:
 
 
 def _respond(request: Request, text: str, media_type: str) -> Response:
-    """The text, unless the browser has it already."""
+    """Respond with `text`, or with 304 if the browser's ETag matches."""
     tag = f'"{hashlib.blake2b(text.encode(), digest_size=12).hexdigest()}"'
     headers = {**HEADERS, "etag": tag, "vary": "accept"}
     if request.headers.get("if-none-match") == tag:

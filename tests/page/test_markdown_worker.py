@@ -12,8 +12,8 @@ from pxd.page.markdown_process import MarkdownRenderer
 def test_expensive_texts_fall_back() -> None:
     renderer = MarkdownRenderer()
     exponential = '```scala\n"' + "\\" * 80
-    assert renderer.render(exponential) == render(exponential, colours=False)
+    assert renderer.render(exponential) == render(exponential, colors=False)
     expanding = f"[a]: http://{'x' * 2000}\n\n<b>" + "[a] " * 2500
     assert renderer.render(expanding).rest == f'<p class="plain">{html.escape(expanding)}</p>'
     usual = "*a*\n\n```python\nimport os\n```"
-    assert renderer.render(usual) == render(usual) != render(usual, colours=False)
+    assert renderer.render(usual) == render(usual) != render(usual, colors=False)
