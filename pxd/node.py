@@ -114,13 +114,17 @@ class Node:
         self.settings = settings
         self.control_token = secrets.token_urlsafe(32)
         self.sharing = Sharing(settings)
-        self._began = time.monotonic()
-        self._http_url, self.is_copy = "", False
+        self._started_at = time.monotonic()
+        self._http_url = ""
+        self.is_copy = False
+        """Whether the node stopped because another machine runs with the same node key."""
         self.will_restart = False
         """Whether its process should start again once `run` has returned."""
         self._cluster_id = who.ring.cluster
         self._stop = trio.Event()
         self._expects_peers = bool(settings.join) or settings.files.peers.exists()
+
+        # Network, membership and access.
         self.network = Libp2pNetwork(
             node_seed=who.node_seed,
             new_seed=who.new_seed,
@@ -143,20 +147,23 @@ class Node:
             expects_peers=self._expects_peers,
             persist=self._persist,
         )
-        self.cluster = cluster = Cluster(self.gossip, saved)
+        cluster = Cluster(self.gossip, saved)
+        self.cluster = cluster
         cluster.model_settings = who.model_settings
         self.clients = ActiveRequests(cluster.changed)
         self.access = AccessControl(
             self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
         )
-        first = devices[0] if devices else Device()
+
+        # Models and inference.
+        first_device = devices[0] if devices else Device()
         converter = Converter(
             cluster,
             lambda: self.data_plane.stages.shrunk(),
             executors.expect_model,
-            limited=bool(settings.memory) and not first.has_own_memory,
+            limited=bool(settings.memory) and not first_device.has_own_memory,
         )
-        executors.borrow_memory = partial(converter.lend, first.overhead + DESCRIBE_BYTES)
+        executors.borrow_memory = partial(converter.lend, first_device.overhead + DESCRIBE_BYTES)
         self._model_manager = ModelManager(
             self.network,
             cluster,
@@ -167,7 +174,8 @@ class Node:
             lambda name, values: self.model_settings.store(name, values),
             nursery,
         )
-        specs, tokenizers = self._model_manager.specs, self._model_manager.tokenizers
+        specs = self._model_manager.specs
+        tokenizers = self._model_manager.tokenizers
         self.data_plane = DataPlane(
             self.network,
             cluster,
@@ -184,6 +192,8 @@ class Node:
             SelfTest(cluster, self.data_plane, tokenizers).run,
             partial(self._model_manager.scrub, self.data_plane.stages.files_damaged),
         )
+
+        # Administration and status.
         self.model_settings: SettingsManager = SettingsManager(
             cluster, self.access, self._model_manager
         )
@@ -241,29 +251,57 @@ class Node:
         )
 
     async def run(self, started: Callable[[Started], None]) -> None:
-        """Serve until `stop` is called, then leave. Raises `StartupError` if a port is taken. If
-        `is_copy` is set afterwards, this machine should continue as another node."""
+        """Serve until `stop` is called, then leave. `started` is called once the API is up.
+
+        If `is_copy` is set afterwards, this machine should continue as another node.
+
+        Raises:
+            StartupError: A port is taken.
+        """
         log_output.name_nodes(self._node_names)
         await self._on_access(self.access.ring, self.access.bans.banned)
-        nursery, closing, http_done = self._nursery, trio.Event(), trio.Event()
+        closing = trio.Event()
+        http_done = trio.Event()
         try:
-            await nursery.start(self.network.run)
-            # A node that answers knows its models.
-            await nursery.start(self._model_manager.run)
-            http = endpoint(self.settings.http, DEFAULT_HTTP)
-            app, tls = create_app(self, page_routes), startup.tls_context(self.settings)
-            server = partial(
-                serve_http,
-                app,
-                *http,
-                shutdown=closing,
-                tls=tls,
-                network=self.sharing.listener,
-            )
-            self._http_url = await nursery.start(_serve, server, http_done)
+            await self._nursery.start(self.network.run)
+            # The node must know its models before it answers requests.
+            await self._nursery.start(self._model_manager.run)
+            await self._start_http(closing, http_done)
         except OSError as error:
             raise StartupError(str(error)) from error
         await self.sharing.restore()
+        await self._start_services()
+
+        with announced(self.settings.files, self._http_url, self.control_token):
+            started(await self.started())
+            notify(f"READY=1\nSTATUS=API at {self._http_url}")
+            await self._stop.wait()
+            if not self.will_restart:
+                log.info("stopping")
+            # After STOPPING, systemd kills a process that does not end.
+            notify("STATUS=restarting" if self.will_restart else "STOPPING=1")
+            await self._shutdown.prepare()
+
+        closing.set()
+        await self.events.close()
+        # Others would take a copy's goodbye for that of the original.
+        if not self.network.copied.is_set():
+            await self.gossip.leave(LEAVE_DEADLINE_S)
+        await http_done.wait()
+        self._nursery.cancel_scope.cancel()
+
+    async def _start_http(self, closing: trio.Event, done: trio.Event) -> None:
+        """Start the HTTP server. It shuts down when `closing` is set, and then sets `done`."""
+        http = endpoint(self.settings.http, DEFAULT_HTTP)
+        app = create_app(self, page_routes)
+        tls = startup.tls_context(self.settings)
+        server = partial(
+            serve_http, app, *http, shutdown=closing, tls=tls, network=self.sharing.listener
+        )
+        self._http_url = await self._nursery.start(_serve, server, done)
+
+    async def _start_services(self) -> None:
+        nursery = self._nursery
         nursery.start_soon(self.access.run)
         nursery.start_soon(self.data_plane.run)
         nursery.start_soon(self.plans.run)
@@ -285,22 +323,6 @@ class Node:
             nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
             if self.settings.memory is None:
                 nursery.start_soon(follow_memory, self.cluster)
-        with announced(self.settings.files, self._http_url, self.control_token):
-            started(await self.started())
-            notify(f"READY=1\nSTATUS=API at {self._http_url}")
-            await self._stop.wait()
-            if not self.will_restart:
-                log.info("stopping")
-            # After STOPPING, systemd kills a process that does not end.
-            notify("STATUS=restarting" if self.will_restart else "STOPPING=1")
-            await self._shutdown.prepare()
-        closing.set()
-        await self.events.close()
-        # Others would take a copy's goodbye for that of the original.
-        if not self.network.copied.is_set():
-            await self.gossip.leave(LEAVE_DEADLINE_S)
-        await http_done.wait()
-        nursery.cancel_scope.cancel()
 
     async def _end_as_copy(self) -> None:
         await self.network.copied.wait()
@@ -310,7 +332,8 @@ class Node:
 
     def stop(self, *, now: bool = False) -> float:
         """Begin to leave; return the maximum seconds that this waits for others."""
-        self.is_copy = self.will_restart = False
+        self.is_copy = False
+        self.will_restart = False
         self._stop.set()
         if now:
             self._shutdown.hurry()
@@ -324,15 +347,15 @@ class Node:
         return within
 
     def _node_names(self) -> dict[str, str]:
-        """As in the status. Nodes that are not in it have the names that they had."""
+        """Return names by peer id as the status shows them, and the last names of former nodes."""
         return (
             {ban.peer: ban.name for ban in self.access.banned()}
-            | {peer: each.name for peer, each in self.events.history.machines.items()}
+            | {peer: machine.name for peer, machine in self.events.history.machines.items()}
             | unique_names(self.cluster.node_names())
         )
 
     def _log_event(self, event: Event) -> None:
-        # The others have lines of their own, which come without delay.
+        # Other events are already logged where they happen.
         if event.model or event.kind == "lost":
             level = logging.WARNING if event.kind in WARNING_EVENTS else logging.INFO
             log.log(level, "%s", event_sentence(event, self._node_names()))
@@ -350,27 +373,31 @@ class Node:
         return self.data_plane.ingress.loader
 
     def ticket(self) -> str:
-        ring, network = self.access.ring, self.network
+        ring = self.access.ring
+        network = self.network
         addresses = (*for_tickets(network.addresses()), *network.circuit_addresses())
         return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
 
     async def started(self) -> Started:
-        choice, better = self.cluster.choice, ""
-        serves = choice.names
+        """Return what to tell the user once the node has started."""
+        serves = self.cluster.choice.names
         if not serves and not self._expects_peers:
             serves = (default_model(self.cluster),)
         if asked := self.settings.model or self.cluster.state.asked:
             serves = (asked,)
-        if serves == (DEMO_MODEL,):
-            # Planning all models for many GPUs would delay the start by seconds.
-            own = self.cluster.members[self.cluster.me]
-            record = msgspec.structs.replace(own.record, devices=own.record.devices[:1])
-            alone = {record.id: msgspec.structs.replace(own, record=record)}
-            found = await trio.to_thread.run_sync(recommend, alone)
-            better = next((e.name for e in found if not e.missing and not e.encoder), "")
+        better = await self._recommend_model() if serves == (DEMO_MODEL,) else ""
         sharing = self.sharing.status()
         shared = next(iter(sharing.urls), "") if sharing.shared else ""
         return Started(self._http_url, serves, better, self.cluster.problem_of(UNUSED_GPU), shared)
+
+    async def _recommend_model(self) -> str:
+        """Return a chat model that fits this node's first device, or "" if none does."""
+        # Planning all models for many GPUs would delay the start by seconds.
+        member = self.cluster.members[self.cluster.me]
+        record = msgspec.structs.replace(member.record, devices=member.record.devices[:1])
+        alone = {record.id: msgspec.structs.replace(member, record=record)}
+        models = await trio.to_thread.run_sync(recommend, alone)
+        return next((model.name for model in models if not model.missing and not model.encoder), "")
 
     def invite(self) -> identity.InvitationStatus:
         return self.network.invite(self.ticket)
@@ -385,7 +412,8 @@ class Node:
 
     def status(self) -> ClusterStatus:
         peers = self.network.peers()
-        now, uptime = trio.current_time(), time.monotonic() - self._began
+        now = trio.current_time()
+        uptime = time.monotonic() - self._started_at
         plan = self.cluster.plan
         nodes = node_views(
             self.gossip.members,
@@ -439,7 +467,9 @@ class Node:
         )
 
     async def status_with_speeds(self) -> ClusterStatus:
-        status, plan, members = self.status(), self.cluster.plan, dict(self.cluster.members)
+        status = self.status()
+        plan = self.cluster.plan
+        members = dict(self.cluster.members)
         models = await trio.to_thread.run_sync(with_speeds, status.models, plan, members)
         pulls = await trio.to_thread.run_sync(list, better_files(status.stored, members))
         return msgspec.structs.replace(status, models=models, better_files=pulls)
@@ -452,9 +482,11 @@ class Node:
 
     def planning(self) -> Planning | None:
         inputs = planning(self.cluster.plan, self.cluster.members)
+        if inputs is None:
+            return None
         settings = self.cluster.model_settings
         names = [name for name in settings.models if settings.of(name).kv_bits == 8]
-        return inputs and msgspec.structs.replace(inputs, kv_8_bit=names)
+        return msgspec.structs.replace(inputs, kv_8_bit=names)
 
     async def recommendations(self) -> list[Recommendation]:
         return await trio.to_thread.run_sync(recommend, dict(self.cluster.members))
@@ -466,7 +498,11 @@ class Node:
     def _on_event(self, _event: GossipEvent) -> None:
         """Notify all parts that depend on the view of the cluster that it has changed."""
         self.operations.served_models.on_change()
-        relays = {peer for peer, m in self.cluster.members.items() if m.live and m.record.relay}
+        relays = {
+            peer
+            for peer, member in self.cluster.members.items()
+            if member.live and member.record.relay
+        }
         self.network.use_relays(frozenset(relays))
         self.plans.on_change()
         self.access.on_change()
@@ -477,15 +513,14 @@ class Node:
     async def _on_access(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
         if ring.cluster != self._cluster_id:
             self._cluster_id = ring.cluster
-            self._begin_anew()
+            self._reset_for_new_cluster()
         self.network.set_keys(ring)
         self.gossip.expel(banned)
         await self.network.shut_out(banned)
         self.cluster.update(access_digest=self.access.digest, keys=ring.generation)
 
-    def _begin_anew(self) -> None:
-        """Keep what was chosen and planned on this machine alone from replacing what its new
-        cluster serves."""
+    def _reset_for_new_cluster(self) -> None:
+        """Keep this node's old pins and plans from replacing those of the cluster that it joins."""
         if choice := self.cluster.record.choice:
             self.cluster.update(choice=msgspec.structs.replace(choice, stamp=0))
         self.events.joining()

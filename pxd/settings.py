@@ -29,7 +29,7 @@ GGUF = ".gguf"
 DEFAULT_LEAVE_TIMEOUT_S = 20.0
 MAX_KEEP_ALIVE_S = 1e9
 DEFAULT_KV_OFFLOAD = 8
-"""GiB. 30,000 tokens take about 4 with a model of 8B parameters, and 1 with a hybrid one."""
+"""The default in GiB. 30,000 tokens take about 4 GiB with an 8B model, and 1 with a hybrid one."""
 
 SERVICE_DATA_DIR = Path("/var/lib/pxd")
 """The data directory of the service that root installs. Only root can read it."""
@@ -58,7 +58,7 @@ class NoHome(Exception):
 
 
 def default_data_dir() -> Path:
-    """Raises `NoHome`."""
+    """Return the platform's data directory for pxd. Raises `NoHome`."""
     try:
         path = Path(platformdirs.user_data_dir("pxd", appauthor=False))
     except RuntimeError:
@@ -72,7 +72,7 @@ def default_data_dir() -> Path:
 
 
 def data_dir_option(path: Path) -> str:
-    """The option that makes a pxd command use this data directory; empty for the default one."""
+    """Return the option that selects this data directory, or "" for the default one."""
     try:
         if path == default_data_dir():
             return ""
@@ -90,11 +90,14 @@ def expand_home(path: Path) -> Path:
 
 
 def keep_caches_below(data_dir: Path) -> None:
-    """Make `data_dir` the home of this process's libraries and children if this user has no usable
-    one. A read-only home counts if it has caches."""
+    """Set `HOME` to `data_dir` if this user has no usable home, so that libraries can cache files.
+
+    A read-only home is usable if it already has caches.
+    """
     home = Path(os.path.expanduser("~"))
-    usable = home.is_absolute() and home.is_dir()
-    if not usable or not (os.access(home, os.W_OK | os.X_OK) or (home / ".cache").is_dir()):
+    exists = home.is_absolute() and home.is_dir()
+    is_usable = exists and (os.access(home, os.W_OK | os.X_OK) or (home / ".cache").is_dir())
+    if not is_usable:
         os.environ["HOME"] = str(data_dir)
 
 
@@ -409,7 +412,7 @@ def is_loopback(host: str) -> bool:
 
 
 def parse_fast_paths(value: str) -> list[str]:
-    """The names in `--disable`. Raises ValueError with a helpful message."""
+    """Return the names in `--disable`. Raises ValueError with a helpful message."""
     names = [name.strip() for name in value.split(",") if name.strip()]
     if unknown := [name for name in names if name not in FAST_PATHS]:
         raise ValueError(f"unknown fast path {unknown[0]!r}; choose from {', '.join(FAST_PATHS)}")
@@ -417,22 +420,27 @@ def parse_fast_paths(value: str) -> list[str]:
 
 
 def parse_devices(value: str) -> tuple[tuple[int, ...], int] | None:
-    """The GPUs' numbers and how many CPU devices `--devices` names; None for auto. Raises
-    ValueError with a helpful message."""
+    """Parse `--devices` into (GPU indices, number of CPU devices), or None for `auto`.
+
+    Raises ValueError with a helpful message.
+    """
     if value == "auto":
         return None
     names = [name.strip() for name in value.split(",")]
     if len(names) > MAX_DEVICES:
         raise ValueError(f"a node has at most {MAX_DEVICES} devices")
     gpus = []
-    for name in (name for name in names if name != "cpu"):
-        if not (found := re.fullmatch(r"(?:cuda|rocm|vulkan):([0-9]{1,3})", name)):
+    for name in names:
+        if name == "cpu":
+            continue
+        match = re.fullmatch(r"(?:cuda|rocm|vulkan):([0-9]{1,3})", name)
+        if not match:
             raise ValueError(
                 f"{name!r} is not a device; use auto or a list such as cuda:0,cuda:1,cpu"
             )
-        if int(found[1]) in gpus:
+        if int(match[1]) in gpus:
             raise ValueError(f"{name} is listed twice")
-        gpus.append(int(found[1]))
+        gpus.append(int(match[1]))
     return tuple(gpus), names.count("cpu")
 
 
@@ -446,15 +454,18 @@ def parse_endpoint(value: str) -> tuple[str, int]:
 
 
 def complete_endpoint(value: str, default: str) -> str:
-    """Make HOST:PORT of HOST, PORT or :PORT, with the missing part from `default`. An IPv6 host
-    needs brackets only beside a port. Raises ValueError with a helpful message."""
+    """Complete HOST, PORT or :PORT to HOST:PORT, with the missing part from `default`.
+
+    An IPv6 host needs brackets only beside a port. Raises ValueError with a helpful message.
+    """
     text = value.removeprefix("http://").removesuffix("/")
     with suppress(ValueError):
         text = f"[{ipaddress.IPv6Address(text)}]"
-    found = re.fullmatch(r"(\[[\w:.%-]+\]|[\w.-]+|\*)?(?::([0-9]{1,5}))?", text, re.ASCII)
-    host, port = found.groups() if found else (None, None)
+    match = re.fullmatch(r"(\[[\w:.%-]+\]|[\w.-]+|\*)?(?::([0-9]{1,5}))?", text, re.ASCII)
+    host, port = match.groups() if match else (None, None)
     if host and host.isdecimal() and not port:
-        host, port = None, host
+        port = host
+        host = None
     if not (host or port) or int(port or 0) > 65535:
         raise ValueError(
             f"{value!r} is not HOST:PORT, HOST or PORT, for example 0.0.0.0 or [::1]:8470"

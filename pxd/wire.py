@@ -17,7 +17,7 @@ PROTOCOL_VERSION = 19
 
 _PREFIX = struct.Struct(">II")
 PREFIX_SIZE = _PREFIX.size
-_PIECE = 256 << 10
+_SKIP_CHUNK_BYTES = 256 << 10
 
 Buffer = bytes | bytearray | memoryview
 HeaderT = TypeVar("HeaderT")
@@ -32,7 +32,7 @@ _COUNTS_AHEAD_S = 86400.0
 
 
 def max_count(now: float) -> int:
-    """The max count that this node accepts from others at `now`, in seconds since the epoch.
+    """Return the max count that this node accepts from others at the Unix time `now`.
 
     It is the number of milliseconds from 1970 to one day from now. It limits counters that every
     member may raise, such as key generations, so that a malicious member cannot use them up: a
@@ -117,12 +117,10 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Whether the vision encoder is loaded, if the model has one that pxd can run."""
 
     def identify(self, fingerprint: str) -> str:
-        """Identify this variant of the weights with `fingerprint`."""
-        return (
-            fingerprint
-            if self == DEFAULT_VARIANT
-            else fingerprint + msgspec.json.encode(self).decode()
-        )
+        """Return an id for this variant of the weights that have `fingerprint`."""
+        if self == DEFAULT_VARIANT:
+            return fingerprint
+        return fingerprint + msgspec.json.encode(self).decode()
 
 
 DEFAULT_VARIANT = ModelVariant()
@@ -148,7 +146,7 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
     shares: Shares
 
     def __post_init__(self) -> None:
-        if not self.rank < len(self.shares) > 1:
+        if len(self.shares) < 2 or self.rank >= len(self.shares):
             raise ValueError("a shard is one of at least two")
 
 
@@ -172,13 +170,13 @@ class LinkPeer(msgspec.Struct, frozen=True):
 
     rank: int
     certificate: bytes = b""
-    """The one that it must show (DER); empty if it is on the same node, which needs no TLS."""
+    """The certificate that the peer must show (DER); empty on the same node, without TLS."""
     dialled: bool = False
-    """Whether this end dialled it, and so is the client in TLS."""
+    """Whether this end dialed the peer, and so is the TLS client."""
     here: LinkEnd = LinkEnd()
     there: LinkEnd = LinkEnd()
     name: str = ""
-    """What errors call it."""
+    """The peer's name in error messages."""
 
 
 class LinkSpec(msgspec.Struct, frozen=True):
@@ -214,10 +212,10 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
     vision: Literal["auto", "on", "off"] = "auto"
     """Whether to load the vision encoder; `auto` leaves it out if memory is short."""
     replicas: Annotated[int, msgspec.Meta(ge=0, le=MAX_REPLICAS)] = 0
-    """Its pipelines: 0 for as many as its load needs, `MAX_REPLICAS` for all that fit."""
+    """The number of pipelines: 0 for as many as the load needs, `MAX_REPLICAS` for all that fit."""
 
     def variant(self, own_context: int) -> ModelVariant:
-        """The variant for a text model. For others, the plan decides on `ModelVariant.vision`."""
+        """Return the variant for a model's native context. The plan decides on its `vision`."""
         scaled = self.context if self.context > own_context else 0
         return ModelVariant(scaled_context=scaled, kv_bits=self.kv_bits)
 
@@ -243,8 +241,10 @@ class Embed(msgspec.Struct, frozen=True, tag="embed"):
 
 
 class EncoderPass(msgspec.Struct, frozen=True, tag="encoder-pass"):
-    """Run the whole prompt through an encoder, as one row. The result comes as that of `Embed`: the
-    embedding, or a reranker's score."""
+    """Run the whole prompt through an encoder, as one row.
+
+    The embedding, or a reranker's score, comes in place of the first token, as with `Embed`.
+    """
 
     second_segment: Count = 0
     """The position from which tokens have the type 1, in a pair of texts; 0 if none have."""
@@ -257,23 +257,24 @@ Task = Generate | Score | Embed | EncoderPass
 
 
 def scored_tokens(task: Task) -> tuple[int, ...]:
-    """The tokens at positions 1, 2, … that `task` scores; empty unless it is a `Score`."""
+    """Return the tokens at positions 1, 2, … that `task` scores; empty unless it is a `Score`."""
     return task.tokens if isinstance(task, Score) else ()
 
 
 class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How a request's tokens are sampled; `pxd.engine.sampling` says in which order these apply.
 
-    Temperature 0 is greedy, and `top_k` 0 allows all tokens. The noise for a token depends only on
-    `seed` and the token's position, so the same logits give the same token on any pipeline and in
-    any batch. Penalties also depend on earlier tokens, see `History`. Tokens in `suppressed` are
-    not sampled at positions below `min_length`, which includes the prompt. `logprobs` asks for the
-    log probabilities of that many likeliest tokens besides that of the sampled one; None asks for
-    none. `grammar` constrains the output (structured output); `pxd.chat.grammars` writes it for
-    llguidance.
-
-    With a `penalty_window`, all penalties count that many last tokens of prompt and output, as in
-    llama.cpp. With 0, they count as in vLLM.
+    Attributes:
+        temperature: 0 is greedy.
+        top_k: 0 allows all tokens.
+        seed: A token's noise depends only on this and the token's position. So the same logits
+            give the same token on any pipeline and in any batch.
+        penalty_window: All penalties count this many last tokens of prompt and output, as in
+            llama.cpp. With 0, they count as in vLLM. See `History`.
+        min_length: Below this position, which includes the prompt, no `suppressed` token is
+            sampled.
+        logprobs: How many top logprobs to return besides the sampled token's. None returns none.
+        grammar: The llguidance grammar for structured output, from `pxd.chat.grammars`.
     """
 
     temperature: Annotated[float, msgspec.Meta(ge=0, le=100)] = 1.0
@@ -309,8 +310,10 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     output: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
 
 
-MAX_DRAFT_TOKENS, MAX_MTP_TOKENS = 31, 3
-"""The max draft tokens of a row, and the max that an MTP head makes at once."""
+MAX_DRAFT_TOKENS = 31
+"""The max draft tokens of a row."""
+MAX_MTP_TOKENS = 3
+"""The max draft tokens that an MTP head makes at once."""
 MTP_CONTEXT = 8192
 """The tokens that an MTP head's KV cache holds."""
 MAX_SCORED = 256
@@ -336,8 +339,9 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     num_samples: Annotated[int, msgspec.Meta(ge=0, le=MAX_SCORED)]
 
     def num_draft_tokens(self, num_scored: int) -> int:
-        """How many of the tokens are draft tokens, if the request scores `num_scored` tokens."""
-        return max(min(self.num_samples - 1, self.position + self.count - 1 - num_scored), 0)
+        """Count the row's draft tokens, given that the request scores `num_scored` tokens."""
+        last_position = self.position + self.count - 1
+        return max(min(self.num_samples - 1, last_position - num_scored), 0)
 
 
 MAX_SAMPLES = 4096
@@ -381,12 +385,16 @@ ImageSpans = Annotated[tuple[ImageSpan, ...], msgspec.Meta(max_length=MAX_IMAGES
 
 
 def in_order(spans: Sequence[ImageSpan]) -> bool:
-    return all(one.end <= other.start for one, other in pairwise(spans))
+    """Whether the spans are sorted and do not overlap."""
+    return all(first.end <= second.start for first, second in pairwise(spans))
 
 
 def bidirectional_around(spans: Sequence[ImageSpan], position: int) -> ImageSpan | None:
-    """The span that a row would cut by ending before `position`, though it must not."""
-    return next((s for s in spans if s.bidirectional and s.start < position < s.end), None)
+    """Return the bidirectional span that a row would split by ending before `position`, if any."""
+    for span in spans:
+        if span.bidirectional and span.start < position < span.end:
+            return span
+    return None
 
 
 class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -455,7 +463,8 @@ class BlockCopy(msgspec.Struct, frozen=True, array_like=True):
     writes even a block that it has, which may come from a faulty stage before it."""
 
 
-MAX_EVICTED = MAX_MOVES = 65536
+MAX_EVICTED = 65536
+MAX_MOVES = 65536
 
 
 class CacheLimits(msgspec.Struct, frozen=True, array_like=True):
@@ -468,21 +477,24 @@ class CacheLimits(msgspec.Struct, frozen=True, array_like=True):
 class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     """One batch through a pipeline, sent from stage to stage. The body holds hidden states.
 
-    `tensor` is i32 ``(tokens,)`` on the way into stage 0 and ``(tokens, hidden)`` after it. Step
-    numbers grow within a session, and every stage runs steps in that order. It applies `releases`
-    first, then `new_requests`, and then runs the rows, if any. `session` identifies one incarnation
-    of the head's scheduler: when it changes, a stage forgets all requests of the old one. `store`
-    offloads blocks as they are before `new_requests`. `load` fills blocks that are already
-    allocated and that no row of this step uses. Both may continue while later steps run.
-    `restores` give requests their state before their first rows; `saves` copy it after the rows.
-    `device` says which stage on the receiving node the step is for.
-    `cache_limits` hold from this step on: a stage whose KV cache is to shrink waits for them.
-    Blocks that are `evicted` hold nothing of use once the hits of `new_requests` are copied.
-    `moves` (source, target) renumber blocks, all at once, after `releases` and before all else.
+    A stage applies `releases`, then `moves`, then `new_requests`, and then runs the rows, if any.
 
-    `token_ids` are the rows' tokens, which the last stage needs for draft tokens and for its MTP
-    head. Unless `mtp_tokens` is None, that head sees the step's only row, and drafts so many tokens
-    after the last sample that counts.
+    Attributes:
+        session: One incarnation of the head's scheduler. When it changes, a stage forgets all
+            requests of the old one.
+        step: Grows within a session. Every stage runs steps in this order.
+        tensor: i32 ``(tokens,)`` on the way into stage 0, and ``(tokens, hidden)`` after it.
+        store: Offloads blocks as they are before `new_requests`. May overlap with later steps.
+        load: Fills allocated blocks that no row of this step uses. May overlap with later steps.
+        restores: Give requests their state before their first rows.
+        saves: Copy the requests' state after the rows.
+        device: The stage on the receiving node that the step is for.
+        cache_limits: Hold from this step on. A stage whose KV cache is to shrink waits for them.
+        evicted: Blocks that hold nothing of use once the hits of `new_requests` are copied.
+        moves: (source, target) pairs that renumber blocks all at once, right after `releases`.
+        token_ids: The rows' tokens, which the last stage needs for draft tokens and its MTP head.
+        mtp_tokens: Unless None, the MTP head sees the step's only row, and drafts this many tokens
+            after the last sample that counts.
     """
 
     pipeline: Identifier
@@ -575,7 +587,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, code: FailureCode, detail: str) -> "Failure":
-        """A failure with as much of `detail` as fits, after what an executor's code means."""
+        """Make a failure from `detail`, prefixed with an executor code's meaning and truncated."""
         return cls(code, f"{_CAUSES.get(code, '')}{detail}"[:MAX_REASON])
 
 
@@ -645,10 +657,13 @@ class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
     """Reports to the head that a stage could not run a step, or could not pass it on.
 
     The requests of the step are always lost. `requests` names others that lost their state on that
-    stage. With executor-died and session-closed it is every request of the pipeline; only with the
-    first may a request be the cause. After out-of-memory, a smaller step may work. not-finite means
-    that the result was NaN or infinite. frames-lost means that this step or earlier ones ran, but
-    may not have reached the next stage or the head.
+    stage. Some codes say more:
+
+        executor-died   All requests of the pipeline are lost, and one of them may be the cause.
+        session-closed  All requests of the pipeline are lost, and none is the cause.
+        out-of-memory   A smaller step may work.
+        not-finite      The result was NaN or infinite.
+        frames-lost     This or earlier steps ran, but may not have reached the next stage or head.
     """
 
     pipeline: Identifier
@@ -668,13 +683,15 @@ Finish = Literal["stop", "length"]
 class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defaults=True):
     """New tokens of a request, from the head to the ingress.
 
-    `index` is the index of the first of `tokens` among the request's generated tokens, counted from
-    0 and including those that the ingress submitted. `cached` is how many of the submitted tokens
-    came from the prefix cache, and comes with the first new token. `logprobs` has one entry per
-    token, or none if nobody asked. `failure` says why the head gave up the request; the ingress may
-    submit it again elsewhere. `vector` is the result of an `Embed` task. If the request waits for
-    the encoding of an image, `awaited_image` is its number, from 1. While the submitted tokens are
-    being prefilled, `prefilled` of them are done.
+    Attributes:
+        index: The index of `tokens[0]` among the request's generated tokens, including those that
+            the ingress submitted.
+        logprobs: One entry per token, or none if they were not requested.
+        failure: Why the head gave up the request. The ingress may submit it again elsewhere.
+        cached: How many submitted tokens hit the prefix cache. Comes with the first new token.
+        vector: The result of an `Embed` task.
+        awaited_image: The image, counted from 1, whose encoding the request waits for; else 0.
+        prefilled: During the prefill, how many of the submitted tokens are done.
     """
 
     request: Identifier
@@ -714,7 +731,7 @@ MAX_WEIGHTS_BYTES = 1 << 20
 
 
 class SizedHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of a body of `size` bytes that is no tensor."""
+    """The header of a body of `size` bytes that is not a tensor."""
 
     size: Count
 
@@ -747,7 +764,7 @@ def encode(header: Any, body_size: int = 0, limits: Limits | None = None) -> byt
 
 
 def rest_of(parts: Sequence[Buffer], sent: int) -> list[memoryview]:
-    """The part of `parts` that remains after `sent` bytes."""
+    """Return what remains of `parts` after the first `sent` bytes."""
     rest = []
     for part in parts:
         view = memoryview(part)[sent:]
@@ -797,6 +814,6 @@ async def read_frame(
     header = decode_header(await read_exactly(header_size), body_size, decoder)
     if body_size and wants(header):
         return header, await read_exactly(body_size)
-    for passed in range(0, body_size, _PIECE):
-        await read_exactly(min(_PIECE, body_size - passed))
+    for offset in range(0, body_size, _SKIP_CHUNK_BYTES):
+        await read_exactly(min(_SKIP_CHUNK_BYTES, body_size - offset))
     return header, b""
