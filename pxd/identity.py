@@ -167,8 +167,6 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """These three are as in `NodeRecord`."""
     added: tuple[str, ...] = ()
     """Models that this node keeps in full."""
-    quantized: Mapping[str, tuple[str, int]] = {}
-    """The added models that are quantized here: their source model, and the number of bits."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
 
@@ -187,7 +185,6 @@ class StateChanges(TypedDict, total=False):
     drain_forced: bool
     drained_until: float
     added: tuple[str, ...]
-    quantized: Mapping[str, tuple[str, int]]
     trusted: tuple[str, ...]
 
 

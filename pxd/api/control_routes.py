@@ -22,7 +22,7 @@ from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
-from pxd.views.operation_types import Bits, DrainSeconds, ModelChoiceResult
+from pxd.views.operation_types import DrainSeconds, ModelChoiceResult
 from pxd.views.sharing import with_address
 from pxd.views.status_types import MAX_FOUND, Leaving
 from pxd.views.stored import removal_sentences
@@ -84,8 +84,6 @@ class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
 class NamedBody(ModelBody):
     name: Annotated[str, Meta(pattern=r"\A([A-Za-z0-9][\w.-]{0,95})?\Z")] = ""
     """What a new model with an adapter is to be called; empty for the adapter's own name."""
-    quantize: Bits | None = None
-    """Make a copy with this many bits per weight."""
 
 
 class UseBody(ModelBody):
@@ -210,7 +208,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         )
 
     async def add(body: NamedBody) -> object:
-        return await daemon.downloads.add(resolve(body.model), body.quantize, body.name)
+        return await daemon.downloads.add(resolve(body.model), body.name)
 
     async def remove_pin(name: str) -> ModelChoiceResult:
         if daemon.operations.served_models.is_pinned(name):

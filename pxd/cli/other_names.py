@@ -41,8 +41,10 @@ _OPTION_HINTS = {
         for flag in ("--context", "--kv-bits", "--replicas", "--vision", "--no-vision")
     },
     **dict.fromkeys(
-        ("pin --quantize", "pin --adapter"), "use it with `pxd pull`, then pin the copy"
+        ("pull --quantize", "pin --quantize"),
+        "pull a GGUF or MLX version, or make one with `mlx_lm.convert -q` and run `pxd pull DIR`",
     ),
+    "pin --adapter": "use it with `pxd pull`, then pin the copy",
     **dict.fromkeys(("show --modelfile", "show --parameters"), _SETTINGS),
     **dict.fromkeys(("show --verbose", "show -v"), "`pxd show MODEL --json` prints everything"),
     **dict.fromkeys(("show --license", "show --template"), _MODEL_CARD),

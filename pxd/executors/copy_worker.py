@@ -1,7 +1,7 @@
-"""The process that makes a copy of a model; see `pxd.models.convert.copy_jobs`.
+"""The process that merges an adapter into a copy of a model; see `pxd.models.convert.copy_jobs`.
 
-It lives among the executors because it needs MLX: to quantize, and to check an mlx-lm adapter
-against the loaded weights. Libraries are imported only once the process is confined.
+It lives among the executors because it checks mlx-lm's adapters against the weights as MLX loads
+them. Libraries are imported only once the process is confined.
 """
 
 import os
@@ -67,9 +67,7 @@ def main(connection: socket.socket) -> int:
 def restrict(job: CopyJob) -> None:
     """Limit this process to the files and the time of a job."""
     source = Path(job.source)
-    paths = list(model_paths(source))
-    if job.adapter:
-        paths += model_paths(Path(job.adapter))
+    paths = [*model_paths(source), *model_paths(Path(job.adapter))]
     size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
     without_torch()
     index_transformers()
@@ -80,17 +78,9 @@ def restrict(job: CopyJob) -> None:
 
 
 def _work(job: CopyJob, admit: Admit) -> Iterator[float]:
-    source = Path(job.source)
-    target = Path(job.target)
-    match job.kind:
-        case "merge":
-            from pxd.models.convert.merge_adapter import merge
+    from pxd.models.convert.merge_adapter import merge
 
-            return merge(source, Path(job.adapter), target, loaded_by_mlx, admit)
-        case "quantize":
-            from pxd.executors.mlx.quantize import quantize
-
-            return quantize(source, target, job.bits, admit)
+    return merge(Path(job.source), Path(job.adapter), Path(job.target), loaded_by_mlx, admit)
 
 
 def loaded_by_mlx(

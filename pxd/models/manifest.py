@@ -88,7 +88,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     revision: Fingerprint = ""
     """The hub's commit, if the model comes from there."""
     source: Fingerprint = ""
-    """The fingerprint of the original model, for a quantised copy."""
+    """The fingerprint of what a copy with a merged adapter was made from."""
     files: Annotated[tuple[MetadataFile, ...], msgspec.Meta(max_length=MAX_FILES)]
     weights: Annotated[tuple[WeightsFile, ...], msgspec.Meta(max_length=MAX_FILES)]
 

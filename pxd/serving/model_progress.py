@@ -75,9 +75,7 @@ class ModelProgress:
             return max(loads, key=lambda each: (each.verb == "Loading", each.done))
         if download := self._hub_download(name):
             return download
-        if (added := self._fetching.get(name)) and added.quantized:
-            return _Phase("Preparing", added.progress, step=added.reason)
-        if added:
+        if added := self._fetching.get(name):
             return _Phase("Downloading", added.progress)
         is_next = status and status.cause and status.cause.code in ("planning", "describing")
         return _Phase("Loading") if is_next else None

@@ -1,15 +1,11 @@
 """Defines the argument and result types of cluster operations."""
 
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any
 
 import msgspec
 
 from pxd.cluster.model_settings import ModelSettings
 from pxd.wire import Identifier, ModelOptions
-
-Bits = Literal[2, 3, 4, 5, 6, 8]
-BITS: tuple[int, ...] = get_args(Bits)
-"""The bits per weight that MLX can quantise to."""
 
 
 class NodeRef(msgspec.Struct, frozen=True, kw_only=True):

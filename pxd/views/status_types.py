@@ -324,7 +324,6 @@ class AddedView(msgspec.Struct, frozen=True, kw_only=True):
     progress: float = 0.0
     reason: str = ""
     notes: tuple[str, ...] = ()
-    quantized: bool = False
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):

@@ -409,15 +409,12 @@ class FakeDownloads:
         self.asked: list[tuple[str, bool]] = []
         self.until_complete = trio.lowlevel.checkpoint
 
-    async def add(
-        self, name: str, bits: int | None = None, wanted: str = "", *, hub_only: bool = False
-    ) -> AddedView:
+    async def add(self, name: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
         await trio.lowlevel.checkpoint()
         self.asked.append((name, hub_only))
         name = wanted or name
         if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense is not available: no such model")
-        name += f"-{bits}bit" if bits else ""
         self.names.append(name)
         return AddedView(name=name, state="fetching")
 

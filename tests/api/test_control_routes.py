@@ -56,10 +56,8 @@ def test_files(server: LiveServer) -> None:
         "progress": 0.0,
         "reason": "",
         "notes": [],
-        "quantized": False,
     }
-    post(server, "models/add", {"model": "other", "quantize": 8})
-    assert server.daemon.downloads.names == ["other", "other-8bit"]
+    assert server.daemon.downloads.names == ["other"]
     removed = post(server, "models/remove", {"model": "other"}).json()
     assert removed["message"].startswith("other is removed. Freed 3.0 GiB on ben.")
 
@@ -75,7 +73,6 @@ def test_files(server: LiveServer) -> None:
         ("models/use", {"model": ""}, 400, "bad_request"),
         ("models/use", {"model": "x" * 513}, 400, "bad_request"),
         ("models/use", {}, 400, "bad_request"),
-        ("models/add", {"model": "other", "quantize": 7}, 400, "bad_request"),
         ("models/stop", {"model": "unheard-of"}, 404, "model_not_found"),
         ("models/add", {"model": "nonsense"}, 400, "bad_model"),
         ("models/add", {"model": "x" * 513}, 400, "bad_request"),

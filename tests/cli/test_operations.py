@@ -237,13 +237,10 @@ def test_pull_says_why_it_does_not_come(server: LiveServer) -> None:
     assert pxd("pull", "./nowhere").exit_code == 2
 
 
-def test_a_quantised_copy_is_made_by_pull(server: LiveServer) -> None:
-    here = [AddedView(name="acme/other-4bit", state="here")]
-    server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, added=here)
-    done = pxd("pull", "acme/other", "--quantize", "4")
-    assert "Pulled acme/other-4bit" in done.stdout
-    refused = pxd("pull", "acme/other", "--quantize", "7")
-    assert (refused.exit_code, "MLX supports 2, 3, 4, 5, 6, 8 bits" in refused.stderr) == (2, True)
+def test_quantize_names_the_alternatives() -> None:
+    refused = pxd("pull", "acme/other", "--quantize", "4")
+    assert refused.exit_code == 2
+    assert "mlx_lm.convert" in refused.stderr
 
 
 def test_a_model_is_pulled_with_an_adapter(server: LiveServer, tmp_path: Path) -> None:

@@ -22,7 +22,6 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.mtp_head import MlxMtpHead
-from pxd.executors.mlx.quantize import quantize
 from pxd.models import hugging_face
 from pxd.models.describe import describe_files
 from pxd.serving.models.specs import merged_cost
@@ -136,22 +135,18 @@ def test_plans_count_the_head_and_the_embeddings_on_the_last_stage(models: Model
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", ["copy", "fp8"])
 @pytest.mark.parametrize("family", ["moe", "glm-5"])
 def test_a_head_in_8_bits_computes_nearly_the_same(
-    models: Models, tmp_path: Path, family: str, kind: str
+    models: Models, tmp_path: Path, family: str
 ) -> None:
     model, copy = models(family), tmp_path / "copy"
-    if kind == "copy":
-        list(quantize(model, copy, 8))
-    else:
-        tensors = load_file(shutil.copytree(model, copy) / HEAD_FILE)
-        [name] = (name for name in tensors if name.endswith("o_proj.weight"))
-        tensors[name] = (4 * tensors[name]).to(torch.float8_e4m3fn)
-        save_file(tensors | {f"{name}_scale_inv": torch.full((1, 1), 0.25)}, copy / HEAD_FILE)
-        fp8 = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
-        config = json.loads((copy / "config.json").read_text())
-        (copy / "config.json").write_text(json.dumps(config | fp8))
+    tensors = load_file(shutil.copytree(model, copy) / HEAD_FILE)
+    [name] = (name for name in tensors if name.endswith("o_proj.weight"))
+    tensors[name] = (4 * tensors[name]).to(torch.float8_e4m3fn)
+    save_file(tensors | {f"{name}_scale_inv": torch.full((1, 1), 0.25)}, copy / HEAD_FILE)
+    fp8 = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
+    config = json.loads((copy / "config.json").read_text())
+    (copy / "config.json").write_text(json.dumps(config | fp8))
     hidden = np.random.default_rng(0).normal(size=(4, 64)).astype(np.float32)
     outputs = []
     for path in (model, copy):

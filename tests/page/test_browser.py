@@ -175,11 +175,6 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_label("From Hugging Face").fill("nonsense")
         page.keyboard.press("Enter")
         expect(page.locator("#toast")).to_contain_text("no such model")
-        page.get_by_label("Model", exact=True).last.fill("big")
-        page.get_by_label("Bits per weight").select_option("8 bits")
-        page.get_by_role("button", name="Quantize").press("Enter")
-        expect(page.locator("#toast")).to_contain_text("Quantizing")
-        assert server.daemon.downloads.names == ["big-8bit"]
         check_for_all(page)
 
         page.get_by_role("link", name="API keys").press("Enter")

@@ -94,7 +94,7 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
         "from pxd.chat.chat_worker import *; "
         f"TokenizerWorker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
         "from pxd.executors.copy_worker import *; "
-        f"restrict(CopyJob('quantize', {str(DEMO_DIRECTORY)!r}, 'copy'))",
+        f"restrict(CopyJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
     ],
     ids=["tokenizer", "converter"],
 )

@@ -11,7 +11,6 @@ from pxd.cli.join import start_if_needed
 from pxd.cli.models.options import Model, known_model, resolved_model
 from pxd.cli.options import DataDir, Json, Node, UsageError, say, with_examples
 from pxd.views.formats import clean
-from pxd.views.operation_types import BITS
 from pxd.views.progress import Progress
 from pxd.views.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.stored import removal_sentences
@@ -22,7 +21,6 @@ HELP = with_examples(
     ("pxd pull qwen3:8b", "a name from `pxd search`"),
     ("pxd pull unsloth/Qwen3-4B-GGUF:Q4_K_M", "a GGUF file on Hugging Face"),
     ("pxd pull ~/models/tiny.gguf", "a local file or directory, used in place"),
-    ("pxd pull Qwen/Qwen3-8B --quantize 4", "create a 4-bit copy for MLX"),
     ("pxd pull Qwen/Qwen3-8B --adapter ./sql", "merge a LoRA adapter into a copy named sql"),
 )
 RM_HELP = with_examples(
@@ -36,14 +34,6 @@ ResponseT = TypeVar("ResponseT")
 
 def pull(
     name: Model,
-    quantize: Annotated[
-        int | None,
-        typer.Option(
-            metavar="BITS",
-            help="Create a copy with 2, 3, 4, 5, 6 or 8 bits per weight. MLX only; on other "
-            "machines, pull a GGUF file.",
-        ),
-    ] = None,
     adapter: Annotated[
         str | None,
         typer.Option(
@@ -64,10 +54,7 @@ def pull(
 ) -> None:
     if called and adapter is None:
         raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
-    if quantize is not None and quantize not in BITS:
-        supported = ", ".join(map(str, BITS))
-        raise UsageError(f"--quantize: MLX supports {supported} bits, not {quantize}")
-    body = {"model": resolved_model(name, adapter), "name": called, "quantize": quantize}
+    body = {"model": resolved_model(name, adapter), "name": called}
     client = start_if_needed(node, data_dir)
     result = fetch(client, body, wait=not no_wait, quiet=as_json)
     model = clean(result.name)

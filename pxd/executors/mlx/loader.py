@@ -447,8 +447,8 @@ def _warm_up(stage: MlxStage, loading: _Loading) -> None:
         if "GatherMM" not in str(error):
             raise
         raise ExecutorError(
-            "MLX runs mixtures of experts on a CPU only in float32 or quantized; quantize the "
-            "model, for example with `pxd pull --quantize 4`"
+            "MLX runs mixtures of experts on a CPU only in float32 or quantized; "
+            "pull a GGUF or quantized MLX version instead"
         ) from error
     if loading.absent and not mx.isfinite(output).all().item():
         raise ExecutorError(f"the checkpoint lacks {listed(loading.absent)}")

@@ -5,7 +5,7 @@ The daemon sends a `CopyJob`. The process checks its files, says what it `Needs`
 """
 
 import sys
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 
@@ -17,14 +17,11 @@ MAX_FAILURE = 1000
 
 
 class CopyJob(msgspec.Struct, frozen=True, tag=True):
-    """Fill the new directory `target` from `source`, a model to merge an `adapter` into or to
-    quantise to `bits`."""
+    """Merge `adapter` into the model in `source`, and write it to the new directory `target`."""
 
-    kind: Literal["merge", "quantize"]
     source: str
     target: str
-    adapter: str = ""
-    bits: int = 0
+    adapter: str
 
 
 class Threads(msgspec.Struct, frozen=True, tag=True):

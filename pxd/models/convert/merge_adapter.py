@@ -112,7 +112,7 @@ def merge(
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
             "the model's weights are quantized, which would degrade the adapter: use the "
-            "original model; on MLX, `--quantize` makes the result small"
+            "original model"
         )
     peft = "peft_type" in config
     changes = (_read_peft if peft else _read_mlx)(config, adapter)

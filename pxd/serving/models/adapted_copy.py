@@ -32,7 +32,7 @@ async def adapted(
     async def make(target: Path) -> None:
         model, doing = await fetch(), "merging its adapter"
         report(doing)
-        job = CopyJob("merge", str(model), str(target), adapter=str(adapter))
+        job = CopyJob(str(model), str(target), adapter=str(adapter))
         await converter.run(job, doing, percent(report, doing))
         report(f"storing {name}")
         log.info("%s is made with %s", name, adapter)

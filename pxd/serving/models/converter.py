@@ -59,13 +59,6 @@ class Converter:
         self._cluster, self._shrunk, self._limited = cluster, shrunk, limited
         self._on_start, self._lock = on_start, trio.Lock()
 
-    async def quantize(
-        self, source: Path, target: Path, bits: int, progress: Callable[[float], None]
-    ) -> None:
-        """Write a quantised copy of the model in `source`. Raises like `run`."""
-        job = CopyJob("quantize", str(source), str(target), bits=bits)
-        await self.run(job, "quantizing it", progress)
-
     async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
         """Raises `ConversionError`, `DiskFull` and `OSError`, and may leave files."""
         async with self._lock:

@@ -16,9 +16,8 @@ from pxd.models.errors import ChecksumError, ConversionError, ModelError, NoSuch
 from pxd.models.library import Deleted, ModelLibrary
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.inventory import Inventory
-from pxd.serving.models.name_resolution import known_sources, named
+from pxd.serving.models.name_resolution import named
 from pxd.serving.models.peers.fetch_chunks import Progress
-from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe, check_wanted
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.specs import ModelSpecs
 from pxd.views.status_types import AddedView
@@ -26,8 +25,8 @@ from pxd.views.status_types import AddedView
 log = logging.getLogger("pxd.serving.downloads")
 
 RETRY_S = 60.0
-QUANTIZE_AGAIN_S = 600.0
-"""Time until the next try after quantising failed, which uses the whole machine."""
+CONVERSION_RETRY_S = 600.0
+"""Time until the next try after merging an adapter failed, which uses the whole machine."""
 
 MAX_ADDED = MAX_MODELS - 8
 """The node's record must also hold the models that are served."""
@@ -46,7 +45,6 @@ class Downloads:
         specs: ModelSpecs,
         library: ModelLibrary,
         inventory: Inventory,
-        quantize: Quantize,
         set_revision: SetRevision,
     ) -> None:
         self._set_revision = set_revision
@@ -56,10 +54,6 @@ class Downloads:
         self._models, self._specs = models, specs
         self._library = library
         self._inventory = inventory
-        self._quantizer = Quantizer(models, library, quantize)
-        self._recipes = {
-            name: QuantRecipe(*recipe) for name, recipe in cluster.state.quantized.items()
-        }
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
         self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
         self._wanted, self._retry, self._shown = ChangeSignal(), ChangeSignal(), ChangeSignal()
@@ -84,19 +78,13 @@ class Downloads:
                         nursery.start_soon(self._download, name)
                 await event.wait()
 
-    async def add(
-        self, asked: str, bits: int | None = None, wanted: str = "", *, hub_only: bool = False
-    ) -> AddedView:
-        """Start to fetch all of a model, or to make a copy of it quantised to `bits` bits. `named`
-        explains `wanted`, and `located` explains `hub_only`."""
+    async def add(self, asked: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
+        """Start to fetch a whole model. See `named` for `wanted`, and `located` for `hub_only`."""
         notes: list[str] = []
         try:
-            if bits is not None:
-                check_wanted(self._cluster, asked, bits)
             source = await self._models.located(asked, hub_only=hub_only, notes=notes)
             async with named(self._cluster, source, wanted, typed=asked) as name:
-                recipe = QuantRecipe(name, bits) if bits is not None else None
-                revision = await self._models.choose(name, update=recipe is None)
+                revision = await self._models.choose(name, update=True)
                 await self._specs.check(name, revision)
                 current = self._cluster.model_settings.revision_of(name)
                 if current.commit and revision.commit and revision != current:
@@ -106,27 +94,20 @@ class Downloads:
                     self._pulling[name] = revision
                 else:
                     await self._set_revision(name, revision)
-                if recipe is not None:
-                    await self._quantizer.check(recipe)
-                    known = known_sources(self._cluster)
-                    other = known.get(recipe.name, recipe.name)
-                    if other != recipe.name:
-                        raise ModelError(f"{recipe.name} is already the name of {other}")
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             is_named = isinstance(error, NoSuchModel)
             message = str(error) if is_named else f"{name_for(asked)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
-            view = await self._begin(recipe.name if recipe else name, recipe)
+            view = await self._begin(name)
         return msgspec.structs.replace(view, notes=tuple(notes))
 
-    async def _begin(self, name: str, recipe: QuantRecipe | None) -> AddedView:
+    async def _begin(self, name: str) -> AddedView:
         if name not in self._views:
             if len(self._views) >= MAX_ADDED:
                 message = f"a node keeps {MAX_ADDED} models at most; `pxd rm` one of them"
                 raise ChoiceError("full", message)
-            recipes = self._recipes | ({name: recipe} if recipe else {})
-            await self._remember({*self.names, name}, recipes)
+            await self._remember({*self.names, name})
             self._views[name] = AddedView(name=name, state="fetching")
             self._inventory.invalidate(name)
         elif self._views[name].state != "fetching":
@@ -149,18 +130,12 @@ class Downloads:
         if any(stage.model == name for stage in self._cluster.record.stages):
             message = f"it is loaded; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
-        for copy, recipe in self._recipes.items():
-            # The next try would download the model again.
-            if recipe.source == name and copy in self._views and self._views[copy].state != "here":
-                message = f"{copy} is being created from it; wait, or `pxd rm {copy}` first"
-                raise ChoiceError("in_use", message)
 
     async def remove(self, name: str) -> Deleted:
         """Remove the model with exactly that name from this node. Raises `ChoiceError`."""
         async with self._lock:
             self.refuse_in_use(name)
             self._views.pop(name, None)
-            self._recipes.pop(name, None)
             self._pulling.pop(name, None)
             self._shown.notify()
             if name in self._fetching:
@@ -175,18 +150,15 @@ class Downloads:
                 raise ChoiceError("storage", f"its files cannot be deleted: {error}") from error
             await self._inventory.drop(name)
             # Only now: deleting the files may be what frees space on a full disk.
-            await self._remember({*self.names}, self._recipes)
+            await self._remember({*self.names})
             return deleted
 
-    async def _remember(self, names: set[str], recipes: dict[str, QuantRecipe]) -> None:
+    async def _remember(self, names: set[str]) -> None:
         try:
             sources = dict(self._cluster.local_sources)
-            await self._cluster.save(
-                added=tuple(sorted(names)), quantized=recipes, local_sources=sources
-            )
+            await self._cluster.save(added=tuple(sorted(names)), local_sources=sources)
         except OSError as error:
             raise ChoiceError("storage", f"this node cannot save the change: {error}") from error
-        self._recipes = recipes
 
     async def _download(self, name: str) -> None:
         scope, ended = self._fetching[name]
@@ -202,21 +174,16 @@ class Downloads:
         """Fetch a model. Returns the seconds until the next try; 0 if it is complete."""
 
         def progress(done: float, text: str = "") -> None:
-            quantized = name in self._recipes
-            self._show(name, state="fetching", progress=done, reason=text, quantized=quantized)
+            self._show(name, state="fetching", progress=done, reason=text)
 
         try:
-            if recipe := self._recipes.get(name):
-                await self._quantizer.ensure(recipe, progress)
-                self._inventory.invalidate(name)
-            else:
-                await self._fetch_revision(name, progress)
+            await self._fetch_revision(name, progress)
         except (ModelError, OSError) as error:
             log.error("%s cannot be downloaded: %s", name, error)
             self._show(name, state="failed", reason=str(error))
             if isinstance(error, ChecksumError):
                 return math.inf  # Each try would read all of it, and only its user can repair it.
-            return QUANTIZE_AGAIN_S if isinstance(error, ConversionError) else RETRY_S
+            return CONVERSION_RETRY_S if isinstance(error, ConversionError) else RETRY_S
         self._show(name, state="here", progress=1.0, reason="")
         return 0.0
 

@@ -1,4 +1,4 @@
-"""Builds the services that find, fetch, serve and quantise a node's models."""
+"""Builds the services that find, fetch and serve a node's models."""
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -38,7 +38,7 @@ REPLACED_WITHIN_S = 30.0
 
 
 class ModelManager:
-    """Manages this node's models. `cache` holds files from other nodes and quantised copies."""
+    """Manages this node's models. `cache` holds files from other nodes and merged adapters."""
 
     def __init__(
         self,
@@ -70,7 +70,6 @@ class ModelManager:
             self.specs,
             library,
             self._inventory,
-            converter.quantize,
             self._adopt,
         )
 

@@ -16,6 +16,7 @@ from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.cluster import Cluster
 from pxd.serving.models import converter
 from pxd.serving.models.converter import Converter
+from tests.models.adapters import write_mlx
 from tests.serving.views import Member, view
 
 MIB = 1 << 20
@@ -48,7 +49,7 @@ def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         code = WORKER.format(memory=memory, takes=takes)
         monkeypatch.setattr(converter, "COMMAND", (sys.executable, "-c", code))
         seen: list[float] = []
-        await own.run(CopyJob("merge", "", str(tmp_path / "copy")), "copying", seen.append)
+        await own.run(CopyJob("", str(tmp_path / "copy"), ""), "copying", seen.append)
         return round(1000 * seen[0])
 
     return run
@@ -99,8 +100,10 @@ async def test_memory_is_lent_even_if_the_caches_do_not_shrink(
 async def test_a_copy_that_does_not_fit_is_not_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    adapter = write_mlx(tmp_path / "adapter", DEMO_DIRECTORY)
+    job = CopyJob(str(DEMO_DIRECTORY), str(tmp_path / "copy"), str(adapter))
     usage = shutil.disk_usage(tmp_path)._replace(free=100_000)
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
     with pytest.raises(DiskFull, match="no space left for the copy: it needs"):
-        await Converter(view("a")).quantize(DEMO_DIRECTORY, tmp_path / "copy", 4, print)
+        await Converter(view("a")).run(job, "merging", print)
     assert not (tmp_path / "copy/model.safetensors").exists()
