@@ -82,7 +82,7 @@ def choose_files(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> FileCh
         choices.append(plan_files(entry, native[0], nodes))
     gguf = list(_gguf_choices(entry, nodes))
     # Groups need safetensors, and a CPU with llama.cpp is slower than a GPU without it.
-    if any(node.devices[0].runs(gguf=True) and node.tensor_parallel == 1 for node in nodes):
+    if any(node.devices[0].runs(gguf=True) and not _forms_groups(node) for node in nodes):
         choices += gguf
     if best := _best(choices):
         return best
@@ -92,6 +92,12 @@ def choose_files(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> FileCh
     if safetensors.plan.pipelines or not gguf:
         return safetensors
     return _best(gguf) or gguf[-1]
+
+
+def _forms_groups(node: NodeRecord) -> bool:
+    """Whether a node asks for tensor parallelism, and has an executor that supports it."""
+    can_shard = any(kind in node.devices[0].executors for kind in ("mlx", "sglang"))
+    return node.tensor_parallel > 1 and can_shard
 
 
 def _best(choices: list[FileChoice]) -> FileChoice | None:

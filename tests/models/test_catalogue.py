@@ -143,7 +143,7 @@ DENSE, EXPERTS, WHOLE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
         (DENSE, records(pc(48, *ALL), mac(48)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(80, "torch")), "27B-FP8"),
         (DENSE, records(pc(4, "torch", host=24)), ":UD-Q4_K_XL"),
-        (DENSE, records(pc(80, *NO_SGLANG), tensor_parallel=2), "27B-4bit"),
+        (DENSE, records(pc(80, *NO_SGLANG), tensor_parallel=2), ":UD-Q4_K_XL"),
         (EXPERTS, records(pc(12, *NO_SGLANG)), ":UD-Q4_K_XL"),
         (WHOLE, records(mac(100), pc(24, *NO_SGLANG)), ":UD-Q2_K_XL"),
         ("smollm2:135m", records(pc(24, *NO_SGLANG)), "135M-Instruct"),
