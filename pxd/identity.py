@@ -168,6 +168,8 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """Models that this node keeps in full."""
     quantized: Mapping[str, tuple[str, int]] = {}
     """The added models that are quantised here: their source model, and the number of bits."""
+    updates: Mapping[str, tuple[str, str, str]] = {}
+    """The added models of which a newer revision is being downloaded, with that revision."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
 
@@ -187,6 +189,7 @@ class StateChanges(TypedDict, total=False):
     drained_until: float
     added: tuple[str, ...]
     quantized: Mapping[str, tuple[str, int]]
+    updates: Mapping[str, tuple[str, str, str]]
     trusted: tuple[str, ...]
 
 

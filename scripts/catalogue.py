@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
-from huggingface_hub import get_paths_info, get_safetensors_metadata, hf_hub_download
+from huggingface_hub import get_safetensors_metadata, hf_hub_download
 from safetensors.numpy import load_file, save_file
 
 from pxd.cluster.executor_kinds import KINDS
@@ -33,7 +33,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalogue
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.describe import INDEX_NAME
-from pxd.models.hugging_face import find_gguf
+from pxd.models.gguf.hub_repository import GgufRepository
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, with_tensors
@@ -230,8 +230,9 @@ def _fetch(entry: Config) -> None:
         entry["config"], repository["quantization"] = split_config(json.loads(file.read_text()))
         repository.pop("checked", None)
     for gguf in entry.get("gguf", ()):
-        files = get_paths_info(gguf["id"].partition(":")[0], find_gguf(gguf["id"]))
-        gguf["size"] = sum(getattr(each, "size", 0) for each in files)
+        name, _, tag = gguf["id"].partition(":")
+        files = GgufRepository(name)
+        gguf["size"] = sum(part.size for part in files.parts_of(files.find_model(tag)))
         gguf.pop("checked", None)
 
 

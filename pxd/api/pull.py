@@ -86,7 +86,7 @@ class PullAndDelete:
     def _public(self, name: str) -> str:
         """Return a name of the hub or of a listed model; local files play no part. Raises
         `ApiError`."""
-        if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repositories_of(name)[0])):
+        if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repositories_of(name)[0])):
             return name
         status = self._daemon.status()
         names = [model.name for model in listed_models(status)]

@@ -3,6 +3,7 @@
 import os
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
@@ -192,14 +193,19 @@ def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
 
 
 def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
+    from pxd.models.gguf.hub_copy import read_headers, store_headers
     from pxd.models.gguf.linked_directory import temporary_directory
-    from pxd.models.hugging_face import fetch_metadata
+    from pxd.models.hugging_face import fetch_metadata, hub_gguf_source
+    from pxd.models.model_store import ModelStore
     from pxd.models.read_cost import read_cost, read_cost_with_vision
 
     try:
         with ExitStack() as stack:
             if os.path.isfile(name):
                 directory = stack.enter_context(temporary_directory(Path(name).absolute()))
+            elif hub_gguf_source(name):
+                store = ModelStore(Path(stack.enter_context(TemporaryDirectory(prefix="pxd-"))))
+                directory = store_headers(store, name, read_headers(name))
             else:
                 directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
             cost = read_cost(directory)

@@ -17,6 +17,7 @@ from pxd.cli import welcome
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import PlainHelp, UsageError, fail, with_examples
+from pxd.cluster.model_names import without_affixes
 from pxd.process import log_output, open_files, self_restart
 from pxd.settings import (
     DEFAULT_HTTP,
@@ -213,9 +214,9 @@ def resolve_model(value: str) -> str:
     if value == DEMO_MODEL:
         return value
     if value and (path := expand_home(Path(value))).is_dir():
-        from pxd.models.local_models import is_model
+        from pxd.models.local_models import is_model_file
 
-        files = sorted(file for file in path.glob(f"*{GGUF}") if is_model(file.name))
+        files = sorted(file for file in path.glob(f"*{GGUF}") if is_model_file(file))
         if files and not (path / "config.json").is_file():
             if len(files) > 1:
                 names = ", ".join(file.name for file in files[:8])
@@ -225,7 +226,7 @@ def resolve_model(value: str) -> str:
         return str(path.resolve())
     if value.endswith(GGUF) and path.is_file():
         return str(path.absolute())
-    is_file = value.endswith(GGUF) and ":" not in value
+    is_file = value.endswith(GGUF) and ":" not in without_affixes(value)
     if not value or value.startswith((".", "~", "/")) or is_file:
         raise ValueError(f"no such directory or GGUF file: {value!r}")
     return value

@@ -1,7 +1,8 @@
 """Gives each model the name that people see, and finds the model that a person or a client names.
 
 A model's source says where its files are: a directory, a GGUF file, Ollama's manifest of one, a
-Hugging Face id, or `demo`. The source of a model with a LoRA adapter names both.
+Hugging Face id (with :TAG for a GGUF file), or `demo`. The source of a model with a LoRA adapter
+names both.
 """
 
 import re
@@ -30,10 +31,20 @@ _STORED = re.compile(r"(/.*/models/.+)-[0-9a-f]{16}")
 """A directory in which pxd keeps a model from other nodes."""
 _HUB = re.compile(r"^(https?://)?(hf\.co|huggingface\.co)/|:latest$")
 """The prefix that Ollama's clients give a model of the hub, and the default tag."""
+_WEB_ADDRESS = re.compile(
+    r"(?:https?://)?(?:hf\.co|huggingface\.co)/(?P<repository>[\w.-]+/[\w.-]+)"
+    r"(?:/(?:blob|resolve|tree)/main(?:/(?P<path>[^?#]+?))?)?/?"
+    r"(?:\?show_file_info=(?P<shown>[^&#]+).*|[?#].*)?"
+)
+_TAGGED = re.compile(r"[\w.-]+/[\w.-]+:.+")
 
 
 def without_affixes(asked: str) -> str:
-    """The name of a model as Ollama's clients write it, without what pxd need not know."""
+    """A model's name as Ollama's clients or a browser write it, without what pxd need not know."""
+    if address := _WEB_ADDRESS.fullmatch(asked):
+        file = address["shown"] or address["path"] or ""
+        file = re.sub(r"%([2-7][0-9A-Fa-f])", lambda escape: chr(int(escape[1], 16)), file)
+        return f"{address['repository']}:{file}".removesuffix(":")
     return _HUB.sub("", asked)
 
 
@@ -55,7 +66,7 @@ def may_be_gguf(asked: str) -> bool:
 
 def is_gguf_source(source: str) -> bool:
     """Whether a model is made of a GGUF file, also of one in Ollama's store."""
-    return source.endswith(GGUF) or bool(_OLLAMA.fullmatch(source))
+    return source.endswith(GGUF) or bool(_OLLAMA.fullmatch(source) or _TAGGED.fullmatch(source))
 
 
 def gguf_commit(source: str) -> str:
@@ -181,6 +192,8 @@ def _parts(source: str) -> list[str]:
     if found := _GGUF.fullmatch(source):
         owner, _, name = found[1].partition("--")
         return [owner, f"{name}:{quantization_of(found[2] + GGUF)}"]
+    if _TAGGED.fullmatch(source):
+        return source.split("/", 1)
     if found := _OLLAMA.fullmatch(source):
         owner, name, version = found.groups()
         return [owner, without_affixes(f"{name}:{version}")]

@@ -10,6 +10,7 @@ from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import Reservations
 from pxd.cluster.plans import ModelPlan, StagePlan, spare_stages
 from pxd.cluster.records import Device, NodeRecord, StageReport, device_labels
+from pxd.control.disk_limit import max_layers_on
 from pxd.planning.context import settings_for
 from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
@@ -215,7 +216,7 @@ def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeO
         memory=device.offer,
         tflops=device.tflops / slow,
         bandwidth=device.bandwidth / slow,
-        max_layers=record.max_layers,
+        max_layers=max_layers_on(record, index, model, cost),
         measured=_measured(report, slow) if report is not None else None,
         slow=record.slow > 0,
         expansion=cost.expansion if planned and planned.expands_quantized else 1.0,

@@ -94,7 +94,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     path: str  # a directory in Hugging Face layout
     start: int
     end: int
-    fingerprint: str = ""  # which the directory's `ModelDescription` must have, unless empty
+    fingerprint: str = ""  # whose layout the directory must have, unless empty
     variant: ModelVariant = DEFAULT_VARIANT
     kv_bytes: int = 0  # for the KV caches of all requests together
     context: int = 0  # for this and the next two, see `CacheTarget`

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.model_names import called, nearest, others, without_affixes
+from pxd.cluster.model_names import called, is_quantization, nearest, others, without_affixes
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.models.read_cost import scaled_cost
 from pxd.models.vision import with_vision
@@ -169,11 +169,33 @@ def catalogue() -> tuple[CatalogueEntry, ...]:
 def repositories_of(name: str) -> list[str]:
     """All that a short name may mean; for any other name, only that."""
     entry = entry_called(name)
-    return [each.id for each in (*entry.repositories, *entry.gguf)] if entry else [name]
+    return (
+        [each.id for each in (*entry.repositories, *entry.gguf)]
+        if entry
+        else [with_repository(name)]
+    )
 
 
 def entry_called(name: str) -> CatalogueEntry | None:
-    return next((each for each in catalogue() if each.name == without_affixes(name).lower()), None)
+    """Find a short name. Its size may be left out if the list has only one."""
+    name = without_affixes(name).lower()
+    entries = [entry for entry in catalogue() if name in (entry.name, entry.name.partition(":")[0])]
+    return entries[0] if len(entries) == 1 else None
+
+
+def with_repository(name: str) -> str:
+    """Turn a short name with a quantization, such as qwen3.6:35b-q8_0, into OWNER/REPO:TAG. Any
+    other name stays as it is."""
+    for entry in catalogue():
+        if not entry.gguf or not name.lower().startswith((f"{entry.name}-", f"{entry.name}:")):
+            continue
+        repository = entry.gguf[0].id.partition(":")[0]
+        words = name[len(entry.name) + 1 :].upper().replace("FP16", "F16").split("-")
+        # Ollama's tags repeat more of the model's name: 35b-a3b-q8_0, 8b-instruct-q8_0.
+        tag = "-".join(word for word in words if word not in repository.upper().split("-"))
+        if is_quantization(tag):
+            return f"{repository}:{tag}"
+    return name
 
 
 def asked_for(name: str, models: Mapping[str, str]) -> str | None:

@@ -15,7 +15,9 @@ from typing import NamedTuple
 
 from pxd.models.containment import SIDE_DIRECTORY as SIDE_DIRECTORY
 from pxd.models.containment import is_linked
+from pxd.models.disk_usage import punch_hole
 from pxd.models.stamps import FileStamp, VerifiedMark, file_stamp
+from pxd.models.weight_digests import file_digests
 from pxd.settings import GGUF
 from pxd.weights import gguf, safetensors
 
@@ -60,7 +62,7 @@ def tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
 
 
 def is_filled(path: Path) -> bool:
-    """Whether pxd fills a weights file with chunks from other nodes."""
+    """Whether pxd fills a weights file with chunks from other nodes or the hub."""
     return (path.parent / SIDE_DIRECTORY).is_dir() and not is_linked(path)
 
 
@@ -92,7 +94,7 @@ class ChunkedFile:
         self._mark = VerifiedMark(self._journal.with_name(f"{self._journal.name}.verified"))
         known = self._journal.read_bytes() if self._journal.is_file() else b""
         # A journal of a different length belongs to another file.
-        self._has_journal = len(known) == self.count * DIGEST_BYTES
+        self._has_journal = bool(known) and len(known) == self.count * DIGEST_BYTES
         self._digests = bytearray(known if self._has_journal else self.count * DIGEST_BYTES)
 
     def has(self, number: int) -> bool:
@@ -249,6 +251,19 @@ class ChunkedFile:
             os.fsync(file.fileno())
         self._record(first, digests)
 
+    def forget(self) -> None:
+        """Treat all chunks as missing."""
+        self._record(0, _UNKNOWN * self.count)
+
+    def evict(self, tensors: Container[str]) -> None:
+        """Delete the data of those of `tensors` that are in this file."""
+        for name in self._spans:
+            numbers = self._numbers(name)
+            if name in tensors and any(map(self.knows, numbers)):
+                self._record(numbers.start, _UNKNOWN * len(numbers))
+                with self._changing():
+                    punch_hole(self.path, *self.span(numbers.start, len(numbers)))
+
     def _record(self, first: int, digests: bytes) -> None:
         """Store the digests of chunks starting with `first`."""
         offset = first * DIGEST_BYTES
@@ -269,10 +284,13 @@ def journal_path(path: Path) -> Path:
 
 
 def _key(path: Path) -> str:
-    """Name a file by path, size and modification time, so that a changed file starts anew."""
-    path = path.resolve()
-    stat = path.stat()
-    content = f"{path}\0{stat.st_size}\0{stat.st_mtime_ns}"
+    """Name a file by its path and version, so that a changed file starts anew."""
+    if path.parent.parent.name == "snapshots":  # The hub's commit identifies it without hashing.
+        stat = path.stat()
+        version = f"{stat.st_size}\0{stat.st_mtime_ns}"
+    else:
+        version = file_digests.of(path)
+    content = f"{path.resolve()}\0{version}"
     return hashlib.sha256(content.encode(errors="surrogateescape")).hexdigest()
 
 

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled
+from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled, tensor_spans
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
@@ -23,7 +23,7 @@ from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model, wei
 from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.rope_scaling import Yarn
 from pxd.models.stamps import cached_by_files
-from pxd.models.weight_digests import tensor_digests
+from pxd.models.weight_digests import READ_BYTES, file_digests
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.tensors import (
     EMBEDDING,
@@ -91,6 +91,8 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     layer_prefix: str | None
     shards: dict[str, str]
     exact: bool
+    present: tuple[str, ...]
+    """The weights files that are here. The first part of a GGUF model may have no tensors."""
     missing: tuple[str, ...]
     absent: frozenset[str] = frozenset()
     yarn: Yarn | None = None
@@ -207,14 +209,21 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @cached_by_files
-def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
+def describe_files(
+    directory: Path, *, to_plan: bool = False, layout_only: bool = False
+) -> ModelFiles:
     """Describe the model in `directory`. Raises `ModelError`, also if somebody copied only part of
-    the weights, unless the description is only `to_plan`."""
+    the weights, unless the description is only `to_plan`.
+
+    A user's files are hashed for the fingerprint. With `layout_only` or `to_plan` they are not, and
+    the fingerprint has only its first half.
+    """
+    layout_only = layout_only or to_plan
     if not directory.is_dir():
         raise ModelError(f"there is no directory {directory}")
     config = ModelConfig.read(directory)
     if is_gguf(directory):
-        return _describe_gguf(directory, config)
+        return _describe_gguf(directory, config, layout_only=layout_only)
     index = _read_index(directory)
     headers = {name: read_header(directory / name) for name in _weight_files(directory, index)}
     if index and _is_stale(index, headers, config.layers):
@@ -255,10 +264,11 @@ def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
         eos=config.eos,
         dtype=config.dtype,
         upcast=config.upcast,
-        fingerprint=layout + _contents(directory, shards, headers),
+        fingerprint=layout if layout_only else layout + _contents(directory, headers),
         layer_prefix=prefix,
         shards=shards,
         exact=not missing,
+        present=tuple(sorted(headers.keys() & shards.values())),
         missing=missing,
         absent=_absent(directory, headers),
     )
@@ -273,7 +283,7 @@ def _read_mtp_head(directory: Path) -> dict[str, TensorInfo]:
     return head if all(name.startswith("mtp.") for name in head) else {}
 
 
-def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
+def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -> ModelFiles:
     tensors, layers, paths = read_model(directory).tensors, config.layers, weight_files(directory)
     if layers is None:
         raise ModelError(f"{directory} has a GGUF file; name that file instead of its directory")
@@ -303,10 +313,11 @@ def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
         dtype="float32",
         upcast=False,
         fingerprint=_half(msgspec.msgpack.encode((config.raw, layout)))
-        + _contents(directory, shards, headers),
+        + ("" if layout_only else _contents(directory, headers)),
         layer_prefix=find_layers(tensors, layers)[0],
         shards=shards,
         exact=True,
+        present=tuple(headers),
         missing=(),
         absent=_absent(directory, headers),
     )
@@ -434,11 +445,23 @@ def _check_same(directory: Path, tensor: str, one: str, other: str) -> None:
     """Raises `ModelError` if two files have different data for a tensor: loaders may use either."""
     if (directory / SIDE_DIRECTORY).is_dir():
         return  # checked at its source; data may be missing here
-    if tensor_digests(directory / one)[tensor] != tensor_digests(directory / other)[tensor]:
+    if _hash_tensor(directory / one, tensor) != _hash_tensor(directory / other, tensor):
         raise ModelError(
             f"{tensor} differs between {directory / one} and {other}: "
             "remove the file that does not belong to the model"
         )
+
+
+def _hash_tensor(path: Path, tensor: str) -> bytes:
+    digest = hashlib.sha256()
+    try:
+        begin, end = tensor_spans(path)[tensor]
+        with path.open("rb") as file:
+            for offset in range(begin, end, READ_BYTES):
+                digest.update(os.pread(file.fileno(), min(READ_BYTES, end - offset), offset))
+    except OSError as error:
+        raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
+    return digest.digest()
 
 
 def _is_filled(directory: Path) -> bool:
@@ -518,19 +541,20 @@ def _layout(config: ModelConfig, index: _Index | None, tensors: Mapping[str, Ten
     return _half(msgspec.json.encode((known, layout), order="deterministic"))
 
 
-def _contents(directory: Path, shards: Mapping[str, str], files: Collection[str]) -> str:
+def _contents(directory: Path, files: Collection[str]) -> str:
     """Digest of the weights. If they may be incomplete, use what their source says: the hub's
-    commit, or the label from another node."""
+    commit, or the label of a copy."""
     if commit := revision_of(directory):
         return _half(commit.encode())
     if (directory / SIDE_DIRECTORY).is_dir() and all(is_filled(directory / each) for each in files):
         label = read_label(directory)
         return label.fingerprint[HALF_DIGITS:] if label else ""
-    digest = hashlib.sha256()
-    for tensor, file in sorted(shards.items()):
-        if file in files:
-            digest.update(tensor.encode() + b"\0" + tensor_digests(directory / file)[tensor])
-    return digest.hexdigest()[:HALF_DIGITS]
+    return contents_digest({file: file_digests.of(directory / file) for file in files})
+
+
+def contents_digest(digests: Mapping[str, str]) -> str:
+    """The second half of a fingerprint, from the SHA-256 of each weights file by its name."""
+    return _half(msgspec.json.encode(sorted(digests.items())))
 
 
 def _half(content: bytes) -> str:

@@ -49,6 +49,21 @@ def reserve_disk(
             del _unwritten[job]
 
 
+def check_disk(name: str, directory: Path, size: int, advice: str = IN_DATA_DIRECTORY) -> None:
+    """Raise what `reserve_disk` would raise now."""
+    with reserve_disk(name, directory, size, advice):
+        pass
+
+
+@contextmanager
+def disk_errors(name: str) -> Iterator[None]:
+    """Turn disk errors into `ModelError`."""
+    try:
+        yield
+    except OSError as error:
+        raise disk_error(name, error) from error
+
+
 def disk_error(name: str, error: OSError) -> ModelError:
     """Explain why the disk could not store a model."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):

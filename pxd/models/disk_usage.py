@@ -1,13 +1,18 @@
-"""Measures what files take on their disk, as `du` does. Everything here blocks."""
+"""Measures what files take on their disk, as `du` does, and frees it. Everything here blocks."""
 
+import fcntl
+import mmap
 import os
 import shutil
 import stat
+import struct
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+_F_PUNCHHOLE = 99  # macOS
 _BLOCK_BYTES = 512
 """The unit of `st_blocks`, whatever the file system."""
 
@@ -38,6 +43,20 @@ def free_bytes(*directories: Path) -> tuple[int, ...]:
     `OSError`."""
     disks = {path.stat().st_dev: path for path in map(existing_parent, directories)}
     return tuple(shutil.disk_usage(path).free for path in disks.values())
+
+
+def punch_hole(path: Path, offset: int, size: int) -> None:
+    """Free the whole pages in a range of a file. They read as zeros. Raises `OSError`."""
+    start = offset + -offset % mmap.PAGESIZE
+    length = (offset + size - start) // mmap.PAGESIZE * mmap.PAGESIZE
+    if length <= 0:
+        return
+    with path.open("r+b") as file:
+        if sys.platform == "darwin":
+            fcntl.fcntl(file, _F_PUNCHHOLE, struct.pack("IIqq", 0, 0, start, length))
+        else:
+            with mmap.mmap(file.fileno(), length, offset=start) as pages:
+                pages.madvise(mmap.MADV_REMOVE)
 
 
 def _size(found: os.stat_result) -> int:

@@ -25,3 +25,7 @@ class NoSuchModel(ModelError):
 
 class DownloadCancelled(ModelError):
     """The model was removed during its download."""
+
+
+class HubUnavailable(ModelError):
+    """The hub or the connection to it has failed, and may work again later."""

@@ -144,7 +144,9 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
 
 def _inputs(repository: Repository, cost: ModelCost, nodes: Collection[NodeRecord]) -> PlanInputs:
     """Leave out what changes by the minute, as a download should not depend on it."""
-    inputs = inputs_for(repository.id, cost, filter(repository.runs_on, nodes))
+    # Disks are left out: the model may already be on them, under another name.
+    able = (replace(node, free_disk=()) for node in nodes if repository.runs_on(node))
+    inputs = inputs_for(repository.id, cost, able)
     return replace(with_rated_speeds(inputs), links=())
 
 

@@ -19,7 +19,12 @@ def digest_files(directory: Path) -> str:
     nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
     if label := read_label(directory):
         return label.files_digest
-    digest = hashlib.sha256(describe_files(directory).fingerprint.encode())
+    return digest_metadata(directory, describe_files(directory).fingerprint)
+
+
+def digest_metadata(directory: Path, fingerprint: str) -> str:
+    """Combine a fingerprint with the small files in `directory`. Raises `ModelError`."""
+    digest = hashlib.sha256(fingerprint.encode())
     try:
         # A hub commit identifies all files, and programs may fetch more small files later.
         for path in () if revision_of(directory) else metadata_files(directory):

@@ -35,9 +35,10 @@ class SharedFiles:
         self.directory, self.stamp = directory, stamp_of(directory)
         self._intact: set[str] = set()
         model_files, label = describe_files(directory), read_label(directory)
-        present = sorted({*model_files.shards.values()} - {*model_files.missing})
         try:
-            self._weights = {file: ChunkedFile(directory / file, digests) for file in present}
+            self._weights = {
+                file: ChunkedFile(directory / file, digests) for file in model_files.present
+            }
             self.manifest = Manifest(
                 fingerprint=model_files.fingerprint,
                 files_digest=digest_files(directory),

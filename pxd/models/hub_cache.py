@@ -18,7 +18,6 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from pxd.models.disk_usage import files_below
-from pxd.models.local_models import is_model, is_projector, part_names
 from pxd.patches import keep_blobs_unshared
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
@@ -83,29 +82,22 @@ def with_receipts(repository: str, patterns: Collection[str]) -> Iterator[None]:
 
 
 def downloaded_sources() -> list[str]:
-    """The hub ids, and the paths of GGUF files, of which pxd has downloaded anything."""
-    found = set()
-    for root in (receipts.parent for receipts in cache_root().glob(f"models--*/{RECEIPTS}")):
-        repository = root.name.removeprefix("models--").replace("--", "/")
-        for file in (each.file for each in _receipts(root) if _downloaded(root, each)):
-            if not file.endswith(GGUF):
-                found.add(repository)
-            elif is_model(file):
-                found.add(str(root / "snapshots" / file))
-    return sorted(found)
+    """The hub ids of which pxd has downloaded anything."""
+    roots = (receipts.parent for receipts in cache_root().glob(f"models--*/{RECEIPTS}"))
+    return sorted(
+        root.name.removeprefix("models--").replace("--", "/")
+        for root in roots
+        if any(_downloaded(root, receipt) for receipt in _receipts(root))
+    )
 
 
 def cached_files(source: str) -> CachedFiles:
-    """What the cache has of a hub id or a GGUF file; nothing for any other source."""
+    """What the cache has of a hub id; nothing for any other source."""
     if (root := _root_of(source)) is None:
         return CachedFiles()
-    own = {
-        path
-        for receipt in _receipts(root)
-        if _belongs(receipt.file, source)
-        for path in _downloaded(root, receipt)
-    }
-    every = {data for file, data in _entries(root) if _belongs(file, source) and data.is_file()}
+    own = {path for receipt in _receipts(root) for path in _downloaded(root, receipt)}
+    # Each GGUF file is a model of its own.
+    every = {data for file, data in _entries(root) if not file.endswith(GGUF) and data.is_file()}
     return CachedFiles(frozenset(own), frozenset(path.resolve() for path in every - own))
 
 
@@ -120,33 +112,32 @@ def delete_downloads(source: str) -> None:
     for path in own:
         path.unlink(missing_ok=True)
     for receipt in _receipts(root):
-        if _belongs(receipt.file, source):
-            _path_of(root, receipt).unlink(missing_ok=True)
+        _path_of(root, receipt).unlink(missing_ok=True)
     kept = (path.relative_to(root).parts[0] for path in files_below(root))
     # These only say what the hub has.
     if not root.is_symlink() and {*kept} <= {"refs", "trees", ".no_exist"}:
         shutil.rmtree(root)
 
 
+def delete_commit(source: str, commit: str) -> None:
+    """Delete what pxd has downloaded of one commit, except for blobs that other commits use."""
+    if (root := _root_of(source)) is None:
+        return
+    downloaded = cached_files(source).downloaded
+    entries = dict(_entries(root))
+    outdated = {file for file in entries if file.startswith(f"{commit}/")}
+    in_use = {data for file, data in entries.items() if file not in outdated}
+    for file in outdated:
+        if entries[file] in downloaded:
+            (root / "snapshots" / file).unlink()
+            if entries[file] not in in_use:
+                entries[file].unlink(missing_ok=True)
+
+
 def _root_of(source: str) -> Path | None:
     if _REPOSITORY.fullmatch(source) and ".." not in source:
         return repository_directory(source)
-    path = Path(source)
-    if path.suffix != GGUF or ".." in path.parts or not path.is_relative_to(cache_root()):
-        return None
-    parts = path.relative_to(cache_root()).parts
-    return cache_root() / parts[0] if parts[1:2] == ("snapshots",) and len(parts) > 3 else None
-
-
-def _belongs(file: str, source: str) -> bool:
-    """Each GGUF file of a repository is a model of its own, and all other files are one. The last
-    such model has the vision encoder."""
-    if not os.path.isabs(source):
-        return not file.endswith(GGUF)
-    name = Path(*Path(source).relative_to(cache_root()).parts[3:])
-    if is_projector(file) and (root := _root_of(source)):
-        return all(_belongs(each, source) for each, _ in _entries(root) if is_model(each))
-    return Path(file.partition("/")[2]) in part_names(name)
+    return None
 
 
 def _entries(root: Path) -> Iterator[tuple[str, Path]]:

@@ -29,7 +29,6 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
     """Return the path of a repository's file in the cache. `progress` gets the fraction done,
     0 to 1; if it raises, the download stops and can be resumed."""
     from huggingface_hub import (
-        constants,
         get_hf_file_metadata,
         hf_hub_download,
         hf_hub_url,
@@ -41,9 +40,7 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
         return Path(cached)
     url, meter = hf_hub_url(name, file, revision=commit), _meter(progress)
     found = get_hf_file_metadata(url)
-    # The hub sends larger files only through its Xet protocol, which cannot resume.
-    fits = found.size and found.size <= constants.MAX_HTTP_DOWNLOAD_SIZE
-    if fits and _ETAG.fullmatch(found.etag or ""):
+    if found.size and _ETAG.fullmatch(found.etag or ""):
         blobs = _blobs(name)
         lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{found.etag}.lock"
         for directory in (blobs, lock.parent):
@@ -87,10 +84,19 @@ def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
         stale.unlink(missing_ok=True)
     with partial.open("ab") as file:
         have = file.tell()
-        if have <= size:
+        if have < size:
+            # If it is told the size, the client refuses to begin a file beyond 50 GB.
+            expected = size if have else None
             http_get(
-                url, file, resume_size=have, headers=headers, expected_size=size, tqdm_class=meter
+                url,
+                file,
+                resume_size=have,
+                headers=headers,
+                expected_size=expected,
+                tqdm_class=meter,
             )
+        if file.tell() < size:
+            raise OSError(f"only {file.tell():,} of {size:,} bytes arrived")
     # After a power failure, the old part may have other bytes than were written.
     if have and not _is_intact(partial, blob.name, size):
         log.warning("%s is damaged, and is being downloaded from the start", partial)

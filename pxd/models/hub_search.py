@@ -21,7 +21,8 @@ from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.families.record import Family
 from pxd.models.families.table import family_of
-from pxd.models.hugging_face import choose_gguf, is_hub_id, without_secrets
+from pxd.models.gguf.hub_repository import matching_files
+from pxd.models.hugging_face import is_hub_id, without_secrets
 from pxd.models.local_models import is_model, part_names
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_of
 from pxd.planning.cost.encoders import FAMILIES, encoder_task
@@ -102,18 +103,10 @@ def _examined(listed: _Listed) -> HubModel:
             sees = vision is not None and not vision.refusal and has_processor
             return msgspec.structs.replace(found, tested=tested or sees, vision=sees)
         if files := [name for name in sizes if is_model(name)]:
-            return _gguf(found, _usual(listed.id, files, sizes), sizes, info.gguf or _Gguf())
+            return _gguf(found, matching_files(files, "")[0], sizes, info.gguf or _Gguf())
         raise ModelError("it has neither model*.safetensors nor a GGUF file")
     except ModelError as error:
         return msgspec.structs.replace(found, refusal=str(error)[:200])
-
-
-def _usual(repository: str, files: list[str], sizes: dict[str, int]) -> str:
-    """The file that the bare id means; if it means none, the smallest."""
-    try:
-        return choose_gguf(repository, files, "")
-    except ModelError:
-        return min(files, key=lambda file: _gguf_size(file, sizes))
 
 
 def _gguf_size(file: str, sizes: dict[str, int]) -> int:

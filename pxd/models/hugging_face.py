@@ -13,20 +13,19 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from pxd.cluster.model_names import is_gguf_source, quantization_of
+from pxd.cluster.model_names import full_name, gguf_commit, is_gguf_source
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.containment import check_directory
 from pxd.models.describe import describe_files, indexed_files, missing_numbered
 from pxd.models.disk_space import IN_HUB_CACHE, reserve_disk
-from pxd.models.errors import ModelError, NoSuchModel
-from pxd.models.hub_cache import cache_root, delete_downloads, repository_directory, with_receipts
+from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
+from pxd.models.hub_cache import cache_root, delete_downloads, with_receipts
 from pxd.models.hub_download import Progress, download, sizes_of
 from pxd.models.integrity import damaged_metadata, discard_blob, is_damaged_blob
-from pxd.models.local_models import DEFAULT_QUANTIZATION, choose_projectors, is_model, part_names
+from pxd.models.local_models import DEFAULT_QUANTIZATION
 from pxd.models.manifest import METADATA
 from pxd.models.mtp_repository import add_head, check_head, head_repositories
 from pxd.models.running_downloads import tracked
-from pxd.settings import GGUF
 
 log = logging.getLogger("pxd.models")
 
@@ -51,7 +50,7 @@ def fetch_metadata(
     directory = local_directory(name)
     if directory is not None:
         return directory
-    with _hub_errors(name):
+    with hub_errors(name):
         if code and revision:
             _check_merged(name, revision)
         directory = fetch_files(name, (*METADATA, "*.py") if code else METADATA, revision)
@@ -68,7 +67,7 @@ def fetch_metadata(
 
 def latest_commit(name: str) -> str:
     """Ask the hub where a repository's main branch is. Raises `ModelError`."""
-    with _hub_errors(name):
+    with hub_errors(name):
         from huggingface_hub import HfApi
 
         return str(HfApi().model_info(name, timeout=ASK_TIMEOUT_S).sha)
@@ -97,7 +96,7 @@ def _repair(name: str, directory: Path) -> None:
 
 def fetch_files(name: str, patterns: Collection[str], revision: str = "") -> Path:
     """Return a directory with the hub's files that match any of `patterns`. Raises `ModelError`."""
-    with _hub_errors(name), with_receipts(name, patterns):
+    with hub_errors(name), with_receipts(name, patterns):
         from huggingface_hub import snapshot_download
         from huggingface_hub.utils import disable_progress_bars
 
@@ -115,7 +114,7 @@ def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
     """Add those of `files` that the hub has to the snapshot `directory`, unless one of them is
     there. Raises `ModelError`."""
     if not any((directory / file).is_file() for file in files):
-        with _hub_errors(name):
+        with hub_errors(name):
             wanted = sorted({*files} & {*_files_of(name, directory)})
             _fetch_files(name, directory.name, wanted, lambda _: None)
 
@@ -140,7 +139,7 @@ def fetch_layers(
     needed = model_files.files_for(start, last, vision=vision)
     wanted = [file for file in needed if file in model_files.missing]
     if wanted:
-        with _hub_errors(name):
+        with hub_errors(name):
             _fetch_files(name, directory.name, wanted, progress)
         if last == model_files.layers:
             fetch_mtp_head(name, directory)
@@ -156,7 +155,7 @@ def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: No
             try:
                 head = fetch_files(repository, ["config.json"])
                 check_head(head, directory)
-                with _hub_errors(repository):
+                with hub_errors(repository):
                     [file] = _fetch_files(repository, head.name, ["model.safetensors"], progress)
                 add_head(file, name, directory)
             finally:
@@ -168,54 +167,6 @@ def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: No
         return
 
 
-def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
-    """Fetch the GGUF file that OWNER/REPO:Q4_K_M means, or OWNER/REPO if it has no other weights;
-    None if it has. Its vision encoder comes along. Raises `ModelError`."""
-    repository, _, wanted = name.partition(":")
-    if not is_hub_id(repository):
-        return None
-    with _hub_errors(repository):
-        from huggingface_hub import HfApi
-
-        found = HfApi().model_info(repository)
-        files = [each.rfilename for each in found.siblings or ()]
-        if not wanted and any(Path(file).match(_WEIGHTS) for file in files):
-            return None
-        file = choose_gguf(repository, [file for file in files if is_model(file)], wanted)
-        parts = list(map(str, part_names(Path(file))))
-        parts += choose_projectors(file, [each for each in files if not is_model(each)])[:1]
-        return _fetch_files(repository, str(found.sha), parts, progress)[0]
-
-
-def find_gguf(name: str) -> list[str]:
-    """The hub's files that OWNER/REPO:Q4_K_M means. Raises `ModelError`."""
-    repository, _, wanted = name.partition(":")
-    with _hub_errors(repository):
-        from huggingface_hub import HfApi
-
-        files = HfApi().model_info(repository, timeout=ASK_TIMEOUT_S).siblings or ()
-    models = [each.rfilename for each in files if is_model(each.rfilename)]
-    return list(map(str, part_names(Path(choose_gguf(repository, models, wanted)))))
-
-
-def choose_gguf(repository: str, files: list[str], wanted: str) -> str:
-    """Choose by quantisation or file name. If none is wanted, take the usual quantisation, or the
-    only file. Raises `ModelError`."""
-    for each in (wanted,) if wanted else (DEFAULT_QUANTIZATION, ""):
-        found = [
-            file
-            for file in files
-            if each.lower() in ("", quantization_of(file).lower(), Path(file).name.lower())
-        ]
-        if len(found) == 1:
-            return found[0]
-    kinds = sorted({quantization_of(file) for file in files})
-    if len(kinds) < len(files):
-        kinds = sorted(Path(file).name for file in files)
-    known = ", ".join(f"{repository}:{kind}" for kind in kinds[:30])
-    raise NoSuchModel(f"choose one of its GGUF files: {known}" if known else "it has no GGUF files")
-
-
 def cached_directory(name: str, revision: str = "") -> Path | None:
     """Where a model's files are on this machine, whole or in part; None for a hub id with no files
     here. Never contacts the hub. Raises `ModelError` like `local_directory`."""
@@ -225,7 +176,7 @@ def cached_directory(name: str, revision: str = "") -> Path | None:
     from huggingface_hub import try_to_load_from_cache
 
     # The hub client refuses some names that look like hub ids.
-    with _hub_errors(name):
+    with hub_errors(name):
         config = try_to_load_from_cache(name, "config.json", revision=revision or None)
     return checked_directory(Path(config).parent) if isinstance(config, str) else None
 
@@ -233,6 +184,15 @@ def cached_directory(name: str, revision: str = "") -> Path | None:
 def is_hub_id(name: str) -> bool:
     """Whether a name has the form of a hub id."""
     return name != DEMO and _HUB_ID.fullmatch(name) is not None and ".." not in name
+
+
+def hub_gguf_source(source: str) -> str:
+    """Return OWNER/REPO:TAG if a source is a GGUF file on the hub or in its cache; else empty."""
+    if gguf_commit(source):
+        path = source.rpartition("/snapshots/")[2].partition("/")[2]
+        source = f"{full_name(source).partition(':')[0]}:{path}"
+    repository, _, tag = source.partition(":")
+    return source if tag and is_hub_id(repository) else ""
 
 
 def local_directory(name: str) -> Path | None:
@@ -330,11 +290,9 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
     sizes = [sizes_of(name, commit, file) for file in files]
     total, paths = sum(size for size, _ in sizes), []
     missing = total - sum(here for _, here in sizes)
-    first = repository_directory(name) / "snapshots" / commit / "".join(files[:1])
-    source = str(first) if first.suffix == GGUF else name
     with (
         reserve_disk(name, cache_root(), missing, IN_HUB_CACHE) as written,
-        tracked(source, total, total - missing) as running,
+        tracked(name, total, total - missing) as running,
     ):
         for index, file in enumerate(files):
             log.info("fetching %s of %s (%d of %d)", file, name, index + 1, len(files))
@@ -352,7 +310,7 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
 
 
 @contextmanager
-def _hub_errors(name: str) -> Iterator[None]:
+def hub_errors(name: str) -> Iterator[None]:
     """Turn whatever the hub client raises into a `ModelError` that says what to do."""
     from huggingface_hub import errors
     from huggingface_hub.utils import httpx
@@ -382,6 +340,14 @@ def _hub_errors(name: str) -> Iterator[None]:
         raise ModelError(f"HF_HUB_OFFLINE is set; unset it to download {name}") from error
     except (httpx.ConnectError, httpx.ProxyError, httpx.TimeoutException) as error:
         raise _unreachable(error) from error
+    except httpx.RequestError as error:
+        raise HubUnavailable("the connection to Hugging Face broke off") from error
+    except errors.HfHubHTTPError as error:
+        status = error.response.status_code
+        kind = HubUnavailable if status >= 500 or status in (408, 429) else ModelError
+        raise kind(
+            f"{name} could not be downloaded: Hugging Face responded with HTTP status {status}"
+        ) from error
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise ModelError(f"no space left for {name}: {IN_HUB_CACHE}") from error
@@ -396,7 +362,7 @@ def _hub_errors(name: str) -> Iterator[None]:
 
 def _unreachable(error: Exception) -> ModelError:
     why = re.sub(r"\[Errno -?\d+\] ", "", without_secrets(error)) or type(error).__name__
-    return ModelError(f"Hugging Face cannot be reached ({why}); check the internet connection")
+    return HubUnavailable(f"Hugging Face cannot be reached ({why}); check the internet connection")
 
 
 def without_secrets(error: Exception) -> str:

@@ -2,8 +2,9 @@
 
 - pxd's own copies have a digest for each chunk, each header and each small file.
 - The hub's cache names each file by its digest.
-- Of any other directory nothing is known at first. The digests of its weights are stored when they
-  are first read, and count for as long as a file keeps its size and modification time.
+- A complete file in a copy of a GGUF model is also compared with the digest on the hub, once.
+- A user's file is identified by its digest. Those of its chunks are stored when they are first
+  read, and show what a disk changes later.
 
 Weights that have matched are read again only if their file's stamp changes, and by `scrub_weights`.
 """
@@ -13,24 +14,31 @@ import hashlib
 import logging
 import math
 import os
-import re
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_of, is_filled
+from pxd.models.chunks import (
+    SIDE_DIRECTORY,
+    ChunkedFile,
+    MissingData,
+    digest_of,
+    is_filled,
+    journal_path,
+)
 from pxd.models.containment import is_linked
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.gguf.directory import MTP_HEAD, is_gguf, weight_files
+from pxd.models.gguf.origin import read_origin
 from pxd.models.manifest import metadata_files
 from pxd.models.stamps import FileStamp, VerifiedMark, cached_by_files, file_stamp
+from pxd.models.weight_digests import blob_digest, file_digests, hash_file
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
 
@@ -43,8 +51,6 @@ HeaderDigests = dict[str, tuple[int, bytes]]
 CHUNKS_AT_A_TIME = 64
 READ_BYTES = 16 << 20
 MAX_THREADS = 8
-
-_BLOB = re.compile(r"[0-9a-f]{64}|[0-9a-f]{40}")
 
 Read = Callable[[int], None]
 """Called with the number of bytes just read."""
@@ -82,26 +88,21 @@ def _begins_with(path: Path, size: int, digest: bytes) -> bool:
         return False
 
 
-def _blob_of(path: Path) -> Path | None:
-    blob = path.readlink() if path.is_symlink() else Path()
-    return blob if blob.parent.name == "blobs" and _BLOB.fullmatch(blob.name) else None
-
-
 def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
     """Whether a file of the hub's cache differs from the digest in its blob's name: SHA-256, or
     git's SHA-1 for a small file. False for any other file."""
-    if (blob := _blob_of(path)) is None:
+    if not (published := blob_digest(path)):
         return False
     try:
         with path.open("rb") as file:
             prefix = b"blob %d\0" % os.fstat(file.fileno()).st_size
-            digest = hashlib.sha256() if len(blob.name) == 64 else hashlib.sha1(prefix)
+            digest = hashlib.sha256() if len(published) == 64 else hashlib.sha1(prefix)
             while data := file.read(READ_BYTES):
                 digest.update(data)
                 read(len(data))
     except OSError as error:
         return error.errno == errno.EIO
-    return digest.hexdigest() != blob.name
+    return digest.hexdigest() != published
 
 
 def discard_blob(path: Path) -> None:
@@ -130,7 +131,9 @@ def verify_weights(
     """
     model_files = describe_files(directory)
     tensors = model_files.tensors_for(start, end, vision=vision)
-    paths = sorted({directory / model_files.shards[tensor] for tensor in tensors})
+    names = {model_files.shards[tensor] for tensor in tensors}
+    names |= {*model_files.present} - {*model_files.shards.values()}
+    paths = [directory / name for name in sorted(names)]
     with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
         return _Check(digests, progress, pool.map, math.inf if again else 0.0).run(paths, tensors)
 
@@ -141,8 +144,7 @@ def scrub_weights(
     """Like `verify_weights`, in this thread, for all weights here that have a digest and have not
     been read after `since`, in seconds of the epoch."""
     model_files = describe_files(directory)
-    names = sorted({*model_files.shards.values()} - {*model_files.missing})
-    paths = [directory / name for name in names]
+    paths = [directory / name for name in model_files.present]
     return _Check(digests, progress, map, since).run(paths, frozenset()) if paths else ""
 
 
@@ -153,18 +155,35 @@ class WeightStamps:
     def __init__(self, directory: Path) -> None:
         self.are_mapped = is_gguf(directory)
         self.stamps = {path: _stamp_of(path) for path in weight_files(directory)}
+        self._digests = {path: file_digests.of(path) for path in self.stamps if is_linked(path)}
 
     def were_overwritten(self) -> bool:
-        """Whether anybody but pxd has changed one since the last call. A file that was deleted or
-        replaced by another stays as it was for those who have mapped it."""
-        before, self.stamps = self.stamps, {path: _stamp_of(path) for path in self.stamps}
+        """Whether anybody but pxd has written to a file since the last call. A file that was
+        deleted or replaced by another stays as it was for those who have mapped it."""
+        before = self.stamps
+        self.stamps = {path: _stamp_of(path) for path in before}
         for path, now in self.stamps.items():
-            if (old := before[path]) and now and now != old and now[0] == old[0]:
-                with suppress(ModelError, OSError):  # It is unreadable now.
-                    if is_filled(path) and ChunkedFile(path).is_verified():
-                        continue
+            old = before[path]
+            if old is None or now is None or now == old or now[0] != old[0]:
+                continue
+            try:
+                if is_filled(path) and ChunkedFile(path).is_verified():
+                    continue
+                # Backup programs change only the ctime. So does `cp -p`, so the bytes must tell.
+                if now[:-1] != old[:-1] or not self._has_same_bytes(path):
+                    return True
+            except (ModelError, OSError, MissingData):
                 return True
         return False
+
+    def _has_same_bytes(self, path: Path) -> bool:
+        if not is_filled(path):
+            return file_digests.of(path) == self._digests.get(path)
+        file = ChunkedFile(path)
+        if file.verify(0, file.count):
+            return False
+        _remember(path, file.mark_verified)
+        return True
 
 
 def _stamp_of(path: Path) -> FileStamp | None:
@@ -191,7 +210,7 @@ class _Check:
         """Those of `tensors` that have no digests get them."""
         directory = paths[0].parent
         try:
-            if (revision_of(directory) or is_linked(paths[0])) and all(map(_blob_of, paths)):
+            if (revision_of(directory) or is_linked(paths[0])) and all(map(blob_digest, paths)):
                 return self._blobs(paths)
             return self._chunks(paths, tensors)
         except (OSError, MissingData) as error:
@@ -233,22 +252,49 @@ class _Check:
         due = [file for file in files if not file.is_verified(self._since)]
         runs = [run for file in files for run in _runs(file, tensors, with_known=file in due)]
         self._total += sum(file.span(first, count)[1] for file, first, count in runs)
+        downloads = list(filter(_is_unchecked_download, files))
+        self._total += sum(file.size for file in downloads)
         damaged = list(filter(None, self._each(self._run, runs)))
         if damaged and not is_filled(paths[0]):
             where = paths[0].resolve() if is_linked(paths[0]) else paths[0].parent
             raise ChecksumError(
                 f"{damaged[0]} has changed, but the file's modification time has not: restore it "
-                f"in {where}, or `touch` it if the change was intended"
+                f"in {where}"
             )
         for file in due:
             _remember(file.path, file.mark_verified)
+        damaged = damaged or list(filter(None, self._each(self._download, downloads)))
         return damaged[0] if damaged else ""
+
+    def _download(self, file: ChunkedFile) -> str:
+        published = read_origin(file.path.parent)[file.path.name]
+        if hash_file(file.path, self._read) != published.digest:
+            file.forget()  # Nothing tells which chunk is wrong.
+            return published.path
+        _remember(file.path, lambda: _download_mark(file).set(*_journal_stamps(file)))
+        return ""
 
     def _run(self, run: tuple[ChunkedFile, int, int]) -> str:
         file, first, count = run
         damaged = file.verify(first, count)
         self._read(file.span(first, count)[1])
         return f"{file.tensor_of(damaged[0])} in {file.path.name}" if damaged else ""
+
+
+def _is_unchecked_download(file: ChunkedFile) -> bool:
+    """Whether a file is complete, and has yet to be compared with its digest on the hub."""
+    published = read_origin(file.path.parent).get(file.path.name)
+    if not (is_filled(file.path) and published and published.has_sha256):
+        return False
+    return not _download_mark(file).holds(*_journal_stamps(file)) and not any(file.absent())
+
+
+def _download_mark(file: ChunkedFile) -> VerifiedMark:
+    return VerifiedMark(journal_path(file.path).with_suffix(".published"))
+
+
+def _journal_stamps(file: ChunkedFile) -> list[FileStamp]:
+    return [file_stamp(journal_path(file.path).stat())] if file.count else []
 
 
 def _remember(path: Path, mark: Callable[[], None]) -> None:

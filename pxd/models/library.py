@@ -41,7 +41,7 @@ class Deleted(NamedTuple):
 
 class ModelLibrary:
     """Finds models in the user's directories, in the Hugging Face cache, and under `root`, which
-    holds those from other nodes."""
+    holds those from other nodes and GGUF downloads."""
 
     def __init__(
         self,
@@ -182,7 +182,7 @@ class ModelLibrary:
         """Delete all that pxd has fetched, downloaded or made of a model. Raises `OSError`."""
         sources = self._own_sources(name)
         for source in sources:
-            cancel_downloads(source, CANCEL_TIMEOUT_S)
+            cancel_downloads(hugging_face.hub_gguf_source(source) or source, CANCEL_TIMEOUT_S)
         freed = freeable_bytes(self.files_of(name).own)
         self.store.remove(name)
         for source in sources:

@@ -14,7 +14,9 @@ from pxd.models.config import ModelConfig, read_json
 from pxd.models.containment import check_file
 from pxd.models.describe import indexed_files
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import auxiliary_kind
 from pxd.settings import GGUF
+from pxd.weights.gguf import read_header
 
 DEFAULT_QUANTIZATION = "Q4_K_M"
 """Used if a name has none, as in llama.cpp and Ollama."""
@@ -24,6 +26,7 @@ _OLLAMA = "application/vnd.ollama.image."
 _WEIGHTS = "model*.safetensors"
 _PART = re.compile(r"(.+-)00001(-of-(\d{5})\.gguf)")
 """The first file of a model in several parts."""
+_AUXILIARY_NAME = re.compile(r"(?i:mmproj)|imatrix|(mtp|dflash|dspark|eagle3)-")
 
 
 class LocalModel(msgspec.Struct, frozen=True):
@@ -103,7 +106,7 @@ def projectors_of(file: Path) -> list[Path]:
     if layers := layers_of(file):
         return [layers["projector"]] if "projector" in layers else []
     # Repositories keep a quantisation in several parts in a folder of its own.
-    is_below = quantization_of(file.name) == file.parent.name
+    is_below = quantization_of(file.name).lower() in file.parent.name.lower()
     folders = [file.parent, file.parent.parent] if is_below else [file.parent]
     beside = {path.name: path for folder in folders for path in folder.glob(f"*{GGUF}")}
     return [beside[name] for name in choose_projectors(file.name, beside)]
@@ -112,16 +115,23 @@ def projectors_of(file: Path) -> list[Path]:
 def choose_projectors(model: str, files: Collection[str]) -> list[str]:
     """Those of `files` whose names make them a vision encoder of the file `model`, the best first.
     One that names no model counts only if all models among `files` are the same."""
-
-    def stem(file: str) -> str:
-        name = re.sub(r"mmproj|(-\d+-of-\d+)?\.gguf$", "", Path(file).name.lower())
-        name = name.removesuffix(tail) if is_quantization(tail := quantization_of(name)) else name
-        return re.sub(r"[\W_]|model", "", name)
-
-    models = {stem(file) for file in files if is_model(file)}
-    stems = {stem(model), ""} if len(models) <= 1 else {stem(model)}
-    fitting = (f for f in files if is_projector(f) and stem(f) in stems)
+    models = {model_stem(file) for file in files if is_model(file)}
+    stems = {model_stem(model), ""} if len(models) <= 1 else {model_stem(model)}
+    fitting = (file for file in files if is_projector(file) and model_stem(file) in stems)
     return sorted(fitting, key=lambda file: (quantization_of(file).upper() != "F16", file))
+
+
+def model_stem(file: str) -> str:
+    """The part of a file's name that a model's quantizations and projectors have in common."""
+    name = re.sub(r"mmproj|(-\d+-of-\d+)?\.gguf$", "", Path(file).name.lower())
+    if is_quantization(tail := quantization_of(name)):
+        name = name.removesuffix(tail)
+    return re.sub(r"[\W_]|model", "", name)
+
+
+def first_part(file: str) -> str:
+    """The name of a GGUF file's first part, by that of any part."""
+    return re.sub(r"-\d{5}(?=-of-\d{5}\.gguf$)", "-00001", file)
 
 
 def part_names(file: Path) -> list[Path]:
@@ -135,8 +145,17 @@ def part_names(file: Path) -> list[Path]:
 def is_model(file: str) -> bool:
     """Whether a GGUF file is a language model or its first part, by its name."""
     name = file.rpartition("/")[2]
-    later = re.search(r"-\d{5}-of-\d{5}\.gguf$", name) and not _PART.fullmatch(name)
-    return name.endswith(GGUF) and not later and not re.search("(?i)mmproj|imatrix|^mtp-", name)
+    return name.endswith(GGUF) and name == first_part(name) and not _AUXILIARY_NAME.search(name)
+
+
+def is_model_file(path: Path) -> bool:
+    """Like `is_model`, but by the file's header."""
+    if path.name != first_part(path.name):
+        return False
+    try:
+        return not auxiliary_kind(read_header(path))
+    except ModelError:
+        return is_model(path.name)  # Whoever uses the file says what is wrong with it.
 
 
 def is_projector(file: str) -> bool:
@@ -232,4 +251,4 @@ def _age(path: Path) -> float:
 def _in_directory(directory: Path) -> Iterator[Path]:
     if (directory / "config.json").is_file() and any(directory.glob(_WEIGHTS)):
         yield directory
-    yield from (file for file in sorted(directory.rglob(f"*{GGUF}")) if is_model(file.name))
+    yield from (file for file in sorted(directory.rglob(f"*{GGUF}")) if is_model_file(file))

@@ -1,4 +1,4 @@
-"""Keeps models from other nodes, each in a directory that looks like any other model's.
+"""Keeps models from other nodes and GGUF models from the hub, each in a directory of its own.
 
 Weight files have their full size from the start, with holes for missing data. Everything here
 blocks.
@@ -8,17 +8,25 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, digest_of, journal_path
+from pxd.models.chunks import (
+    SIDE_DIRECTORY,
+    Chunk,
+    ChunkedFile,
+    digest_of,
+    journal_path,
+    tensor_spans,
+)
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.gguf.directory import weight_files
+from pxd.models.gguf.origin import ORIGIN
 from pxd.models.integrity import CHUNKS_AT_A_TIME, HEADER_DIGESTS, MAX_THREADS, HeaderDigests
 from pxd.models.manifest import (
     LABEL,
@@ -90,10 +98,21 @@ class ModelStore:
         """Delete all stored copies of a model; returns how many there were."""
         found = self.directories(name)
         for directory in found:
-            # Without its label, a half-deleted directory is never found.
-            (directory / LABEL).unlink()
-            shutil.rmtree(directory)
+            _delete(directory)
         return len(found)
+
+    def discard_outdated(self, name: str, wanted: Container[str]) -> bool:
+        """Delete the fetched copies of a model whose files digests are not `wanted`, and return
+        whether there were any."""
+        outdated = [
+            directory
+            for _, directory, label in self._labels()
+            if label.name == name and label.files_digest not in wanted
+            if not label.source
+        ]
+        for directory in outdated:
+            _delete(directory)
+        return bool(outdated)
 
     def discard_unfinished(self) -> None:
         """Delete what a killed node left of copies. Call this before any copy is made."""
@@ -128,6 +147,25 @@ def open_weights(directory: Path) -> list[ChunkedFile]:
     return [ChunkedFile(path) for path in weight_files(directory)]
 
 
+def missing_chunks(files: Iterable[ChunkedFile], tensors: Container[str]) -> dict[Chunk, int]:
+    """The chunks of `tensors` that are not here, in order and with their sizes."""
+    return {
+        chunk: file.span(chunk.number, 1)[1]
+        for file in files
+        for chunk in file.chunks_of(tensors)
+        if not file.has(chunk.number)
+    }
+
+
+def missing_bytes(directory: Path, tensors: Container[str]) -> int:
+    return sum(missing_chunks(open_weights(directory), tensors).values())
+
+
+def tensor_bytes(directory: Path, tensors: Container[str]) -> int:
+    spans = (span for path in weight_files(directory) for span in tensor_spans(path).items())
+    return sum(end - begin for name, (begin, end) in spans if name in tensors)
+
+
 def write_label(directory: Path, label: ModelLabel) -> None:
     """Call this last: a directory without a label counts as incomplete. Small files and
     headers count as intact as they are now."""
@@ -136,6 +174,7 @@ def write_label(directory: Path, label: ModelLabel) -> None:
     for path in metadata_files(directory):
         data = path.read_bytes()
         headers[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
+    headers.pop(ORIGIN, None)  # It follows the hub's commits.
     for file in open_weights(directory):
         headers[file.path.name] = file.header_size, digest_of(file.read(0, file.header_size))
     _replace(directory / HEADER_DIGESTS, msgspec.msgpack.encode(headers))
@@ -157,6 +196,12 @@ def write_header(directory: Path, file: MetadataFile | WeightsFile, header_size:
     # A journal of an earlier file with this name is no longer valid.
     journal_path(directory / file.name).unlink(missing_ok=True)
     _replace(directory / file.name, header_size, file.size)
+
+
+def _delete(directory: Path) -> None:
+    # Without its label, a half-deleted directory is never found.
+    (directory / LABEL).unlink()
+    shutil.rmtree(directory)
 
 
 def _sync(path: Path) -> None:

@@ -29,7 +29,7 @@ def read_cost(directory: Path) -> ModelCost:
     path = directory / "config.json"
     config = read_json(path)
     if is_gguf(directory):
-        return read_gguf_cost(directory, describe_files(directory))
+        return read_gguf_cost(directory, describe_files(directory, to_plan=True))
     if encoder_task(config):
         return read_encoder_cost(directory, describe_files(directory, to_plan=True))
     try:

@@ -10,11 +10,13 @@ from pxd.models.errors import DownloadCancelled
 
 @dataclass(eq=False)
 class RunningDownload:
-    """`source` is a hub id, or the path that a GGUF file will have. Sizes are in bytes."""
+    """`source` is a hub id, or OWNER/REPO:TAG. Sizes are in bytes."""
 
     source: str
     total: int
     done: int
+    model: str = ""
+    """The model's name, if the downloader knows it."""
     cancelled: bool = False
     ended: threading.Event = field(default_factory=threading.Event)
 
@@ -29,9 +31,9 @@ _running: list[RunningDownload] = []
 
 
 @contextmanager
-def tracked(source: str, total: int, done: int) -> Iterator[RunningDownload]:
+def tracked(source: str, total: int, done: int, model: str = "") -> Iterator[RunningDownload]:
     """List a download during the block."""
-    _running.append(download := RunningDownload(source, total, done))
+    _running.append(download := RunningDownload(source, total, done, model))
     try:
         yield download
     finally:

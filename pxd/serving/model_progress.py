@@ -8,9 +8,10 @@ import trio
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import FETCH_SHARE
+from pxd.models.weight_digests import file_digests
 from pxd.serving.cluster import Cluster
 from pxd.views.formats import clean, gib_of
-from pxd.views.progress import Progress, ProgressEstimator
+from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, Progress, ProgressEstimator
 from pxd.views.status_types import AddedView
 
 UNWATCHED_S = 10.0
@@ -45,11 +46,11 @@ class ModelProgress:
         }
 
     def of_all(self, added: Iterable[AddedView]) -> dict[str, Progress]:
-        """By model, also for those that were `added` to this node."""
+        """By model, also for those that were `added` to this node, and by file being hashed."""
         self._fetching = {each.name: each for each in added if each.state == "fetching"}
         self.on_change()
         downloads = (each.model for r in self._cluster.live_records() for each in r.downloads)
-        names = {*self._cluster.statuses(), *downloads, *self._fetching}
+        names = {*self._cluster.statuses(), *downloads, *self._fetching, *_hashed_files()}
         return {name: progress for name in sorted(names) if (progress := self.of(name))}
 
     def of(self, name: str) -> Progress | None:
@@ -63,6 +64,8 @@ class ModelProgress:
         return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
 
     def _phase(self, name: str) -> _Phase | None:
+        if (hashed := _hashed_files().get(name)) is not None:
+            return _Phase(CHECKING, hashed)
         cluster = self._cluster
         model, status = cluster.planned(name), cluster.statuses().get(name)
         loads = [
@@ -78,7 +81,8 @@ class ModelProgress:
         if (added := self._fetching.get(name)) and added.quantized:
             return _Phase("Preparing", added.progress, step=added.reason)
         if added:
-            return _Phase("Downloading", added.progress)
+            verb = CHECKING if added.reason == CHECKING_WEIGHTS else "Downloading"
+            return _Phase(verb, added.progress)
         is_next = status and status.cause and status.cause.code in ("planning", "describing")
         return _Phase("Loading") if is_next else None
 
@@ -100,4 +104,11 @@ class ModelProgress:
             return None
         slowest = min(downloads, key=lambda each: each.done / each.total)
         done = min(slowest.done, slowest.total)
-        return _Phase("Downloading", done / slowest.total, gib_of(done, slowest.total))
+        amount = gib_of(done, slowest.total)
+        if slowest.speed == 0:
+            amount += ", waiting for Hugging Face"
+        return _Phase("Downloading", done / slowest.total, amount)
+
+
+def _hashed_files() -> dict[str, float]:
+    return {path.name: done for path, done in file_digests.progress.copy().items()}

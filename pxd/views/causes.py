@@ -130,7 +130,11 @@ def _stage(stage: StageStatus) -> str:
 def missing_memory(cause: Cause | None, members: Members) -> str:
     """Empty unless the cause is a shortage."""
     names = {node: member.record.name for node, member in members.items()}
-    return explain_shortage(cause.shortage, names) if cause and cause.shortage else ""
+    if cause is None or cause.shortage is None:
+        return ""
+    is_limited = any(member.record.max_layers is not None for member in members.values())
+    layer_limit = "`--max-layers` or free disk space" if is_limited else "free disk space"
+    return explain_shortage(cause.shortage, names, layer_limit)
 
 
 def _shortage(cause: Cause, model: str, members: Members) -> str:

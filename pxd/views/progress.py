@@ -5,6 +5,8 @@ from collections import deque
 
 import msgspec
 
+CHECKING = "Checking"
+CHECKING_WEIGHTS = "checking the weights"
 QUIET_S = 2.0
 """Nothing is shown of a shorter wait."""
 WINDOW_S = 30.0

@@ -8,9 +8,11 @@ from pxd.units import layer_range
 from pxd.views.formats import GIB, listed
 
 
-def explain_shortage(shortage: Shortage, names: Mapping[str, str]) -> str:
+def explain_shortage(
+    shortage: Shortage, names: Mapping[str, str], layer_limit: str = "`--max-layers`"
+) -> str:
     """What is missing, and which options would help. `names` are those of nodes, by id."""
-    clauses = [_missing(shortage, names.get(shortage.node, shortage.node))]
+    clauses = [_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)]
     if shortage.fitting_context:
         clauses.append(f"`--context {shortage.fitting_context}` would fit")
     if shortage.fits_without_vision:
@@ -20,7 +22,7 @@ def explain_shortage(shortage: Shortage, names: Mapping[str, str]) -> str:
     return "it must fit on one node; on the largest, " * shortage.one_node + "; ".join(clauses)
 
 
-def _missing(shortage: Shortage, node: str) -> str:
+def _missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     layers, several = shortage.layers, shortage.nodes > 1
     nodes = f"the {shortage.nodes} nodes" if several else "the node"
     offer = f"{nodes} offer{'s' * (not several)}"
@@ -37,7 +39,7 @@ def _missing(shortage: Shortage, node: str) -> str:
             return f"the model needs {needs}, {offer} {has}: {lacks} short"
         case "max-layers":
             limited = f"{nodes} {'are' if several else 'is'} limited to {shortage.allowed_layers}"
-            return f"{left} do not fit: {limited} by `--max-layers`"
+            return f"{left} do not fit: {limited} by {layer_limit}"
         case "division":
             return (
                 f"the model needs {needs} and {offer} {has}, but {left} ({lacks}) do not fit, "
@@ -55,7 +57,7 @@ def _missing(shortage: Shortage, node: str) -> str:
         case "layers-cut":
             return f"{given}, but the model cannot be split there"
         case "layers-limit":
-            return f"{given}, but its `--max-layers` allows only {shortage.allowed_layers}"
+            return f"{given}, but its {layer_limit} allows only {shortage.allowed_layers}"
         case "layers-memory":
             return f"{given}, which need {needs}; it offers {has}: {lacks} short"
         case "layers-overlap":

@@ -119,9 +119,28 @@ def read_header(path: Path) -> GgufHeader:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
 
 
+def parse_header(data: bytes, path: Path, size: int) -> GgufHeader | None:
+    """Parse the first bytes of a file of `size` bytes. Returns None if the header is longer than
+    `data`. Raises `ModelError`."""
+    if not data.startswith(MAGIC):
+        raise ModelError(f"{path} is not a GGUF file")
+    try:
+        return _parse(_Reader(data, len(MAGIC)), path, size)
+    except struct.error:
+        return None
+    except (ValueError, OverflowError) as error:
+        raise ModelError(f"{path} cannot be used: {error}") from error
+
+
 def read_parts(paths: Sequence[Path]) -> GgufHeader:
     """Read a model that is in these files, as if it were in one. Raises `ModelError`."""
-    first, *others = map(read_header, paths)
+    return join_parts({path: read_header(path) for path in paths})
+
+
+def join_parts(headers: Mapping[Path, GgufHeader]) -> GgufHeader:
+    """Merge the headers of a model's parts, which are in order. Raises `ModelError`."""
+    paths = list(headers)
+    first, *others = headers.values()
     if first.metadata.get("split.count", 1) not in (len(paths), 0):
         raise ModelError(f"{paths[0]} is one of several parts, and others are missing")
     tensors = dict(first.tensors)

@@ -1,4 +1,4 @@
-"""Three daemons run a GGUF model in two parts. One has its files, at a path of its own."""
+"""Three daemons run a GGUF model in three parts. One has its files, at a path of its own."""
 
 import os
 import shutil
@@ -22,7 +22,7 @@ def test_files_are_used_in_place_and_others_store_only_their_layers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Daemon, "_hardware", b"")
-    file = split_gguf(tiny_gguf("qwen3", 6, tmp_path / "files"), 2)
+    file = split_gguf(tiny_gguf("qwen3", 6, tmp_path / "files"), 3)
     twin = shutil.copytree(file.parent, tmp_path / "twins") / file.name
     options = ("--executor", "llama.cpp", "--max-layers", "2")
     with ExitStack() as stack:

@@ -27,6 +27,10 @@ class Hub(ThreadingHTTPServer):
         """Bytes of weights."""
         self.breaks_at: int | None = None
         """The byte of weights at which the connection breaks; the file is refused from then on."""
+        self.fails_after: int | None = None
+        """Once `sent` reaches this, GGUF files break off and then get status 503."""
+        self.supports_ranges = True
+        self.commit = COMMIT
 
     @property
     def endpoint(self) -> str:
@@ -35,6 +39,7 @@ class Hub(ThreadingHTTPServer):
 
 class HubHandler(BaseHTTPRequestHandler):
     server: Hub
+    disable_nagle_algorithm = True
     protocol_version = "HTTP/1.1"
 
     def do_HEAD(self) -> None:
@@ -80,6 +85,9 @@ class HubHandler(BaseHTTPRequestHandler):
             if with_body and file.suffix == ".safetensors":
                 self._send_weights(file.read_bytes())
                 return
+            if with_body and file.suffix == ".gguf":
+                self._send_range(file.read_bytes())
+                return
             self._send(file.read_bytes(), with_body=with_body)
 
     def _send_weights(self, data: bytes) -> None:
@@ -93,10 +101,34 @@ class HubHandler(BaseHTTPRequestHandler):
         self.server.sent += self.wfile.write(data[start:end])
         self.close_connection = end is not None
 
+    def _send_range(self, data: bytes) -> None:
+        hub = self.server
+        allowed = len(data) if hub.fails_after is None else hub.fails_after - hub.sent
+        if allowed <= 0:
+            self._fail(503, "")
+            return
+        self.send_response(206 if hub.supports_ranges else 200)
+        self.send_header("ETag", f'"{hashlib.sha256(data).hexdigest()}"')
+        self.send_header("X-Repo-Commit", hub.commit)
+        if hub.supports_ranges:
+            first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
+            self.send_header("Content-Range", f"bytes {first}-{last}/{len(data)}")
+            data = data[first : last + 1]
+        self.send_header("Content-Length", str(len(data)))
+        self.end_headers()
+        hub.sent += min(allowed, len(data))
+        self.close_connection = allowed < len(data)
+        self.wfile.write(data[:allowed])
+
     def _info(self, name: str) -> dict[str, object]:
-        paths = sorted(self.server.repositories[name].iterdir())
-        files = [{"rfilename": path.name, "size": path.stat().st_size} for path in paths]
-        return {"id": name, "sha": COMMIT, "siblings": files, "gguf": {"architecture": "llama"}}
+        root = self.server.repositories[name]
+        paths = sorted(filter(Path.is_file, root.rglob("*")))
+        files = [
+            {"rfilename": str(path.relative_to(root)), "size": path.stat().st_size}
+            for path in paths
+        ]
+        gguf = {"architecture": "llama"}
+        return {"id": name, "sha": self.server.commit, "siblings": files, "gguf": gguf}
 
     def _tree(self, name: str) -> list[dict[str, object]]:
         return [

@@ -230,4 +230,5 @@ def test_a_decoder_for_embeddings_keeps_its_pooling_and_its_last_token(tmp_path:
     assert (read_embedding(path).pooling, read_capabilities(path)) == ("lasttoken", ("embedding",))
     assert ChatTokenizer.load(path).encode_input("he", 9, truncate=False).tokens == [256, 257]
     assert "completion" in read_capabilities(pooled(PoolingType.NONE))
-    assert "its pooling is rank" in read_embedding(pooled(PoolingType.RANK)).flaw
+    with pytest.raises(ModelError, match="it is a reranker"):
+        pooled(PoolingType.RANK)

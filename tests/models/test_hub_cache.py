@@ -41,9 +41,8 @@ def test_a_running_download_is_shown_cancelled_and_deleted(
     tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = tmp_path_factory.mktemp("hub")
-    for kind in ("Q4_0", "Q8_0"):
-        (source / f"m-{kind}.gguf").write_bytes(kind.encode() * 300_000)
-    (source / "mmproj-F16.gguf").write_bytes(b"shared")
+    (source / "config.json").write_text("{}")
+    (source / "model.safetensors").write_bytes(bytes(1_200_000))
     seen = []
 
     def cancel_half_way(share: float) -> None:
@@ -52,16 +51,24 @@ def test_a_running_download_is_shown_cancelled_and_deleted(
         if share > 0.5:
             cancel_downloads(running.source, 0)
 
-    with local_hub({NAME: source}, monkeypatch):
-        whole = hugging_face.fetch_gguf(f"{NAME}:Q4_0")
-        with pytest.raises(ModelError, match="removed during the download"):
-            hugging_face.fetch_gguf(f"{NAME}:Q8_0", cancel_half_way)
+    with local_hub({NAME: source}, monkeypatch), pytest.raises(ModelError, match="was removed"):
+        hugging_face.fetch_metadata(NAME, cancel_half_way)
     assert 600_000 < seen[-1][0] < seen[-1][1] == 1_200_000
-    first, partial = hub_cache.downloaded_sources()
-    assert (first, running_downloads()) == (str(whole), [])
-    library, size = ModelLibrary(tmp_path / "pxd"), du(*tmp_path.glob("*/blobs/*.incomplete"))
-    assert library.remove(partial) == (size, [])
-    assert Path(first).is_file()
-    assert Path(first).with_name("mmproj-F16.gguf").is_file()
-    library.remove(first)
+    assert (hub_cache.downloaded_sources(), running_downloads()) == ([NAME], [])
+    size = du(*tmp_path.glob("*/blobs/*"))
+    assert ModelLibrary(tmp_path / "pxd").remove(NAME) == (size, [])
     assert not hub_cache.repository_directory(NAME).exists()
+
+
+def test_an_old_commit_leaves_what_others_downloaded_or_still_use() -> None:
+    root = hub_cache.repository_directory(NAME)
+    for folder in ("blobs", "snapshots/old", "snapshots/new"):
+        (root / folder).mkdir(parents=True)
+    for name in ("changed", "foreign", "same"):
+        (root / "blobs" / name).touch()
+        (root / "snapshots/old" / name).symlink_to(f"../../blobs/{name}")
+    (root / "snapshots/new/same").symlink_to("../../blobs/same")
+    for name in ("changed", "same"):
+        hub_cache.write_receipt(NAME, root / "blobs" / name, f"old/{name}")
+    hub_cache.delete_commit(NAME, "old")
+    assert sorted(blob.name for blob in root.glob("blobs/*")) == ["foreign", "same"]

@@ -20,7 +20,7 @@ from pxd.models.errors import ModelError
 from pxd.models.hub_download import BUFFER_BYTES
 from pxd.models.library import ModelLibrary
 from tests.models.fake_hub import COMMIT, Hub
-from tests.models.files import model_shapes, write_model, write_sharded
+from tests.models.files import model_shapes, write_model, write_random, write_sharded
 from tests.tiny_models import save_tokenizer
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -34,16 +34,13 @@ def hub(tmp_path: Path) -> Iterator[Hub]:
         "acme/stale": write_model(tmp_path / "stale"),
         "acme/pickled": tmp_path / "pickled",
         "acme/empty": tmp_path / "empty",
-        "acme/tiny-GGUF": tmp_path / "gguf",
     }
     shutil.copy(tmp_path / "sharded" / INDEX_NAME, tmp_path / "stale")
     for name in ("sharded", "single"):
         save_tokenizer(tmp_path / name)
         (tmp_path / name / "modeling_evil.py").write_text("raise SystemExit")
-    for name in ("pickled", "empty", "gguf"):
+    for name in ("pickled", "empty"):
         (tmp_path / name).mkdir()
-    for end in ("Q4_K_M", "Q8_0-00001-of-00002", "Q8_0-00002-of-00002", "mmproj-F16"):
-        (tmp_path / f"gguf/tiny-{end}.gguf").write_text(end)
     (tmp_path / "pickled" / "config.json").write_text("{}")
     (tmp_path / "pickled" / "pytorch_model.bin").write_bytes(b"\x80\x04.")
     with Hub(repositories) as server:
@@ -60,7 +57,6 @@ def fetch(
     *arguments: Any,
     offline: bool = False,
     endpoint: str = "",
-    gguf: bool = False,
     **options: Any,
 ) -> tuple[str, list[float]]:
     """Call it with `home` as the hub client's home; returns (directory or error, progress)."""
@@ -75,7 +71,6 @@ def fetch(
         patch.setattr(constants, "HF_HUB_CACHE", str(home / "hub"))
         patch.setattr(constants, "HF_HUB_OFFLINE", offline)
         try:
-            function = hugging_face.fetch_gguf if gguf else function
             return str(function(*arguments, progress.append, **options)), progress
         except ModelError as error:
             return f"ModelError: {error}", progress
@@ -200,31 +195,15 @@ def test_weights_in_one_file_come_with_the_metadata(hub: Hub, tmp_path: Path) ->
     assert progress[-1] == 1.0
 
 
-@pytest.mark.parametrize(
-    ("asked", "files"),
-    [
-        ("acme/tiny-GGUF", ["tiny-Q4_K_M.gguf"]),
-        ("acme/tiny-GGUF:q8_0", ["tiny-Q8_0-00001-of-00002.gguf", "tiny-Q8_0-00002-of-00002.gguf"]),
-        ("acme/tiny-GGUF:tiny-Q4_K_M.gguf", ["tiny-Q4_K_M.gguf"]),
-        ("acme/single", []),
-    ],
-)
-def test_a_gguf_file_is_chosen_by_its_quantisation(
-    hub: Hub, tmp_path: Path, asked: str, files: list[str]
+def test_a_file_beyond_the_clients_limit_needs_no_xet(
+    hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place, progress = fetch(hub, tmp_path / "hf", asked, gguf=True)
-    assert hub.fetched == (files and [*files, "tiny-mmproj-F16.gguf"])
-    assert place == "None" or (Path(place).name == files[0] and progress[-1] == 1)
-
-
-def test_a_gguf_file_that_is_not_there_or_one_of_several() -> None:
-    with pytest.raises(ModelError, match="choose one of its GGUF files: a/b:Q4_0, a/b:Q8_0"):
-        hugging_face.choose_gguf("a/b", ["x-Q8_0.gguf", "x-Q4_0.gguf"], "")
-    with pytest.raises(ModelError, match=r"a/b:one-Q8_0\.gguf, a/b:two-Q8_0\.gguf"):
-        hugging_face.choose_gguf("a/b", ["one-Q8_0.gguf", "two-Q8_0.gguf"], "Q8_0")
-    with pytest.raises(ModelError, match="no GGUF files"):
-        hugging_face.choose_gguf("a/b", [], "Q8_0")
-    assert hugging_face.choose_gguf("a/b", ["x-Q8_0.gguf"], "") == "x-Q8_0.gguf"
+    weights = write_random(tmp_path / "large")
+    hub.repositories["acme/large"] = weights
+    smallest = min(file.stat().st_size for file in weights.glob("*.safetensors"))
+    monkeypatch.setattr(constants, "MAX_HTTP_DOWNLOAD_SIZE", smallest - 1)
+    directory, _ = fetch(hub, tmp_path / "home", "acme/large", 0, None)
+    assert describe_files(Path(directory)).exact
 
 
 def test_an_index_of_files_that_the_hub_does_not_have(hub: Hub, tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from pxd.models.library import ModelLibrary
 from pxd.models.manifest import LABEL
 from scripts.fault_injection.bit_flips import tensor_in
 from tests.models.files import flip, keep_part, write_random
+from tests.models.gguf_files import directory_of, write_gguf
 
 UP = "model.layers.1.mlp.weight"
 
@@ -84,14 +85,18 @@ def test_the_hubs_files_are_compared_with_their_names(
     assert damaged_metadata(snapshot) == ["config.json"]
 
 
-def test_own_weights_may_change_but_not_behind_the_file_systems_back(tmp_path: Path) -> None:
-    own = write_random(tmp_path / "own")
-    assert not verify(own)
-    file = flip_weight(own, secretly=True)
+def test_own_weights_may_change_but_not_behind_the_file_systems_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = write_random(tmp_path / "own")
+    # A failing disk changes no time at all, which a test cannot do for the ctime.
+    monkeypatch.setattr("pxd.models.weight_digests.file_stamp", lambda stat: stat.st_mtime_ns)
+    assert not verify(directory)
+    file = flip_weight(directory, secretly=True)
     with pytest.raises(ChecksumError, match=UP):
-        verify(own)
+        verify(directory)
     file.touch()
-    assert not verify(own)
+    assert not verify(directory)
 
 
 def test_weights_are_read_when_they_are_new_or_changed(
@@ -124,3 +129,19 @@ def test_a_mapped_file_may_be_replaced_but_not_overwritten(tmp_path: Path) -> No
     (other := tmp_path / "other").write_bytes(b"other")
     other.replace(file)
     assert not mapped.were_overwritten()
+
+
+@pytest.mark.parametrize("is_copy", [False, True], ids=["users-file", "copy"])
+def test_new_attributes_count_only_with_new_bytes(tmp_path: Path, is_copy: bool) -> None:
+    directory = directory_of(write_gguf(tmp_path / "a.gguf"), tmp_path)
+    if is_copy:
+        directory = keep_part("a", directory, tmp_path, describe_files(directory).tensors_for(0, 1))
+    file = directory / "model.gguf"
+    mapped = WeightStamps(directory)
+    while file.stat().st_ctime_ns == mapped.stamps[file][-1]:  # The kernel's clock is coarse.
+        file.chmod(0o600)
+    assert not mapped.were_overwritten()
+    flip(file, file.stat().st_size - 1, secretly=True)
+    while file.stat().st_ctime_ns == mapped.stamps[file][-1]:
+        file.chmod(0o600)
+    assert mapped.were_overwritten()

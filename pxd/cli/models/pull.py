@@ -12,7 +12,7 @@ from pxd.cli.models.options import Model, known_model, resolved_model
 from pxd.cli.options import DataDir, Json, Node, UsageError, say, with_examples
 from pxd.views.formats import clean
 from pxd.views.operation_types import BITS
-from pxd.views.progress import Progress
+from pxd.views.progress import CHECKING, Progress
 from pxd.views.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.stored import removal_sentences
 
@@ -128,7 +128,8 @@ def call_with_progress(
 
     def state(status: ClusterStatus) -> str | Progress:
         # The model's name is not known yet.
-        names = [each.model for each in status.downloads if each.node == status.self_id]
+        names = [name for name, bar in status.progress.items() if bar.label.startswith(CHECKING)]
+        names += [each.model for each in status.downloads if each.node == status.self_id]
         names += [each.name for each in status.added if each.state == "fetching"]
         bars = (status.progress[name] for name in names if name in status.progress)
         return next(bars, None) or ("Checking the model" if status.describing else Progress())

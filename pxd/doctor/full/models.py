@@ -14,7 +14,9 @@ from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from pxd.identity import read_state
 from pxd.models.catalogue import asked_for, repositories_of
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import is_gguf, weight_files
 from pxd.models.hugging_face import DEMO_DIRECTORY, cached_directory, is_hub_id
 from pxd.models.local_models import find_local
 from pxd.models.model_store import ModelStore
@@ -153,5 +155,8 @@ def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
         if path and path.is_absolute() and path.exists():
             return CheckedModel(name, path)
     if copy := ModelStore(files.cache / "models").find(name):
-        return CheckedModel(name, copy)
+        if not is_gguf(copy):
+            return CheckedModel(name, copy)
+        if not describe_files(copy).absent:
+            return CheckedModel(name, weight_files(copy)[0])
     raise ModelError(f"{asked} is not on this machine; `pxd pull {asked}` downloads it")

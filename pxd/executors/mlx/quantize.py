@@ -79,7 +79,7 @@ def _prepare(source: Path, target: Path, bits: int) -> tuple[list[Weights], int]
     """Write all but the weights. Returns those of each file, not computed yet, and the bytes of the
     largest parameter before it is quantised."""
     try:
-        model_files = describe_files(source)
+        model_files = describe_files(source, layout_only=True)
         check_weights(source, model_files)
         templates = read_templates(source)
         model, settings = load_model(

@@ -108,7 +108,7 @@ def merge(
     """Write the model with the adapter to the new directory `target`. Yields the fraction done.
     Raises `ModelError`, and whatever a damaged adapter leads to."""
     check_directory(adapter)
-    config, model_files = read_json(adapter / CONFIG), describe_files(model)
+    config, model_files = read_json(adapter / CONFIG), describe_files(model, layout_only=True)
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
             "the model's weights are quantized, which would degrade the adapter: use the "

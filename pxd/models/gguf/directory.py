@@ -15,6 +15,13 @@ MTP_HEAD = "mtp.head"
 """An MTP head from a repository of its own, in safetensors format. It changes no output, so a model
 has the same fingerprint without it. Other programs would take a *.safetensors file for weights."""
 
+_AUXILIARY_TYPES = {
+    "adapter": "an adapter",
+    "imatrix": "an importance matrix",
+    "mmproj": "a vision encoder",
+}
+_DRAFT_ARCHITECTURES = ("dflash", "dspark", "eagle3", "gemma4-assistant")
+
 
 def is_gguf(directory: Path) -> bool:
     """Some repositories have a GGUF file beside their safetensors, which then count."""
@@ -44,3 +51,40 @@ def typed(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
         return msgspec.convert(header.metadata[key], kind)
     except msgspec.ValidationError as error:
         raise ModelError(f"its {key[:100]!r} is invalid: {error}") from error
+
+
+def part_file_names(count: int) -> list[str]:
+    """The names of a model's parts in its directory. llama.cpp finds later parts by such names."""
+    if count == 1:
+        return ["model.gguf"]
+    return [f"model-{number:05}-of-{count:05}.gguf" for number in range(1, count + 1)]
+
+
+def auxiliary_kind(header: GgufHeader) -> str:
+    """What a file is if it only accompanies a model, such as "a draft head"; else empty."""
+    kind = "mmproj" if header.architecture == "clip" else typed(header, "general.type", str, "")
+    if kind in _AUXILIARY_TYPES:
+        return _AUXILIARY_TYPES[kind]
+    has_first_layer = any(name.startswith("blk.0.") for name in header.tensors)
+    is_mtp_head = (
+        header.setting("nextn_predict_layers")
+        and not has_first_layer
+        and typed(header, "split.count", int, 1) <= 1
+    )
+    if (
+        is_mtp_head
+        or header.architecture in _DRAFT_ARCHITECTURES
+        or header.setting("target_layers")
+    ):
+        return "a draft head"
+    return ""
+
+
+def is_projector_for(header: GgufHeader, hidden_size: int) -> bool:
+    """Whether a file is a vision encoder whose embeddings have `hidden_size` values."""
+    declared = header.metadata.get("clip.vision.projection_dim")
+    if declared is None:
+        return False
+    # In older files, only the projector's tensors have that size.
+    shapes = (tensor.shape for name, tensor in header.tensors.items() if not name.startswith("v."))
+    return declared == hidden_size or any(hidden_size in shape for shape in shapes)

@@ -21,7 +21,13 @@ from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.config import MAX_CONFIG_BYTES, MAX_LAYERS, Config, ModelConfig
 from pxd.models.disk_space import disk_error
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import MMPROJ, typed
+from pxd.models.gguf.directory import (
+    MMPROJ,
+    auxiliary_kind,
+    is_projector_for,
+    part_file_names,
+    typed,
+)
 from pxd.models.gguf.modelfile import generation_config
 from pxd.models.gguf.special_tokens import special_tokens
 from pxd.models.local_models import gguf_of, layers_of, parts_of, projectors_of
@@ -31,6 +37,7 @@ from pxd.weights.gguf import GgufHeader, read_header, read_parts
 _Size = Annotated[int, msgspec.Meta(ge=1)]
 _POOLINGS = {0: "mean", 1: "mean", 2: "cls", 3: "lasttoken"}
 """By llama.cpp's numbers. 0 is no pooling, which is of no use to clients."""
+_RANK_POOLING = 4
 _ENCODERS = ("gemma-embedding", "llama-embed", "t5encoder")
 """Their files need not say that attention is bidirectional."""
 
@@ -108,6 +115,15 @@ def _contents(file: Path) -> _Contents:
 def _read(file: Path, _stamps: object) -> _Contents:
     parts = parts_of(gguf_of(file))
     header = read_parts(parts)
+    texts = metadata_texts(file, header)
+    links = dict(zip(part_file_names(len(parts)), parts, strict=True))
+    if projector := next(_fitting_projectors(file, header.setting("embedding_length")), None):
+        links[MMPROJ] = projector
+    return _Contents(texts, {name: os.path.realpath(path) for name, path in links.items()})
+
+
+def metadata_texts(file: Path, header: GgufHeader) -> dict[str, str]:
+    """The small files of a model's directory, by name. Raises `ModelError`."""
     try:
         config = _config(header)
         settings = {"config.json": config, **_settings(file, header), **_pooling(header, config)}
@@ -116,19 +132,12 @@ def _read(file: Path, _stamps: object) -> _Contents:
             raise ModelError(f"its templates and settings have over {MAX_CONFIG_BYTES} bytes")
     except ModelError as error:
         raise ModelError(f"{file} cannot be used: {error}") from error
-    # llama.cpp finds the other parts by such names.
-    suffixes = [f"-{n + 1:05}-of-{len(parts):05}" for n in range(len(parts))] if parts[1:] else [""]
-    links = {f"model{suffix}.gguf": part for suffix, part in zip(suffixes, parts, strict=True)}
-    if projector := next(_fitting_projectors(file, config["hidden_size"]), None):
-        links[MMPROJ] = projector
-    return _Contents(texts, {name: os.path.realpath(path) for name, path in links.items()})
+    return texts
 
 
 def _config(header: GgufHeader) -> Config:
-    is_clip = header.architecture == "clip"
-    kind = "mmproj" if is_clip else typed(header, "general.type", str, "model")
-    if kind in ("adapter", "imatrix", "mmproj"):
-        raise ModelError(f"it is an {kind} file, not a language model; name the model's own file")
+    if kind := auxiliary_kind(header):
+        raise ModelError(f"it is {kind}, not a language model; name the model's own file")
     name = typed(header, "general.architecture", Annotated[str, msgspec.Meta(max_length=64)])
     blocks = typed(header, ".block_count", _Size)
     layers = blocks - typed(header, ".nextn_predict_layers", int, 0)
@@ -150,6 +159,11 @@ def _config(header: GgufHeader) -> Config:
             "original_max_position_embeddings": length or None,
         }
     if typed(header, ".attention.causal", bool, name not in _ENCODERS):
+        if typed(header, ".pooling_type", int, 0) == _RANK_POOLING:
+            raise ModelError(
+                "it is a reranker built on a chat model, which pxd does not support; "
+                "`pxd pull bge-reranker-v2-m3` gets one that works"
+            )
         config["encoder_task"] = ""
     elif header.tensors.keys() & {"cls.weight", "cls.output.weight"}:
         config["encoder_task"] = "rerank"
@@ -192,10 +206,5 @@ def _pooling(header: GgufHeader, config: Config) -> dict[str, object]:
 def _fitting_projectors(file: Path, hidden_size: int) -> Iterator[Path]:
     for path in projectors_of(file):
         with suppress(ModelError):  # The model runs without it.
-            header = read_header(path)
-            # In older files, only the projector's tensors have that size.
-            sizes = {typed(header, "clip.vision.projection_dim", int)}.union(
-                *(each.shape for name, each in header.tensors.items() if not name.startswith("v."))
-            )
-            if hidden_size in sizes:
+            if is_projector_for(read_header(path), hidden_size):
                 yield path

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import trio
 
-from pxd.cluster.model_names import full_name, name_for
+from pxd.cluster.model_names import name_for
 from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, NodeRecord
 from pxd.models.running_downloads import RunningDownload, running_downloads
 from pxd.serving.cluster import Cluster
@@ -30,8 +30,8 @@ async def publish_downloads(cluster: Cluster) -> None:
             (began, first), (now, done) = samples[0], samples[-1]
             speed = max(0, round((done - first) / (now - began))) if now > began else None
             source = download.source
-            name = known_name(cluster, source) or name_for(source)
-            repository = full_name(source).partition(":")[0] if source[:1] == "/" else source
+            name = download.model or known_name(cluster, source) or name_for(source)
+            repository = source.partition(":")[0]
             sizes = min(done, MAX_COUNT), min(download.total, MAX_COUNT)
             found.append(HubDownload(name[:256], repository, *sizes, speed))
         if tuple(found) != cluster.record.downloads:

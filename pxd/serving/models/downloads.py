@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 import msgspec
 import trio
@@ -10,17 +10,24 @@ import trio
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import name_for
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.records import MAX_MODELS
+from pxd.cluster.records import MAX_MODELS, NodeRecord
+from pxd.control.inputs import inputs_for
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.models.describe import describe_files
+from pxd.models.disk_space import check_disk
 from pxd.models.errors import ChecksumError, ConversionError, ModelError, NoSuchModel
+from pxd.models.hub_cache import delete_commit
 from pxd.models.library import Deleted, ModelLibrary
+from pxd.models.model_store import missing_bytes
+from pxd.planning.context import MIN_CONTEXT, holds_model
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.name_resolution import known_sources, named
 from pxd.serving.models.peers.fetch_chunks import Progress
 from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe, check_wanted
 from pxd.serving.models.source import ModelSource
-from pxd.serving.models.specs import ModelSpecs
+from pxd.serving.models.specs import DescribedModel, ModelSpecs
+from pxd.serving.models.threads import in_thread
 from pxd.views.status_types import AddedView
 
 log = logging.getLogger("pxd.serving.downloads")
@@ -50,7 +57,7 @@ class Downloads:
         set_revision: SetRevision,
     ) -> None:
         self._set_revision = set_revision
-        self._pulling: dict[str, Revision] = {}
+        self._pulling = {name: Revision(*fields) for name, fields in cluster.state.updates.items()}
         """A name keeps its old revision until all of the new one is here."""
         self._cluster = cluster
         self._models, self._specs = models, specs
@@ -94,17 +101,28 @@ class Downloads:
             if bits is not None:
                 check_wanted(self._cluster, asked, bits)
             source = await self._models.located(asked, hub_only=hub_only, notes=notes)
-            async with named(self._cluster, source, wanted, typed=asked) as name:
+            async with (
+                named(self._cluster, source, wanted, typed=asked) as name,
+                self._inventory.choosing(name),
+            ):
                 recipe = QuantRecipe(name, bits) if bits is not None else None
                 revision = await self._models.choose(name, update=recipe is None)
-                await self._specs.check(name, revision)
+                model = await self._specs.check(name, revision)
+                if name not in self._fetching:  # A running download has reserved its space.
+                    await in_thread(self._check_disk, name, revision)
+                if model and recipe is None:
+                    notes += await in_thread(
+                        _memory_notes, name, model, self._cluster.live_records()
+                    )
                 current = self._cluster.model_settings.revision_of(name)
-                if current.commit and revision.commit and revision != current:
+                if current.commit and revision.commit and not current.matches(revision):
                     notes.append(
                         f"Hugging Face has a newer revision of {name}, which replaces this one."
                     )
                     self._pulling[name] = revision
+                    await self._remember({*self.names}, self._recipes)
                 else:
+                    self._pulling.pop(name, None)
                     await self._set_revision(name, revision)
                 if recipe is not None:
                     await self._quantizer.check(recipe)
@@ -119,6 +137,13 @@ class Downloads:
         async with self._lock:
             view = await self._begin(recipe.name if recipe else name, recipe)
         return msgspec.structs.replace(view, notes=tuple(notes))
+
+    def _check_disk(self, name: str, revision: Revision) -> None:
+        """Raises `DiskFull` unless the rest of a model fits into its copy here. Blocks."""
+        directory = self._library.current(name, revision)
+        if directory is not None and (absent := describe_files(directory).absent):
+            advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
+            check_disk(name, directory, missing_bytes(directory, absent), advice)
 
     async def _begin(self, name: str, recipe: QuantRecipe | None) -> AddedView:
         if name not in self._views:
@@ -181,8 +206,15 @@ class Downloads:
     async def _remember(self, names: set[str], recipes: dict[str, QuantRecipe]) -> None:
         try:
             sources = dict(self._cluster.local_sources)
+            updates = {
+                name: (revision.fingerprint, revision.commit, revision.files_digest)
+                for name, revision in self._pulling.items()
+            }
             await self._cluster.save(
-                added=tuple(sorted(names)), quantized=recipes, local_sources=sources
+                added=tuple(sorted(names)),
+                quantized=recipes,
+                updates=updates,
+                local_sources=sources,
             )
         except OSError as error:
             raise ChoiceError("storage", f"this node cannot save the change: {error}") from error
@@ -211,7 +243,7 @@ class Downloads:
                 self._inventory.invalidate(name)
             else:
                 await self._fetch_revision(name, progress)
-        except (ModelError, OSError) as error:
+        except (ModelError, OSError, ChoiceError) as error:
             log.error("%s cannot be downloaded: %s", name, error)
             self._show(name, state="failed", reason=str(error))
             if isinstance(error, ChecksumError):
@@ -231,10 +263,28 @@ class Downloads:
             )
             fetched = wanted
         if self._pulling.pop(name, None):
+            replaced = cluster.model_settings.revision_of(name).commit
             await self._set_revision(name, wanted)
+            await self._remember({*self.names}, self._recipes)
+            if replaced != wanted.commit:
+                await in_thread(delete_commit, cluster.sources_of(name)[0], replaced)
         await self._inventory.refresh(name)
 
     def _show(self, name: str, **changes: object) -> None:
         if name in self._views:
             self._views[name] = msgspec.structs.replace(self._views[name], **changes)
             self._shown.notify()
+
+
+def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord]) -> list[str]:
+    """Warn of a model that cannot be loaded now. It is pulled anyway: more machines may join."""
+    cost = model.cost
+    context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
+    inputs = inputs_for(name, cost, nodes, context)
+    if not inputs.offers or holds_model(inputs):
+        return []
+    unsplit = f", and {model.description.unsupported}" if model.description.unsupported else ""
+    return [
+        f"Warning: {name} does not fit on the machines that are online{unsplit}. "
+        f"`pxd rm {name}` cancels the pull."
+    ]

@@ -2,6 +2,8 @@
 
 import logging
 import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
@@ -11,6 +13,7 @@ import trio
 
 from pxd.cluster.model_names import is_same_source, name_for, split_adapter
 from pxd.cluster.model_settings import RevisionEntry
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, HeldModel
 from pxd.models.describe import describe_files
 from pxd.models.disk_usage import free_bytes, freeable_bytes, used_bytes
@@ -24,6 +27,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.capabilities import read_capabilities
 from pxd.serving.models.details import read_details
 from pxd.serving.models.name_resolution import known_sources
+from pxd.serving.models.stored import rival_sources
 from pxd.wire import MAX_COUNT, MAX_NAME
 
 log = logging.getLogger("pxd.serving")
@@ -59,6 +63,8 @@ class Inventory:
         self._listed = -math.inf
         self._stale: set[str] = set()
         self._scanning = trio.Lock()
+        self._choosing: list[str] = []
+        self._free_disk: tuple[int, ...] = ()
         self._without_tools: set[str] = set()
 
     def withdraw_tools(self, files_digest: str) -> None:
@@ -82,6 +88,43 @@ class Inventory:
         async with self._scanning:
             self._cluster.local_sources.pop(name, None)
         await self.refresh(name)
+
+    @asynccontextmanager
+    async def choosing(self, name: str) -> AsyncIterator[None]:
+        """Keep all copies of a model while a command checks a revision of it. If a new model is
+        refused, delete the headers that were fetched for the check."""
+        store = self._library.store
+        is_new = await trio.to_thread.run_sync(store.find, name) is None
+        self._choosing.append(name)
+        try:
+            yield
+        except Exception:
+            if is_new and self._choosing.count(name) == 1 and name not in self._needed():
+                await self._discard_outdated(name, set())
+            raise
+        finally:
+            self._choosing.remove(name)
+
+    def _wanted_digests(self, name: str) -> set[str]:
+        """The files digests of a model's revisions that are in use; empty if any may be."""
+        cluster = self._cluster
+        current = cluster.model_settings.revision_of(name).files_digest
+        if not current or name in self._choosing or rival_sources(name, cluster.live_records()):
+            return set()
+        wanted = {current}
+        if update := cluster.state.updates.get(name):
+            wanted.add(Revision(*update).files_digest)
+        if (planned := cluster.planned(name)) and planned.all_pipelines:
+            wanted.add(planned.spec.files_digest)
+        return wanted
+
+    async def _discard_outdated(self, name: str, wanted: set[str]) -> None:
+        try:
+            if await trio.to_thread.run_sync(self._library.store.discard_outdated, name, wanted):
+                log.info("deleted an unused revision of %s", name)
+                self.invalidate(name)
+        except OSError as error:
+            log.warning("cannot delete an unused revision of %s: %s", name, error)
 
     async def run(self) -> None:
         """Scan for files at every change, until cancelled."""
@@ -115,6 +158,9 @@ class Inventory:
             if stale or self._listed <= trio.current_time() - RESCAN_S:
                 self._listed = trio.current_time()
                 await self._list(exact=bool(stale))
+                for name in self._stored:
+                    if wanted := self._wanted_digests(name):
+                        await self._discard_outdated(name, wanted)
             await self._read_all(self._needed())
             # Models that are served must not wait for the others, of which there may be many.
             self._publish()
@@ -148,7 +194,7 @@ class Inventory:
             for pair in zip(free, before, strict=True)
         )
         if exact or not close:
-            cluster.update(free_disk=free)
+            self._free_disk = free
 
     async def _read_all(self, names: list[str]) -> None:
         for name in names:
@@ -172,8 +218,11 @@ class Inventory:
         models = [each for each in models if max(len(each.name), len(each.source)) <= MAX_NAME]
         totals = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
         fitting = min(sum(total <= MAX_BYTES for total in totals), MAX_MODELS)
-        if (published := tuple(sorted(models[:fitting]))) != self._cluster.record.models:
-            self._cluster.update(models=published)
+        published = tuple(sorted(models[:fitting]))
+        record = self._cluster.record
+        # The planner adds a model's size to the free space, so both change at once.
+        if (published, self._free_disk) != (record.models, record.free_disk):
+            self._cluster.update(models=published, free_disk=self._free_disk)
         problem = ""
         if omitted := [model.name for model in models[fitting:] if model.name != DEMO]:
             problem = (

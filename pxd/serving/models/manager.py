@@ -11,6 +11,7 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.models.library import ModelLibrary
 from pxd.models.rope_scaling import yarn_for
+from pxd.models.weight_digests import file_digests
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.converter import Converter
@@ -57,6 +58,7 @@ class ModelManager:
             cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
         )
         library.clean_up()
+        file_digests.directory = library.digests
         self._inventory = Inventory(cluster, library)
         self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
         self._server = FileServer(network, cluster, library)
@@ -135,10 +137,11 @@ class ModelManager:
     async def choose(self, name: str, options: ModelOptions) -> None:
         """Check that a model can be served with `options` and the files that the user has now, and
         have the name mean these. Raises `ModelError`, and what `ModelSpecs.check` raises."""
-        revision = await self.models.choose(name)
-        await self.check_options(name, options, revision)
-        await self.tokenizers.check_code(name, revision)
-        await self._use(name, revision)
+        async with self._inventory.choosing(name):
+            revision = await self.models.choose(name)
+            await self.check_options(name, options, revision)
+            await self.tokenizers.check_code(name, revision)
+            await self._use(name, revision)
 
     async def choose_at_start(self, name: str) -> None:
         """For `--model`: the same without checks, which the leader makes. A restart with an old
@@ -147,7 +150,8 @@ class ModelManager:
         if all(
             each.fingerprint != current for each in self._fetcher.user_directories(name).values()
         ):
-            await self._use(name, await self.models.choose(name))
+            async with self._inventory.choosing(name):
+                await self._use(name, await self.models.choose(name))
 
     async def _use(self, name: str, revision: Revision) -> None:
         await self._inventory.refresh(name)

@@ -10,6 +10,7 @@ import trio
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import (
     called,
+    full_name,
     is_gguf_source,
     is_same_source,
     may_mean,
@@ -25,7 +26,7 @@ from pxd.models.files_digest import digest_files
 from pxd.models.gguf.linked_directory import temporary_directory
 from pxd.models.hugging_face import local_directory
 from pxd.serving.cluster import Cluster
-from pxd.settings import DEMO_MODEL
+from pxd.settings import DEMO_MODEL, GGUF
 
 DIGEST_TIMEOUT_S = 10.0
 """How long to wait until the files of a model that was just chosen are known."""
@@ -100,7 +101,12 @@ async def named(
 def _first_name(cluster: Cluster, source: str, typed: str) -> str:
     """The name for a `source` that nobody has pulled or pinned yet; empty for the usual one."""
     name, known = without_affixes(typed), known_sources(cluster)
-    name = entry.name if (entry := entry_called(name)) else name
+    entry = entry_called(name)
+    # Ollama's `smollm2` has another size than the one in pxd's list.
+    if entry and (entry.name == name.lower() or not os.path.isabs(source)):
+        name = entry.name
+    elif name.endswith(GGUF) and not os.path.isabs(name):
+        name = full_name(source) if os.path.isabs(source) else source
     if (
         not name
         or os.path.isabs(name)

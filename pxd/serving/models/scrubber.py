@@ -13,7 +13,8 @@ from pxd.models.integrity import scrub_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.stamps import DAY_S
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import ModelSource, in_thread
+from pxd.serving.models.source import ModelSource
+from pxd.serving.models.threads import in_thread
 
 log = logging.getLogger("pxd.serving.models")
 

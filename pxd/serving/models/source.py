@@ -7,25 +7,29 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import (
     called,
-    full_name,
-    gguf_commit,
     is_gguf_source,
     may_be_gguf,
     split_adapter,
     with_adapter,
+    without_affixes,
 )
 from pxd.cluster.model_spec import Revision
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
-from pxd.models.catalogue import CatalogueEntry, asked_for, entry_called, unknown_model_advice
+from pxd.models.catalogue import (
+    CatalogueEntry,
+    asked_for,
+    entry_called,
+    unknown_model_advice,
+    with_repository,
+)
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import (
@@ -36,6 +40,7 @@ from pxd.models.errors import (
     NoSuchModel,
 )
 from pxd.models.file_choice import choose_files, safetensors_for
+from pxd.models.gguf.hub_repository import resolve_source
 from pxd.models.gguf.linked_directory import why_unusable
 from pxd.models.integrity import WeightStamps, verify_weights
 from pxd.models.library import ModelLibrary
@@ -47,14 +52,17 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
 from pxd.serving.models.check_results import CheckResults
 from pxd.serving.models.converter import Converter
+from pxd.serving.models.hub_models import HubModels
 from pxd.serving.models.name_resolution import known_sources, means_gguf
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.peers.fetch_model import PeerFetcher
+from pxd.serving.models.stored import stored_models
+from pxd.serving.models.threads import in_thread
 from pxd.settings import DEMO_MODEL
+from pxd.views.progress import CHECKING_WEIGHTS
 
 log = logging.getLogger("pxd.serving.models")
 
-ResultT = TypeVar("ResultT")
 
 MAX_REPAIRS = 2
 NOBODY = "no other node offers it"
@@ -82,6 +90,7 @@ class ModelSource:
         self._check = check
         self._library = library
         self._fetcher = fetcher
+        self._hub_models = HubModels(cluster, library, fetcher)
         self._converter = converter
         self._cluster = cluster
         self._completed: set[Path] = set()
@@ -136,7 +145,9 @@ class ModelSource:
         if digests := {each.fingerprint for each in self._fetcher.user_directories(name).values()}:
             return current if current.files_digest in digests else Revision("", "", min(digests))
         source = await in_thread(self._library.source, name)
-        gguf = full_name(source) if gguf_commit(source) else ""
+        gguf = self._hub_models.source_of(name)
+        if gguf and not self._is_complete(name):
+            update = True  # The hub may have dropped the commit that has the rest.
         repository = gguf.partition(":")[0] or source
         if not (update and current.commit and hugging_face.is_hub_id(repository)):
             return current
@@ -148,10 +159,15 @@ class ModelSource:
         if commit == current.commit:
             return current
         if gguf:
-            file = await self._fetch_gguf(f"{repository}:{Path(source).name}")
-            source = self._cluster.local_sources[name] = str(file)
-        path = await in_thread(self._fetch_metadata, source, lambda _: None, commit)
+            path = await self._hub_models.headers(name, commit)
+        else:
+            path = await in_thread(self._fetch_metadata, source, lambda _: None, commit)
         return await in_thread(self._library.identify, name, path)
+
+    def _is_complete(self, name: str) -> bool:
+        """Whether the online nodes together have all layers of a model."""
+        stored = stored_models(self._cluster.live_records(), self._cluster.model_settings)
+        return any(model.name == name and model.complete for model in stored)
 
     async def files(self, name: str, revision: Revision | None) -> tuple[Path, Revision]:
         """Everything but the weights of a `revision`, or of the cluster's."""
@@ -175,13 +191,19 @@ class ModelSource:
     async def located(
         self, asked: str, *, hub_only: bool = False, notes: list[str] | None = None
     ) -> str:
-        """Return the path for a name that another program on this machine gives to a model, and for
-        a GGUF file on the hub, which this fetches; the repository for a short name of `pxd search`;
-        and anything else unchanged. `hub_only` leaves out the models of other programs. So
-        does a file that pxd cannot run, and `notes` gets a sentence about it."""
+        """Return the source that a user means. No weights are fetched.
+
+        That is a path for a model of another program on this machine, OWNER/REPO:TAG for a GGUF
+        file on the hub, and a repository for a short name. Anything else is returned unchanged.
+
+        Args:
+            hub_only: Leaves out the models of other programs.
+            notes: Gets a sentence for each choice that was made for the user.
+        """
+        notes = [] if notes is None else notes
         model, adapter = split_adapter(asked)
         if adapter:
-            if not means_gguf(self._cluster, model):  # which may be a long download
+            if not means_gguf(self._cluster, model):
                 model = await self.located(model, notes=notes)
             if means_gguf(self._cluster, model):
                 raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
@@ -192,7 +214,7 @@ class ModelSource:
             return asked
         # Users delete GGUF files, and may want the model again.
         if known and await self._has_files(known):
-            return known  # Its source stays the path of its file.
+            return known  # It keeps its source.
         if found := await in_thread(partial(find_local, asked, hub_only=hub_only)):
             has_other = entry_called(asked) is not None
             why = await self._why_unusable(found.source, asks_executor=has_other)
@@ -202,11 +224,36 @@ class ModelSource:
             if entry_called(asked) is None and "/" not in asked:
                 raise ModelError(f"{note}; {unknown_model_advice(asked, ())}")
             log.warning("%s", note)
-            if notes is not None:
-                notes.append(f"{note}. Using the model from Hugging Face instead.")
+            notes.append(f"{note}. Using the model from Hugging Face instead.")
         if entry := entry_called(asked):
-            return await self._chosen_for(entry, [] if notes is None else notes)
-        return str(await self._fetch_gguf(asked) or asked) if may_be_gguf(asked) else asked
+            return await self._chosen_for(entry, notes)
+        return await self._on_hub(asked, notes)
+
+    async def _on_hub(self, asked: str, notes: list[str]) -> str:
+        """Return the source of the GGUF file that `asked` means on the hub, or else `asked`."""
+        name = with_repository(without_affixes(asked))
+        if not hugging_face.is_hub_id(name.partition(":")[0]):
+            if "/blob/" in name or "/resolve/" in name:
+                raise ModelError(
+                    "only addresses on the main branch at huggingface.co can be pulled"
+                )
+            return asked
+        try:
+            source = await in_thread(resolve_source, name)
+        except ModelError:
+            if may_be_gguf(name):
+                raise
+            return name  # It probably has safetensors, whose download reports the error.
+        if source.lower() != asked.lower():
+            notes.append(f"Using {source}.")
+        return await self._cached_or(source)
+
+    async def _cached_or(self, source: str) -> str:
+        """Prefer a file that another program has downloaded into the hub's cache."""
+        cached = await in_thread(partial(find_local, source, hub_only=True))
+        if cached and not await in_thread(why_unusable, cached.source):
+            return cached.source
+        return source
 
     async def _chosen_for(self, entry: CatalogueEntry, notes: list[str]) -> str:
         """The source for a short name. A name keeps its files, though nodes come and go."""
@@ -223,7 +270,7 @@ class ModelSource:
             return repository.id
         try:
             # Only a file that is gone is a reason to change the format; a network error is not.
-            await in_thread(hugging_face.find_gguf, repository.id)
+            source = await in_thread(resolve_source, repository.id)
         except NoSuchModel as error:
             fallback = await in_thread(safetensors_for, entry, nodes)
             if fallback.lacks_chat_template:
@@ -243,7 +290,7 @@ class ModelSource:
             else " because a larger quantization does not suit these machines"
         )
         notes.append(f"Using {repository.id}{why}.")
-        return str(await self._fetch_gguf(repository.id))
+        return await self._cached_or(source)
 
     async def _why_unusable(self, source: str, *, asks_executor: bool) -> str:
         """Why pxd cannot run another program's file. Ollama has some for an engine of its own."""
@@ -254,15 +301,6 @@ class ModelSource:
             except (ModelError, ExecutorError, ExecutorDied) as error:
                 return str(error)
         return why
-
-    async def _fetch_gguf(self, asked: str) -> Path | None:
-        async with self._converting:
-            with self.working_on(asked) as step:
-
-                def downloaded(done: float) -> None:
-                    step(f"downloading, {done:.0%} done")
-
-                return await in_thread(hugging_face.fetch_gguf, asked, downloaded)
 
     async def _has_files(self, name: str) -> bool:
         """Whether this node or another one has files of a model."""
@@ -352,6 +390,8 @@ class ModelSource:
         step("fetching configuration and tokenizer")
         try:
             source = await self._source(name, hub=asked or not self._cluster.is_on_demand(name))
+            if self._hub_models.source_of(name):
+                return await self._hub_models.headers(name, revision.commit)
             return await in_thread(self._fetch_metadata, source, step.downloaded, revision.commit)
         except DownloadCancelled:
             raise
@@ -376,8 +416,9 @@ class ModelSource:
 
     async def _source(self, name: str, *, hub: bool) -> str:
         """Where to fetch what no node has. Without `hub`, raises if that is the hub."""
-        source = await in_thread(self._library.source, name)
-        if not hub and hugging_face.is_hub_id(source):
+        gguf = self._hub_models.source_of(name)
+        source = gguf or await in_thread(self._library.source, name)
+        if not hub and (gguf or hugging_face.is_hub_id(source)):
             raise ModelError(
                 "some of its files are missing, and requests do not start downloads; run `pxd "
                 f"pull {source}`"
@@ -407,7 +448,8 @@ class ModelSource:
         source = await in_thread(self._library.source, name)
         if isinstance(error, DiskFull):
             raise error
-        if here is None and not hugging_face.is_hub_id(source):
+        is_on_hub = hugging_face.is_hub_id(source) or self._hub_models.source_of(name)
+        if here is None and not is_on_hub:
             raise await self._explained(name, str(error)) from error
         return str(error)
 
@@ -421,10 +463,11 @@ class ModelSource:
         *,
         hub: bool = True,
         commit: str = "",
+        use_peers: bool = True,
     ) -> Path:
         """Return a local directory with what layers [start, end) need; None means to the last.
         Without `hub`, only other nodes are asked. `fingerprint` and `commit` are the cluster's
-        unless they are given."""
+        unless they are given. Without `use_peers`, GGUF weights come only from the hub."""
         own = await in_thread(self._library.own, name)
         revision, find = self.revision(name), self._library.find_layers
         fingerprint, commit = fingerprint or revision.fingerprint, commit or revision.commit
@@ -433,6 +476,12 @@ class ModelSource:
         if found is not None:
             progress(1.0)
             return found
+        if hub and self._hub_models.source_of(name):
+            wanted = Revision(fingerprint, commit)
+            copy = await self._metadata(name, Step(name), wanted, asked=True)
+            return await self._hub_models.fill(
+                name, copy, wanted, start, end, progress, vision=vision, use_peers=use_peers
+            )
         from_peers = NOBODY
         if self._fetcher.holders(name):
             try:
@@ -476,12 +525,13 @@ class ModelSource:
         have changed, or else `again`. What is damaged is fetched again."""
         library, vision = self._library, self._needs_vision(name, end)
         # The hub's cache may be damaged, and then a copy from other nodes, too.
-        for _ in range(MAX_REPAIRS + 1):
+        for attempt in range(MAX_REPAIRS + 1):
+            use_peers = attempt < MAX_REPAIRS  # They may have the same bad download.
             found = await self.directory(
-                name, fingerprint, start, end, progress, hub=hub, commit=commit
+                name, fingerprint, start, end, progress, hub=hub, commit=commit, use_peers=use_peers
             )
             try:
-                with _from_threads(name, progress, "checking the weights") as report:
+                with _from_threads(name, progress, CHECKING_WEIGHTS) as report:
                     damaged = await in_thread(
                         verify_weights, found, start, end, library.digests, report, vision, again
                     )
@@ -492,7 +542,9 @@ class ModelSource:
                 library.repaired(name)
                 return found
             library.damaged(name, damaged)
-        raise ModelError(f"{damaged} keeps getting corrupted: test this node's disk and memory")
+        raise ChecksumError(
+            f"{damaged} keeps getting corrupted: test this node's disk and memory, and any mirror"
+        )
 
     async def weight_stamps(self, directory: Path) -> WeightStamps:
         """Those of a directory, as they are now."""
@@ -569,8 +621,3 @@ def _is_whole(directory: Path) -> bool:
         log.info("%s is not used: %s", directory, error)
         return False
     return True
-
-
-async def in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
-    """Run a call in a thread. A download that hangs delays neither shutdown nor a newer plan."""
-    return await trio.to_thread.run_sync(call, *arguments, abandon_on_cancel=True)

@@ -20,7 +20,8 @@ from pxd.models.read_cost import read_cost
 from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import ModelSource, Step, in_thread
+from pxd.serving.models.source import ModelSource, Step
+from pxd.serving.models.threads import in_thread
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
 log = logging.getLogger("pxd.serving.models")

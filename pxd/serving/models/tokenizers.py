@@ -19,7 +19,8 @@ from pxd.models.errors import (
 from pxd.models.library import ModelLibrary
 from pxd.process.child_process import ChildProcess
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import ModelSource, in_thread
+from pxd.serving.models.source import ModelSource
+from pxd.serving.models.threads import in_thread
 
 log = logging.getLogger("pxd.serving.models")
 

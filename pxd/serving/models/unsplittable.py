@@ -1,12 +1,14 @@
 """Explains what a GGUF model needs if its layers cannot be split across machines."""
 
+from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import inputs_of
 from pxd.models.errors import ModelError
 from pxd.planning.context import holds_model
 from pxd.planning.shortage import find_shortage
-from pxd.views.shortage import explain_shortage, in_gib
+from pxd.views.causes import missing_memory
+from pxd.views.shortage import in_gib
 
 
 def split_note(name: str, spec: ModelSpec, context: int, members: Members) -> str:
@@ -23,5 +25,5 @@ def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Member
         return
     inputs = inputs_of(name, spec.cost, members, context)
     if inputs.offers and not holds_model(inputs):
-        shortage = explain_shortage(find_shortage(inputs), {})
+        shortage = missing_memory(Cause("no-memory", shortage=find_shortage(inputs)), members)
         raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")

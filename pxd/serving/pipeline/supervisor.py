@@ -48,7 +48,7 @@ from pxd.planning.model import offer_id
 from pxd.planning.working_memory import working_bytes_on
 from pxd.serving.lost_gpus import mark_lost, mark_working
 from pxd.serving.models.check_results import key_of
-from pxd.serving.models.source import in_thread
+from pxd.serving.models.threads import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
 from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
 from pxd.serving.pipeline.stage_context import Assignment, StageContext

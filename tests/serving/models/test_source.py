@@ -349,17 +349,16 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
     on_hub = {"unsloth/Qwen3-8B-GGUF:UD-Q4_K_XL"}
     failure: ModelError = NoSuchModel("it is gone")
 
-    def find(name: str) -> list[str]:
+    def find(name: str) -> str:
         if name not in on_hub:
             raise failure
-        return ["a.gguf"]
+        return name
 
     monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
-    monkeypatch.setattr(hugging_face, "find_gguf", find)
-    monkeypatch.setattr(hugging_face, "fetch_gguf", lambda *_: tmp_path / "a.gguf")
+    monkeypatch.setattr("pxd.serving.models.source.resolve_source", find)
     source, notes = Source(nursery, tmp_path, FakeFetcher(None)), list[str]()
     source.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
-    assert await source.models.located("qwen3:8b", notes=notes) == str(tmp_path / "a.gguf")
+    assert await source.models.located("qwen3:8b", notes=notes) in on_hub
     assert on_hub.pop() in notes.pop()
     assert await source.models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
     assert "it is gone" in notes.pop()
@@ -387,46 +386,6 @@ async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
     manifest.rename(manifest.with_name("mine"))
     with pytest.raises(ModelError, match=r"Ollama has qwen3:mine.*pxd search"):
         await models.located("qwen3:mine")
-
-
-async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
-    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    file = tmp_path / "models--acme--tiny-GGUF" / "snapshots" / "1" / "tiny-Q4_K_M.gguf"
-    file.parent.mkdir(parents=True)
-    asked = "acme/tiny-GGUF:Q4_K_M"
-
-    def fetch(name: str, _: object) -> Path:
-        assert name == asked
-        write_gguf(file)
-        return file
-
-    monkeypatch.setattr(hugging_face, "fetch_gguf", fetch)
-    source = Source(nursery, tmp_path, FakeFetcher(None))
-    for _ in range(2):
-        assert await source.models.located(asked) == str(file)
-        source.cluster.local_sources["tiny-GGUF:Q4_K_M"] = str(file)
-        assert await source.models.located(asked) == "tiny-GGUF:Q4_K_M"
-        file.unlink()
-
-
-async def test_pulling_a_gguf_file_of_the_hub_again_updates_it(
-    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old, new = (
-        write_gguf(tmp_path / f"models--acme--tiny-GGUF/snapshots/{pre}/tiny-Q4_K_M.gguf", pre=pre)
-        for pre in ("smollm", "qwen2")
-    )
-    monkeypatch.setattr(hugging_face, "latest_commit", {"acme/tiny-GGUF": "qwen2"}.get)
-    files = {"acme/tiny-GGUF:tiny-Q4_K_M.gguf": new}
-    monkeypatch.setattr(hugging_face, "fetch_gguf", lambda name, _: files[name])
-    source = Source(nursery, tmp_path, FakeFetcher(None))
-    source.cluster.local_sources["tiny"] = str(old)
-    first = await source.models.choose("tiny", update=True)
-    monkeypatch.setattr(type(source.cluster.model_settings), "revision_of", lambda *_: first)
-    assert await source.models.choose("tiny") == first
-    second = await source.models.choose("tiny", update=True)
-    assert (first.commit, second.commit, second.matches(first)) == ("smollm", "qwen2", False)
 
 
 async def test_what_was_put_in_the_place_of_a_model_is_described_anew(

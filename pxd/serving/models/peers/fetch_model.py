@@ -2,8 +2,8 @@
 
 import logging
 import shutil
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -13,7 +13,7 @@ from pxd.cluster.records import HeldModel
 from pxd.models import model_store
 from pxd.models.chunks import Chunk, ChunkedFile, digest_of
 from pxd.models.describe import ModelFiles, describe_files
-from pxd.models.disk_space import disk_error, reserve_disk
+from pxd.models.disk_space import disk_errors, reserve_disk
 from pxd.models.errors import ModelError
 from pxd.models.integrity import damaged_metadata
 from pxd.models.manifest import (
@@ -38,6 +38,8 @@ log = logging.getLogger("pxd.serving.weights")
 OPEN_TIMEOUT_S = 30.0
 
 ResultT = TypeVar("ResultT")
+BytesProgress = Callable[[int, str], None]
+"""Gets about how many bytes have arrived, and what is being done."""
 
 
 class PeerFetcher:
@@ -79,8 +81,8 @@ class PeerFetcher:
 
     async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
         """Return a directory with everything of a model except its weights. Raises `ModelError`."""
-        with _disk_errors(name):
-            async with self._lock(name):
+        with disk_errors(name):
+            async with self.lock(name):
                 return await self._metadata(name, fingerprint, files_digest)
 
     async def layers(
@@ -96,11 +98,28 @@ class PeerFetcher:
 
         Fetches only what is missing here. Raises `ModelError`.
         """
-        with _disk_errors(name):
-            async with self._lock(name):
+        with disk_errors(name):
+            async with self.lock(name):
                 return await self._layers(name, fingerprint, start, end, progress, vision)
 
-    def _lock(self, name: str) -> trio.Lock:
+    async def fill_available(
+        self, directory: Path, tensors: frozenset[str], progress: BytesProgress
+    ) -> None:
+        """Fetch those missing chunks of `tensors` that members have now. The caller holds the
+        `lock`. Raises `ModelError` and `OSError`."""
+        label = await _in_thread(_label_of, directory)
+        manifests = await self._sources_of(label)
+        offered = [file for manifest in manifests.values() for file in manifest.weights]
+        files = await _in_thread(model_store.open_weights, directory)
+        missing = await _in_thread(model_store.missing_chunks, files, tensors)
+        await self._transfer(directory, files, await _in_thread(_among, missing, offered), progress)
+
+    def announce(self, name: str) -> None:
+        """Tell the members that this node's copy of a model has changed."""
+        self._inventory.invalidate(name)
+
+    def lock(self, name: str) -> trio.Lock:
+        """Whoever writes to a model's copies holds this lock."""
         return self._locks.setdefault(name, trio.Lock())
 
     async def _manifests(self, name: str) -> dict[str, Manifest]:
@@ -202,34 +221,56 @@ class PeerFetcher:
                 raise ModelError(f"no reachable node has {min(lacking)} of {name}")
         assert directory is not None
         tensors = model_files.tensors_for(start, end, vision=vision)
-        await self._fill(name, directory, tensors, progress)
+        await self._fill(directory, tensors, progress)
         self._inventory.invalidate(name)
         progress(1.0)
         return directory
 
-    async def _fill(
-        self, name: str, directory: Path, tensors: frozenset[str], progress: Progress
-    ) -> None:
+    async def _fill(self, directory: Path, tensors: frozenset[str], progress: Progress) -> None:
         files = await _in_thread(model_store.open_weights, directory)
-        wanted, size, total = await _in_thread(_missing, files, tensors)
+        missing = await _in_thread(model_store.missing_chunks, files, tensors)
+        total = await _in_thread(model_store.tensor_bytes, directory, tensors)
+        present = total - sum(missing.values())
+
+        def report(received: int, step: str) -> None:
+            progress((present + received) / total, step)
+
+        await self._transfer(directory, files, missing, report)
+
+    async def _transfer(
+        self,
+        directory: Path,
+        files: list[ChunkedFile],
+        wanted: dict[Chunk, int],
+        progress: BytesProgress,
+    ) -> None:
+        """Fetch the `wanted` chunks, which are given with their sizes."""
         if not wanted:
             return
-        label = await _in_thread(read_label, directory)
-        if label is None:
-            raise ModelError(f"the files of {name} here are being deleted")
-        log.info("fetching %.1f MiB of %s from other nodes", size / (1 << 20), name)
+        label = await _in_thread(_label_of, directory)
+        size = sum(wanted.values())
+        log.info("fetching %.1f MiB of %s from other nodes", size / (1 << 20), label.name)
 
-        async def find() -> dict[str, Manifest]:
-            return one_revision(await self._manifests(name), label.fingerprint, label.files_digest)
+        def report(left: int, step: str) -> None:
+            done = 1 - left / len(wanted)
+            written(done)
+            progress(round(done * size), step)
 
-        def report(left: int, text: str) -> None:
-            written(1 - left / len(wanted))
-            progress(1 - left / total, text)
-
+        find = partial(self._sources_of, label)
         run = ChunkTransfer(self._network, self._cluster, self.receiver, label, files, find, report)
-        with reserve_disk(name, directory, size) as written:
-            await run.fetch(wanted)
-        log.info("fetched %d bytes of %s; %d transferred", size, name, run.received)
+        with reserve_disk(label.name, directory, size) as written:
+            await run.fetch(list(wanted))
+        log.info("fetched %d bytes of %s; %d transferred", size, label.name, run.received)
+
+    async def _sources_of(self, label: ModelLabel) -> dict[str, Manifest]:
+        manifests = await self._manifests(label.name)
+        return one_revision(manifests, label.fingerprint, label.files_digest)
+
+
+def _label_of(directory: Path) -> ModelLabel:
+    if label := read_label(directory):
+        return label
+    raise ModelError(f"{directory} is being deleted")
 
 
 def _lacking(model_files: ModelFiles, start: int, end: int | None, vision: bool) -> set[str]:
@@ -238,17 +279,13 @@ def _lacking(model_files: ModelFiles, start: int, end: int | None, vision: bool)
     return {model_files.shards[tensor] for tensor in tensors} & {*model_files.missing}
 
 
-def _missing(files: list[ChunkedFile], tensors: frozenset[str]) -> tuple[list[Chunk], int, int]:
-    """The missing chunks, their bytes, and the number of all chunks needed, present ones
-    included."""
-    wanted, size, total = [], 0, 0
-    for file in files:
-        for chunk in file.chunks_of(tensors):
-            total += 1
-            if not file.has(chunk.number):
-                wanted.append(chunk)
-                size += file.span(chunk.number, 1)[1]
-    return wanted, size, total
+def _among(chunks: dict[Chunk, int], offered: list[WeightsFile]) -> dict[Chunk, int]:
+    """Those of `chunks` that any of the `offered` files has."""
+    return {
+        chunk: size
+        for chunk, size in chunks.items()
+        if any(file.name == chunk.file and file.has(chunk.number) for file in offered)
+    }
 
 
 def _describe(directory: Path) -> ModelFiles | None:
@@ -265,12 +302,3 @@ def _describe(directory: Path) -> ModelFiles | None:
 async def _in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
     # Let it finish: the next writer would mix its data with that of this one.
     return await trio.to_thread.run_sync(call, *arguments)
-
-
-@contextmanager
-def _disk_errors(name: str) -> Iterator[None]:
-    """Turn disk errors into `ModelError`."""
-    try:
-        yield
-    except OSError as error:
-        raise disk_error(name, error) from error

@@ -34,6 +34,7 @@ class Peer:
         self.described = Described(name, cluster.members)
         self.described.leader = next(iter(cluster.members))
         seen = view(name, gossip=self.described)
+        self.cluster = seen
         self.local_sources = seen.local_sources
         self.library = ModelLibrary(root / f"cache-{name}", seen.sources_of)
         held = _Announcing(lambda: cluster.announce(name))

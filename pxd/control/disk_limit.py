@@ -1,0 +1,46 @@
+"""Limits the layers of a GGUF model on a node to those that its disk can store."""
+
+from itertools import accumulate
+
+from pxd.cluster.records import NodeRecord
+from pxd.planning.model import ModelCost
+
+USABLE_SHARE = 0.99
+"""The rest is for headers and journals."""
+
+
+def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) -> int | None:
+    """The most layers that `--max-layers` and the disk allow a device; None without a limit."""
+    limit = _storable_layers(record, model, cost)
+    if limit is None:
+        return record.max_layers
+    if record.devices[device].has_own_memory:
+        gpu_memory = sum(gpu.offer for gpu in record.devices if gpu.has_own_memory)
+        limit = round(limit * record.devices[device].offer / max(1, gpu_memory))
+    # Free space changes all the time, which is no reason to move a stage that has room.
+    for stage in record.stages:
+        if (stage.model, stage.device) == (model, device) and stage.state != "failed":
+            limit = max(limit, stage.end - stage.start)
+    return limit if record.max_layers is None else min(limit, record.max_layers)
+
+
+def _storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | None:
+    """How many consecutive layers fit on the disk, wherever they begin; None if all do."""
+    held = next((held for held in record.models if held.name == model), None)
+    if not cost.gguf or not record.free_disk or (held and held.whole):
+        return None
+    budget = USABLE_SHARE * (record.free_disk[0] + (held.own if held else 0))
+    vision_bytes = cost.vision.weight_bytes if cost.vision else 0
+    if not cost.layers or cost.total_bytes + vision_bytes <= budget:
+        return None
+    sizes = list(cost.layer_bytes)
+    sizes[0] += cost.embedding_bytes + vision_bytes
+    sizes[-1] += cost.lm_head_bytes + cost.mtp_bytes
+    sums = [0, *accumulate(sizes)]
+    count = max((end - start for start, end in held.runs), default=0) if held else 0
+    while count < cost.layers:
+        ranges = zip(sums, sums[count + 1 :], strict=False)
+        if max(after - before for before, after in ranges) > budget:
+            break
+        count += 1
+    return count

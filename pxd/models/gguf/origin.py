@@ -1,0 +1,34 @@
+"""Records which files on the hub a copy of a GGUF model was made from."""
+
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from pxd.models.manifest import MAX_MODEL_BYTES, WeightsName
+from pxd.wire import DECODE_ERRORS
+
+ORIGIN = "hub_origin.json"
+"""Other nodes get it with the model's small files. It is not part of the revision, because the same
+bytes can be in many commits."""
+
+
+class HubFile(msgspec.Struct, frozen=True):
+    commit: Annotated[str, msgspec.Meta(pattern=r"\A\w{1,64}\Z")]
+    path: Annotated[str, msgspec.Meta(pattern=r"\A(?!/|(.*/)?\.\./).{1,512}\Z")]
+    size: Annotated[int, msgspec.Meta(ge=1, le=MAX_MODEL_BYTES)]
+    digest: Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,128}\Z")]
+    """The published SHA-256, or else the file's ETag."""
+
+    @property
+    def has_sha256(self) -> bool:
+        return len(self.digest) == 64
+
+
+def read_origin(directory: Path) -> dict[str, HubFile]:
+    """The hub's file for each weights file in `directory`; empty if that is not known."""
+    try:
+        data = (directory / ORIGIN).read_bytes()
+        return msgspec.json.decode(data, type=dict[WeightsName, HubFile])
+    except (OSError, *DECODE_ERRORS):
+        return {}

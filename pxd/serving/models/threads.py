@@ -1,0 +1,13 @@
+"""Runs blocking calls for the model services."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import trio
+
+ResultT = TypeVar("ResultT")
+
+
+async def in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
+    """Run a call in a thread. A download that hangs delays neither shutdown nor a newer plan."""
+    return await trio.to_thread.run_sync(call, *arguments, abandon_on_cancel=True)

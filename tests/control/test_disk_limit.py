@@ -1,0 +1,32 @@
+"""A node gets no more layers than its disk can store."""
+
+import pytest
+
+from pxd.cluster.records import Device, HeldModel, NodeRecord
+from pxd.control.inputs import inputs_for
+from pxd.planning.model import ModelCost
+
+COST = ModelCost(
+    layer_bytes=(100,) * 10,
+    embedding_bytes=150,
+    lm_head_bytes=150,
+    tied=False,
+    kv_bytes_per_token=(1,) * 10,
+    splits=tuple(range(1, 10)),
+    gguf=True,
+)
+
+
+@pytest.mark.parametrize(
+    ("free", "held", "limit"),
+    [
+        pytest.param(1400, HeldModel("other"), None, id="room-for-all"),
+        pytest.param(600, HeldModel("other", own=500), 4, id="small-disk"),
+        pytest.param(100, HeldModel("m", own=500), 4, id="during-the-download"),
+        pytest.param(0, HeldModel("m", layers=10, runs=((0, 10),)), None, id="users-file"),
+    ],
+)
+def test_the_disk_limits_the_layers(free: int, held: HeldModel, limit: int | None) -> None:
+    device = Device(executors=("llama.cpp",), offer=8 << 30)
+    record = NodeRecord(id="a", name="a", devices=(device,), free_disk=(free,), models=(held,))
+    assert inputs_for("m", COST, [record]).offers[0].max_layers == limit
