@@ -167,6 +167,8 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """These three are as in `NodeRecord`."""
     added: tuple[str, ...] = ()
     """Models that this node keeps in full."""
+    updates: Mapping[str, tuple[str, str, str]] = {}
+    """The added models of which a newer revision is being downloaded, with that revision."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
 
@@ -185,6 +187,7 @@ class StateChanges(TypedDict, total=False):
     drain_forced: bool
     drained_until: float
     added: tuple[str, ...]
+    updates: Mapping[str, tuple[str, str, str]]
     trusted: tuple[str, ...]
 
 

@@ -86,7 +86,7 @@ class PullAndDelete:
 
     def _resolve_public_name(self, name: str) -> str:
         """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
-        if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repositories_of(name)[0])):
+        if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repositories_of(name)[0])):
             return name
         status = self._daemon.status()
         names = [model.name for model in listed_models(status)]
