@@ -16,8 +16,10 @@ from pxd.wire import Failure, Output
 
 log = logging.getLogger("pxd.serving.ingress")
 
-OUTPUT_BYTES, TOKEN_BYTES, SCORE_BYTES = 240, 40, 120
-"""Estimated memory of an output here: the output itself, each token, and each log probability."""
+# The estimated memory of a buffered output: the object, each token, and each log probability.
+OUTPUT_BYTES = 240
+TOKEN_BYTES = 40
+SCORE_BYTES = 120
 
 Incarnations = tuple[tuple[float, int], ...]
 """For each stage or rank, when its node started and how often its executor has restarted."""
@@ -36,8 +38,14 @@ class RequestAttempt:
         unread: Quota,
         holder: str = "",
     ) -> None:
-        """The request needs `tokens` positions now. `unread` limits the bytes that all attempts of
-        this node hold for their clients; this one counts for `holder`, or else by itself."""
+        """Start an attempt.
+
+        Args:
+            name: The request's name at the head. Each attempt has a new one.
+            tokens: The context that the request needs now.
+            unread: Limits the bytes that all attempts of this node buffer for their clients.
+            holder: Whose share of `unread` to use. If empty, the attempt has its own share.
+        """
         self.name = name
         self.model = model
         self.pipeline = pipeline.id
@@ -51,20 +59,24 @@ class RequestAttempt:
         self.heard = self.began
         """When the head last sent anything."""
         self.submitting = trio.CancelScope()
-        """Cancelled once the attempt is lost, as there is nothing left to wait for."""
+        """Surrounds the call to the head. `fail` cancels it."""
         self.has_token = False
-        """Whether it has produced a token."""
         self.lost = False
+        """Whether the attempt has failed or was closed. Further outputs are dropped."""
         self.stays = False
-        """Whether it stays on its pipeline even if a node there is suspected."""
+        """Whether the request stays on its pipeline even if a node there is suspected."""
         self.notice = WaitNotice()
         self.on_end: Callable[[], None] = lambda: None
         """Called once the head has nothing left to compute, before the client has read it all."""
         self.files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
-        self._silence = self._encoding = self._before_encoding = ""
+        # What this attempt last wrote to `notice`, so that it takes back only its own texts.
+        self._silence_text = ""
+        self._encoding_text = ""
+        self._text_before_encoding = ""
         self._prefill = ProgressEstimator(self.began)
-        self._unread, self._holder = unread, holder or name
+        self._unread = unread
+        self._holder = holder or name
         self.arrived = self.began
         """When the output that was taken last arrived."""
         self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
@@ -83,7 +95,7 @@ class RequestAttempt:
                 self.on_end()
         else:
             log.warning("request %s aborted: its client reads too slowly", self.name)
-            self._forget()
+            self._drop_outputs()
             self.fail(Failure.of("too-slow", "the client reads the response too slowly"))
 
     def fail(self, failure: Failure) -> None:
@@ -96,34 +108,35 @@ class RequestAttempt:
             self._send.send_nowait((trio.current_time(), output))
 
     def report_silence(self, text: str) -> None:
-        """Tell the client who does not answer; empty takes that back."""
-        if text or (self._silence and self.notice.text == self._silence):
+        """Tell the client which node is not responding. An empty `text` clears that notice."""
+        if text or (self._silence_text and self.notice.text == self._silence_text):
             self.notice.set(text)
-        self._silence = text
+        self._silence_text = text
 
     def _report_prefill(self, tokens: int) -> None:
-        now, done = trio.current_time(), tokens / self.tokens
+        now = trio.current_time()
+        done = tokens / self.tokens
         progress = self._prefill.update(now, "Reading the conversation", done)
         if progress.label:
             self.notice.set(self.notice.text, progress)
 
     def _report_encoding(self, image: int) -> None:
         """Tell the client which image the request waits for; 0 restores the earlier notice."""
-        is_shown = self._encoding and self.notice.text == self._encoding
+        is_shown = bool(self._encoding_text) and self.notice.text == self._encoding_text
         if image and not is_shown:
-            self._before_encoding = self.notice.text
-        self._encoding = f"image {image} is being encoded" if image else ""
+            self._text_before_encoding = self.notice.text
+        self._encoding_text = f"image {image} is being encoded" if image else ""
         if image or is_shown:
-            self.notice.set(self._encoding or self._before_encoding)
+            self.notice.set(self._encoding_text or self._text_before_encoding)
 
     def get_nowait(self) -> Output:
         """Return the next output. Raises `trio.WouldBlock` if there is none yet."""
-        return self._took(*self._outputs.receive_nowait())
+        return self._mark_read(*self._outputs.receive_nowait())
 
     async def get(self) -> Output:
-        return self._took(*await self._outputs.receive())
+        return self._mark_read(*await self._outputs.receive())
 
-    def _took(self, arrived: float, output: Output) -> Output:
+    def _mark_read(self, arrived: float, output: Output) -> Output:
         self.arrived = arrived
         if output.failure is None:
             self._unread.release(self._holder, size_of(output))
@@ -131,9 +144,9 @@ class RequestAttempt:
 
     def close(self) -> None:
         self.lost = True
-        self._forget()
+        self._drop_outputs()
 
-    def _forget(self) -> None:
+    def _drop_outputs(self) -> None:
         with contextlib.suppress(trio.WouldBlock):
             while True:
                 self.get_nowait()
@@ -141,17 +154,17 @@ class RequestAttempt:
 
 def size_of(output: Output) -> int:
     """Estimate the memory of an output in bytes."""
-    scores = sum(1 + len(each.top) for each in output.logprobs)
-    return (
-        OUTPUT_BYTES + TOKEN_BYTES * len(output.tokens) + SCORE_BYTES * scores + len(output.vector)
-    )
+    num_scores = sum(1 + len(logprobs.top) for logprobs in output.logprobs)
+    token_bytes = TOKEN_BYTES * len(output.tokens)
+    return OUTPUT_BYTES + token_bytes + SCORE_BYTES * num_scores + len(output.vector)
 
 
 def _incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
-    reports = [
-        (member.record.started, stage_report(member.record, pipeline.id, rank.device))
-        for stage in pipeline.stages
-        for rank in stage.ranks
-        if (member := members.get(rank.node))
-    ]
-    return tuple((started, report.restarts if report else 0) for started, report in reports)
+    incarnations = []
+    for stage in pipeline.stages:
+        for rank in stage.ranks:
+            if member := members.get(rank.node):
+                report = stage_report(member.record, pipeline.id, rank.device)
+                num_restarts = report.restarts if report else 0
+                incarnations.append((member.record.started, num_restarts))
+    return tuple(incarnations)

@@ -16,12 +16,14 @@ from pxd.views.causes import explain_stages
 
 
 def _check_images(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
-    """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
-    there is none."""
+    """Check that a ready pipeline supports images.
+
+    Raises `NotReady` if one may yet become ready, and `InvalidRequest` if none can.
+    """
     if why := stages_without_images(model, members):
         raise InvalidRequest(cannot_see(model.name, why), param="messages")
     if not any(state.capabilities.takes_images for state in states):
-        reasons = " | ".join(explain_stages(each.unready) for each in states if not each.ready)
+        reasons = " | ".join(explain_stages(state.unready) for state in states if not state.ready)
         raise NotReady(f"model {model.name} is not ready for images: {reasons}")
 
 
@@ -34,10 +36,10 @@ def pick_pipeline(
     tokens: int,
     now: float,
 ) -> PipelinePlan:
-    """Choose one of a model's ready pipelines for a request that needs `tokens` positions. Raises
-    `NotReady` or `InvalidRequest` for images that none of them takes.
+    """Choose one of a model's ready pipelines for a request that needs a context of `tokens`.
 
-    `router` belongs to this model, and its `ended` must be called when the request ends.
+    Call `router.ended` when the request leaves that pipeline. Raises `NotReady` or
+    `InvalidRequest` if the request has images and no ready pipeline supports them.
     """
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if hints.has_images:
@@ -56,28 +58,30 @@ def candidates_of(
     has_images: bool = False,
 ) -> list[PipelineCandidate]:
     """Describe the model's pipelines from their nodes' records."""
-    usable = [
-        state
-        for state in states
-        if (state.capabilities.takes_images if has_images else state.ready)
-    ]
-    any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
+    if has_images:
+        usable = [state for state in states if state.capabilities.takes_images]
+    else:
+        usable = [state for state in states if state.ready]
+    # Avoid a pipeline with a self-test warning if another that fits has none.
+    avoid_warnings = any(not state.warning and _fits(state, tokens) for state in usable)
     candidates = []
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
-        # Avoid a pipeline with a self-test warning if another that fits has none.
-        ready = state in usable and not (any_clean and state.warning)
-        head, device = members[pipeline.head].record if ready else None, pipeline.stages[0].device
-        load = dict(head.loads).get(device, 0) if head else 0
-        first = head_report(pipeline, members) if ready else None
-        degraded = ready and (
-            is_stalled(pipeline, members)
-            or any(members[node].state != "alive" for node in pipeline.nodes)
-        )
+        ready = state in usable and not (avoid_warnings and state.warning)
+        load = 0
+        report = None
+        degraded = False
+        if ready:
+            load_by_device = dict(members[pipeline.head].record.loads)
+            load = load_by_device.get(pipeline.stages[0].device, 0)
+            report = head_report(pipeline, members)
+            degraded = is_stalled(pipeline, members) or any(
+                members[node].state != "alive" for node in pipeline.nodes
+            )
         candidate = PipelineCandidate(
             id=pipeline.id,
             healthy=ready,
             load=load,
-            kv_pressure=first.kv_pressure if first else 0,
+            kv_pressure=report.kv_pressure if report else 0,
             report=(load,),
             fits=_fits(state, tokens),
             degraded=degraded,

@@ -12,11 +12,12 @@ class CircuitBreaker:
     """
 
     def __init__(self) -> None:
-        self._failures = 0
-        self._latest = self._probe_at = float("-inf")
+        self._num_failures = 0
+        self._failed_at = float("-inf")
+        self._probe_at = float("-inf")
 
     def is_open(self, now: float) -> bool:
-        return self._failures >= FAILURES_TO_OPEN and now < self._probe_at
+        return self._num_failures >= FAILURES_TO_OPEN and now < self._probe_at
 
     def taken(self, now: float) -> None:
         """Record that a request is sent to the pipeline."""
@@ -28,17 +29,17 @@ class CircuitBreaker:
 
         Requests that fail together count once: those sent before the latest failure are ignored.
         """
-        if began >= self._latest:
-            self._failures += 1
-            self._latest = now
+        if began >= self._failed_at:
+            self._num_failures += 1
+            self._failed_at = now
             self._pause(now)
 
     def succeeded(self, began: float) -> None:
         """Record a success for a request sent at `began`."""
-        if began >= self._latest:
-            self._failures = 0
+        if began >= self._failed_at:
+            self._num_failures = 0
 
     def _pause(self, now: float) -> None:
-        """Has no effect until there are enough failures to open the circuit."""
-        step = min(max(0, self._failures - FAILURES_TO_OPEN), len(PAUSES_S) - 1)
+        """Schedule the next probe. This matters only once enough failures open the circuit."""
+        step = min(max(0, self._num_failures - FAILURES_TO_OPEN), len(PAUSES_S) - 1)
         self._probe_at = now + PAUSES_S[step]

@@ -31,9 +31,9 @@ class RequestContext:
         self.notice = notice
         self.has_timeout = generation.timeout is not None
         """Whether the client set its own time limit. Then it waits that long for a pipeline."""
-        self._seconds = limit if generation.timeout is None else min(generation.timeout, limit)
+        self._timeout_s = limit if generation.timeout is None else min(generation.timeout, limit)
         self.began = trio.current_time()
-        self.deadline = self.began + self._seconds
+        self.deadline = self.began + self._timeout_s
 
     @property
     def left(self) -> float:
@@ -41,9 +41,12 @@ class RequestContext:
         return self.deadline - trio.current_time()
 
     @property
-    def own_deadline(self) -> float:
+    def client_deadline(self) -> float:
         """The deadline if the client has set it; else infinite."""
         return self.deadline if self.has_timeout else math.inf
 
     def exceeded(self, reason: str) -> DeadlineExceeded:
-        return DeadlineExceeded(f"the request did not finish within {self._seconds:g} s: {reason}")
+        """Return the error for a request that has missed its deadline."""
+        return DeadlineExceeded(
+            f"the request did not finish within {self._timeout_s:g} s: {reason}"
+        )

@@ -22,6 +22,7 @@ log = logging.getLogger("pxd.serving.ingress")
 
 SUBMIT_TIMEOUT_S = 10.0
 MAX_REFUSING = 64
+"""The max concurrent cancellations of requests that no attempt waits for."""
 MAX_UNREAD = 64 << 20
 """The max bytes of output that clients have not read yet."""
 
@@ -47,21 +48,23 @@ class Dispatch:
         self.unread = Quota(MAX_UNREAD)
         self.throttle = Throttle()
         self.lost_answers = LostAnswerLog(cluster)
-        self._refusing = 0
+        self._num_orphans = 0
         network.serve(READ_IMAGE, self._read_image)
 
     def apply(self, plan: Plan) -> None:
         """Forget all state about models that the plan no longer has."""
         names = {model.name for model in plan.models}
-        self._routers = {name: kept for name, kept in self._routers.items() if name in names}
-        self._suspects = {name: kept for name, kept in self._suspects.items() if name in names}
+        self._routers = {name: router for name, router in self._routers.items() if name in names}
+        self._suspects = {name: lock for name, lock in self._suspects.items() if name in names}
 
     def router(self, model: str) -> Router:
         return self._routers.setdefault(model, Router())
 
     def suspects(self, model: str) -> trio.Semaphore:
-        """Serialises a model's requests that may have crashed an executor, since a head accepts
-        only one of them at a time."""
+        """Return the lock for submitting a model's requests that may have crashed an executor.
+
+        A head accepts only one such request at a time.
+        """
         return self._suspects.setdefault(model, trio.Semaphore(1))
 
     def choose(
@@ -69,7 +72,8 @@ class Dispatch:
     ) -> tuple[RequestAttempt, PipelinePlan]:
         """Open an attempt at the best pipeline for a request that needs `tokens` positions.
         Raises `NotReady`."""
-        members, now = self.cluster.members, trio.current_time()
+        members = self.cluster.members
+        now = trio.current_time()
         router = self.router(model.name)
         pipeline = pick_pipeline(router, model, members, hints, tokens=tokens, now=now)
         return self.open(name, model.name, pipeline, tokens, holder), pipeline
@@ -84,6 +88,7 @@ class Dispatch:
         return attempt
 
     def close(self, attempt: RequestAttempt, *, cancel: bool) -> None:
+        """Stop receiving an attempt's output. With `cancel`, also ask its head to stop."""
         attempt.close()
         self.attempts.pop(attempt.name, None)
         if cancel:
@@ -105,12 +110,12 @@ class Dispatch:
             attempt.heard = trio.current_time()
             attempt.put(frame)
         elif attempt is None and not (frame.tokens or frame.finish or frame.failure):
-            # The head works for nobody: the cancellation was lost, or overtook the submission. If
-            # too many cancellations are being sent, wait for the head's next message.
-            if self._refusing >= MAX_REFUSING:
+            # A heartbeat for an orphan: its cancellation was lost, or overtook the submission. If
+            # too many cancellations are being sent, wait for the next heartbeat.
+            if self._num_orphans >= MAX_REFUSING:
                 return
-            self._refusing += 1
-            self._nursery.start_soon(self._refuse, peer, frame.request)
+            self._num_orphans += 1
+            self._nursery.start_soon(self._cancel_orphan, peer, frame.request)
 
     async def _read_image(self, peer: str, read: ImageRead) -> ImagePiece:
         attempt = self.attempts.get(read.request)
@@ -118,11 +123,11 @@ class Dispatch:
             raise CallFailed("unknown-image", "no request that it runs has this image")
         return ImagePiece(attempt.files[read.digest][read.offset : read.offset + PIECE_BYTES])
 
-    async def _refuse(self, head: str, request: str) -> None:
+    async def _cancel_orphan(self, head: str, request: str) -> None:
         try:
             await self._cancel(head, request)
         finally:
-            self._refusing -= 1
+            self._num_orphans -= 1
 
     async def _cancel(self, head: str, request: str) -> None:
         try:

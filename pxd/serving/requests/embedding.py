@@ -1,4 +1,4 @@
-"""Checks that a model can do what a request asks for, and tokenises texts to embed or to rerank."""
+"""Checks that a model can do what a request asks for, and tokenizes texts to embed or to rerank."""
 
 from collections.abc import Collection
 from functools import partial
@@ -26,13 +26,16 @@ _CANNOT: dict[EncoderTask, str] = {
 
 
 def task_asked(prompt: Prompt, generation: Generation) -> EncoderTask:
-    """The kind of encoder that a request is for; empty if it asks for text."""
-    return "rerank" if isinstance(prompt, TextPair) else "embedding" if generation.embeds else ""
+    """Return the kind of encoder that a request needs; empty if the request asks for text."""
+    if isinstance(prompt, TextPair):
+        return "rerank"
+    return "embedding" if generation.embeds else ""
 
 
 def check_task(model: str, task: EncoderTask, asked: EncoderTask) -> None:
-    """Raises `InvalidRequest` unless a model that is made for `task` can do what is `asked`."""
-    if task != asked and (task, asked) != ("", "embedding"):
+    """Check that a model made for `task` can do what is `asked`. Raises `InvalidRequest`."""
+    embeds_with_decoder = task == "" and asked == "embedding"
+    if task != asked and not embeds_with_decoder:
         raise InvalidRequest(
             f"{model} {_USES[task]}. {_CANNOT[asked]}; choose another model",
             param="model",
@@ -47,7 +50,7 @@ def check_capability(model: str, capabilities: Collection[str], asked: str) -> N
 
 
 def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generation) -> None:
-    """Raises `InvalidRequest` for embeddings that cannot be had."""
+    """Check that the model can give the requested embeddings. Raises `InvalidRequest`."""
     if embedding.flaw:
         raise InvalidRequest(
             f"{model} does not support embeddings: {embedding.flaw}", param="model"
@@ -55,7 +58,8 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
     if generation.prompt_name and generation.prompt_name not in embedding.prompts:
         known = ", ".join(filter(None, embedding.prompts))[:200] or "none"
         raise InvalidRequest(f"prompt_name: the prompts of {model}: {known}", param="prompt_name")
-    size, dimensions = embedding.size, generation.dimensions
+    size = embedding.size
+    dimensions = generation.dimensions
     if dimensions is None or dimensions == size:
         return
     if not embedding.shortens or size is None or dimensions > size:
@@ -67,46 +71,55 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
 
 
 async def encode_embedded(
-    chat: TokenizerProcess, prompt: Prompt, generation: Generation, max_tokens: int, tenant: str
+    tokenizer: TokenizerProcess,
+    prompt: Prompt,
+    generation: Generation,
+    max_tokens: int,
+    tenant: str,
 ) -> tuple[list[int], Task]:
-    """The tokens and the task of a request that `embeds`. `max_tokens` is the model's limit.
+    """Return the tokens and the task for an embedding or a rerank, within the model's `max_tokens`.
 
     Raises `PromptTooLong`, and what `TokenizerProcess.encode` raises.
     """
-    embedding, truncate = chat.vocabulary.embedding, bool(generation.truncate)
+    embedding = tokenizer.vocabulary.embedding
+    truncate = bool(generation.truncate)
     # A decoder's context can be longer than the texts that its makers embed.
     max_tokens = min(max_tokens, embedding.max_tokens or max_tokens)
     max_tokens = min(max_tokens, generation.truncate or max_tokens)
     prefix = embedding.prompts.get(generation.prompt_name, "")
     if isinstance(prompt, tuple):
         ids = [token for token in prompt if isinstance(token, int)]
-        opening, closing = await _special_tokens(chat, tenant)
+        opening, closing = await _special_tokens(tokenizer, tenant)
         _check_own_ids(ids, opening, closing)
         if len(ids) > max_tokens:
             if not truncate:
                 raise PromptTooLong(len(ids))
             # As in a text that is truncated, the closing special tokens stay.
             ids[max(0, max_tokens - len(closing)) :] = closing
-        found = InputTokens(ids)
+        encoded = InputTokens(ids)
     else:
         text = prefix + prompt if isinstance(prompt, str) else _prefixed(prefix, prompt)
-        found = await chat.encode_input(text, max_tokens, truncate=truncate, tenant=tenant)
-    encoder_pass = EncoderPass(found.second_segment, generation.raw_score)
+        encoded = await tokenizer.encode_input(text, max_tokens, truncate=truncate, tenant=tenant)
+    encoder_pass = EncoderPass(encoded.second_segment, generation.raw_score)
     task = encoder_pass if embedding.encoder else Embed(embedding.pooling)
-    return found.tokens[:max_tokens], task
+    return encoded.tokens[:max_tokens], task
 
 
-async def _special_tokens(chat: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
-    """The tokens that the model's tokenizer puts before each text, and those after it."""
-    encode = partial(chat.encode_input, truncate=False, tenant=tenant)
-    added, sample = (await encode("", MAX_TOKENS)).tokens, (await encode("a", MAX_TOKENS)).tokens
-    before = max(count for count in range(len(added) + 1) if added[:count] == sample[:count])
-    return added[:before], added[before:]
+async def _special_tokens(tokenizer: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
+    """Return the tokens that the model's tokenizer puts before each text, and those after it."""
+    encode = partial(tokenizer.encode_input, truncate=False, tenant=tenant)
+    special = (await encode("", MAX_TOKENS)).tokens
+    sample = (await encode("a", MAX_TOKENS)).tokens
+    num_opening = max(n for n in range(len(special) + 1) if special[:n] == sample[:n])
+    return special[:num_opening], special[num_opening:]
 
 
 def _check_own_ids(ids: list[int], opening: list[int], closing: list[int]) -> None:
-    """Some clients send the ids of OpenAI's tokenizer, whose embeddings would mean nothing. Only
-    the special tokens around a text show that ids are the model's own."""
+    """Check that token ids come from the model's tokenizer. Raises `InvalidRequest`.
+
+    Some clients send the ids of OpenAI's tokenizer, whose embeddings would mean nothing. Only the
+    special tokens around a text tell the two apart.
+    """
     if not opening and not closing:
         why = "this model has no special tokens by which pxd could recognise its token ids"
     elif ids[: len(opening)] != opening:

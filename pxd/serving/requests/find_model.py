@@ -14,24 +14,34 @@ from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 def find_model(
     cluster: Cluster, asked: str | None, capability: str = "completion", *, may_load: bool = True
 ) -> str:
-    """The full name of the model that a client calls `asked`, or of the default one with that
-    `capability`. Raises `UnknownModel`, `CannotLoad`, and `NotReady` if it cannot know yet."""
+    """Return the full name of the model that a client calls `asked`.
+
+    None asks for the default model with `capability`.
+
+    Raises:
+        UnknownModel: No complete model has that name, or the name is ambiguous.
+        CannotLoad: The online machines have only an outdated version.
+        NotReady: The cluster does not know its models yet.
+    """
     if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still forming")
     if asked is None:
         if default := default_model(cluster, capability, may_load=may_load):
             return default
-        raise _preparing() if _is_preparing(cluster) else _no_default(capability)
-    choice, records = cluster.choice, cluster.live_records()
+        raise _preparing_error() if _is_preparing(cluster) else _no_default_error(capability)
+
+    # `wanted` (pinned or planned), `any_files` and `on_disk` (complete) map names to sources.
+    choice = cluster.choice
+    records = cluster.live_records()
     wanted = {name: choice.source_of(name) for name in choice.names}
     wanted |= {model.name: model.source or model.name for model in cluster.plan.models}
     if asked in wanted:
         return asked
     stored = stored_models(records, cluster.model_settings)
-    partly = {model.name: model.source or model.name for model in stored}
-    on_disk = {model.name: partly[model.name] for model in stored if model.complete}
+    any_files = {model.name: model.source or model.name for model in stored}
+    on_disk = {model.name: any_files[model.name] for model in stored if model.complete}
     on_disk.setdefault(DEMO_MODEL, DEMO_MODEL)
-    name = asked_for(asked, dict(choice.sources) | partly | on_disk | wanted)
+    name = asked_for(asked, dict(choice.sources) | any_files | on_disk | wanted)
     if name is not None and name in wanted:
         return name
     if name is not None and name in on_disk:
@@ -42,20 +52,22 @@ def find_model(
                 "want"
             )
         return name
+
+    # The model cannot be used now. Find out why.
     if not wanted and _is_preparing(cluster):
-        raise _preparing()
-    for outdated in (model for model in stored if model.name == name and model.is_outdated):
+        raise _preparing_error()
+    if name is not None and any(model.name == name and model.is_outdated for model in stored):
         raise CannotLoad(
             f"no online machine has the version of {name} that was last pulled or pinned. Start "
             "the machine that has it, or switch to the available files: `pxd pull "
-            f"{partly[outdated.name]}`"
+            f"{any_files[name]}`"
         )
     if offline := asked_for(asked, offline_models(cluster)):
         return offline  # `Obstacles` decides whether to wait for its machine.
-    if name is not None and name in partly:
+    if name is not None and name in any_files:
         raise UnknownModel(
             f"the online machines have only part of {name}, and requests do not start downloads; "
-            f"`pxd pull {partly[name]}` downloads the rest"
+            f"`pxd pull {any_files[name]}` downloads the rest"
         )
     raise not_served(asked, [*(wanted | on_disk)])
 
@@ -63,45 +75,49 @@ def find_model(
 def default_model(
     cluster: Cluster, capability: str = "completion", *, may_load: bool = True
 ) -> str:
-    """The model for requests that name none; empty if there is none yet.
+    """Return the model for requests that name none; empty if there is none yet.
 
     For chats, that is the one that the owner has set: the model with the alias `default`, or else
     the first pinned one. Otherwise it is the one that was used last, and else `demo`.
     """
-    records, uses = cluster.live_records(), cluster.model_uses()
+    records = cluster.live_records()
+    uses = cluster.model_uses()
     stored = {model.name: model for model in stored_models(records, cluster.model_settings)}
     planned = cluster.plan.models if cluster.plan else ()
     capabilities = {name: model.capabilities for name, model in stored.items()}
     capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
     # A model that is being replaced answers until its successor can.
-    unpinned = (model for model in planned if not model.on_demand and model.state != "stopped")
-    pinned = [
-        *(model.name for model in sorted(unpinned, key=lambda model: not model.all_pipelines)),
-        *cluster.choice.names,
-    ]
+    resident = [model for model in planned if not model.on_demand and model.state != "stopped"]
+    resident.sort(key=lambda model: not model.all_pipelines)
+    pinned = [*(model.name for model in resident), *cluster.choice.names]
     usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
     on_disk: set[str] = set()
     if may_load:
         usable.add(DEMO_MODEL)
         on_disk = {name for name, model in stored.items() if model.complete}
-    names = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
+
+    preferred = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
     if not _is_preparing(cluster):
-        recent = sorted(usable | on_disk, key=lambda n: (-uses.get(n, ModelUse()).used_at, n))
-        is_chat = capability == "completion" and may_load
-        names += [cluster.last_used.name, DEMO_MODEL] if is_chat else recent
-    able = (
-        name
-        for name in names
-        if capability in (capabilities.get(name) or ["completion"])
-        if name in usable or (name in on_disk and not rival_sources(name, records))
-    )
-    if (name := next(able, "")) or capability != "embedding":
-        return name
-    return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
+        if capability == "completion" and may_load:
+            preferred += [cluster.last_used.name, DEMO_MODEL]
+        else:
+            preferred += sorted(
+                usable | on_disk, key=lambda name: (-uses.get(name, ModelUse()).used_at, name)
+            )
+
+    def is_suitable(name: str) -> bool:
+        if capability not in (capabilities.get(name) or ["completion"]):
+            return False
+        return name in usable or (name in on_disk and not rival_sources(name, records))
+
+    default = next(filter(is_suitable, preferred), "")
+    if not default and capability == "embedding":
+        return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
+    return default
 
 
 def not_served(name: str, served: Collection[str]) -> UnknownModel:
-    """The error for a client that names no model that is `served`."""
+    """Return the error for a `name` that is not among the `served` models."""
     return UnknownModel(f"there is no model {name!r} here; {unknown_model_advice(name, served)}")
 
 
@@ -109,9 +125,9 @@ def _is_preparing(cluster: Cluster) -> bool:
     return any(record.prepares_model for record in cluster.live_records())
 
 
-def _preparing() -> NotReady:
+def _preparing_error() -> NotReady:
     return NotReady("the cluster's model is still being prepared; `pxd status` shows its progress")
 
 
-def _no_default(capability: str) -> UnknownModel:
+def _no_default_error(capability: str) -> UnknownModel:
     return UnknownModel(f"the request specifies no model, and no model here supports {capability}")

@@ -22,18 +22,20 @@ class InvalidRequest(RequestError):
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None) -> None:
         super().__init__(message)
-        self.param, self.code = param, code
+        self.param = param
+        self.code = code
 
 
 class ContextExceeded(InvalidRequest):
-    """A request of `tokens` tokens, or at least that many, leaves no space for output in the
-    `context` that the cluster has. `why` explains a context that is not the model's own.
+    """A prompt of at least `tokens` tokens leaves no space for output in the cluster's `context`.
 
-    Agents shorten their history only if they know the error's words, so the message has OpenAI's.
+    `why` explains a context that is shorter than the model's. The message uses OpenAI's wording,
+    because agents shorten their history only if they recognize the error.
     """
 
     def __init__(self, tokens: int, context: int, why: str, param: str | None) -> None:
-        self.tokens, self.context = tokens, context
+        self.tokens = tokens
+        self.context = context
         self.advice = f" {why}" if why else ""
         """Empty, or sentences with a space before them."""
         super().__init__(
@@ -44,7 +46,7 @@ class ContextExceeded(InvalidRequest):
         )
 
     def at_index(self, index: int) -> "ContextExceeded":
-        """The same, saying which of a request's several texts it is about."""
+        """Return a copy of this error that says which of a request's texts is too long."""
         why = f"It is the text at index {index}.{self.advice}"
         return ContextExceeded(self.tokens, self.context, why, self.param)
 
@@ -91,7 +93,7 @@ Prompt = tuple[Message, ...] | str | tuple[int, ...] | TextPair
 
 
 def as_chat(prompt: Prompt) -> tuple[Message, ...]:
-    """The messages of a prompt; none if it is not a chat."""
+    """Return the messages of a prompt; empty if the prompt is not a chat."""
     is_chat = isinstance(prompt, tuple) and prompt and isinstance(prompt[0], Message)
     return cast("tuple[Message, ...]", prompt) if is_chat else ()
 
@@ -117,34 +119,34 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Generation(msgspec.Struct, frozen=True, kw_only=True):
-    """The parameters of a request. None leaves a value to the model's settings, and then to its
-    files; see `sampling_defaults`. Without any `max_tokens`, the context ends the output, and
-    without any `seed`, the ingress chooses one.
+    """The parameters of a request.
 
-    `stop` strings and `stop_token_ids` end the output and are not part of it. Before `min_tokens`
-    tokens, no end-of-sequence token and none of `stop_token_ids` can be sampled, but a stop string
-    still ends the output. Requests with a lower `priority` go first. The output must be complete
-    within `timeout` seconds; None, or a longer time, means the daemon's own limit.
-    `template_options` are variables for the model's chat template. With `ignore_eos`, the
-    model's own end-of-sequence tokens do not end the output.
+    None leaves a value to the model's settings, and then to its files; see `sampling_defaults`.
     """
 
     max_tokens: int | None = None
+    """Without any limit, the output ends when the context is full."""
     sampling: Sampling = Sampling()
     logprobs: int | None = None
     min_tokens: int = 0
+    """Until then, no EOS or stop token can be sampled. A stop string still ends the output."""
     stop: tuple[str, ...] | None = None
+    """These strings, like `stop_token_ids`, end the output and are not part of it."""
     stop_token_ids: tuple[int, ...] = ()
     seed: int | None = None
+    """Without any seed, the ingress chooses one."""
     priority: int = 0
+    """Lower values go first."""
     timeout: float | None = None
+    """Seconds until the output must be complete. The daemon's own limit applies in any case."""
     cache_salt: str = ""
-    """Only requests with the same one share cached prompts, as in vLLM."""
+    """Only requests with the same salt share cached prompts, as in vLLM."""
     template_options: dict[str, Any] = {}
+    """Variables for the model's chat template."""
     reasoning_budget: int | None = None
     """After how many tokens the reasoning is ended, so that the content follows."""
     suffix: str = ""
-    """If it is not empty, the output fills the gap between the prompt, which is a text, and it."""
+    """For fill-in-the-middle: the text that follows the output."""
     raw_for_base_model: bool = False
     """Whether a model without a chat template gets only the text of the chat's last message."""
     drops_oldest: bool = False
@@ -157,7 +159,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     dimensions: int | None = None
     """How many dimensions the embedding has; None means all."""
     truncate: int | None = None
-    """To how many tokens at most a text to embed is truncated. 0 refuses one that is too long,
+    """The max tokens of a text to embed; the rest is cut off. 0 refuses a text that is too long,
     and so does None unless the model's settings say otherwise."""
     prompt_name: str = ""
     """Which of the model's own prompts precedes a text to embed; empty for its default."""
@@ -172,8 +174,11 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tenant(msgspec.Struct, frozen=True):
-    """Whose shares a request uses. `id` names an API key in at most 32 characters, and is empty
-    without one. Only requests with the same `cache_salt` find each other's prompts cached."""
+    """The API key whose quotas a request counts against.
+
+    `id` has at most 32 characters, and is empty without a key. Only requests with the same
+    `cache_salt` share cached prompts.
+    """
 
     id: str = ""
     cache_salt: bytes = b""

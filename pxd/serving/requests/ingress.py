@@ -1,4 +1,15 @@
-"""Accepts the requests of this node's clients. `recovery` then streams their outputs."""
+"""Accepts the requests of this node's clients.
+
+`ChatIngress.generate` takes a request through these steps:
+
+1. Resolve the model's name, and wait until the model is loaded (`model_loader.py`).
+2. Fill in the model's settings and defaults, and validate the parameters.
+3. Apply the chat template and tokenize, in the model's tokenizer process.
+4. Build the grammar for structured output or tool calls, if there is to be one.
+5. Submit the `PreparedRequest`. From here on a `RequestStream` owns it (`recovery.py`).
+
+These steps run once. A resubmission after a failure reuses the `PreparedRequest`.
+"""
 
 import logging
 import math
@@ -93,7 +104,7 @@ class ChatIngress:
         self._nursery = nursery
 
     async def run(self) -> None:
-        """Move requests away from nodes that do not respond, until cancelled."""
+        """Run the background tasks, such as failover from silent nodes, until cancelled."""
         self._nursery.start_soon(self.dispatch.lost_answers.run)
         self._nursery.start_soon(self.loader.run)
         await Failover(self.dispatch).run()
@@ -103,9 +114,9 @@ class ChatIngress:
         self.dispatch.apply(plan)
         for model in plan.models:
             if model.spec.is_known:
-                self._nursery.start_soon(self._prepare, model.name)
+                self._nursery.start_soon(self._load_tokenizer, model.name)
 
-    async def _prepare(self, name: str) -> None:
+    async def _load_tokenizer(self, name: str) -> None:
         try:
             await self.tokenizers.tokenizer(name)
         except ModelError as error:
@@ -121,60 +132,79 @@ class ChatIngress:
         tenant: Tenant = NO_KEY,
         notice: WaitNotice | None = None,
     ) -> RequestStream:
-        """Tokenise and route a prompt. Model None means the default model.
+        """Tokenize a prompt, submit it to a pipeline, and return the stream of its output.
 
-        `client` is a name of at most 32 characters, and clients take turns. Requests of one
-        `session` go to the same pipeline if that makes sense. `notice` says why the request waits,
-        whenever it does. Raises `UnknownModel`, `InvalidRequest`, `NotReady`, `Overloaded`,
-        `CannotLoad`, `DeadlineExceeded`.
+        Args:
+            model: The name that the client uses; None for the default model.
+            client: A name of at most 32 characters. The scheduler lets clients take turns.
+            session: Requests of one session prefer the same pipeline.
+            notice: Is set to the reason whenever the request has to wait.
+
+        Raises:
+            UnknownModel, InvalidRequest: The request is wrong.
+            CannotLoad: The cluster cannot serve the model.
+            NotReady, Overloaded: No pipeline can take the request now.
+            DeadlineExceeded: No pipeline has accepted the request in time.
         """
         request = RequestContext(
             generation, client, MAX_TIMEOUT_S, session, tenant, notice or WaitNotice()
         )
-        hold = self.loader.hold(await self.loader.find(model, deadline=request.own_deadline))
+        name = await self.loader.find(model, deadline=request.client_deadline)
+        hold = self.loader.hold(name)
         try:
             with trio.move_on_at(request.deadline):
-                planned = await self._planned(hold, request.notice, request.own_deadline)
-                return await self._begin(planned, hold, prompt, generation, request)
+                planned = await self._wait_for_model(hold, request.notice, request.client_deadline)
+                tokenizer = await self._get_tokenizer(planned)
+                prepared = await self._prepare_request(
+                    tokenizer, planned, prompt, generation, tenant.id
+                )
+                return await self._open_stream(tokenizer, hold, prepared, request)
             raise request.exceeded(request.notice.text or "no pipeline accepted it")
         except BaseException:
-            hold.release()
+            hold.release()  # On success, the stream releases it.
             raise
 
-    async def _planned(self, hold: ModelHold, notice: WaitNotice, deadline: float) -> ModelPlan:
+    async def _wait_for_model(
+        self, hold: ModelHold, notice: WaitNotice, deadline: float
+    ) -> ModelPlan:
         await self.loader.wait(hold, 0, notice.set, deadline)
         model = self.cluster.planned(hold.model)
-        assert model is not None, "it serves"
+        assert model is not None, "a model that serves is in the plan"
         return model
 
     async def count(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
     ) -> int:
-        """Return how many tokens a prompt has, even if they are too many. Raises the same."""
+        """Count a prompt's tokens, even if they exceed the context. Raises as `generate` does."""
         hold = self.loader.hold(await self.loader.find(model))
         try:
-            planned = await self._planned(hold, WaitNotice(), math.inf)
+            planned = await self._wait_for_model(hold, WaitNotice(), math.inf)
         finally:
             hold.release()
-        chat = await self._tokenizer(planned)
+        tokenizer = await self._get_tokenizer(planned)
         settings = self.cluster.model_settings.of(planned.name)
         prompt, generation = with_settings(prompt, generation, settings)
-        if (text := _text_of(self._visible(planned, prompt))) is None:
+        text = _text_of(self._omit_unsupported_images(planned, prompt))
+        if text is None:
             return len(_ids_of(prompt))
-        with _prompt_errors(_field(prompt, generation), MAX_TOKENS):
-            options, tools = generation.template_options, generation.tools
-            return await _omitting_refused(
-                lambda rest: chat.count(rest, options, tools, tenant=tenant.id), text
+        with _prompt_errors(_prompt_field(prompt, generation), MAX_TOKENS):
+            options = generation.template_options
+            tools = generation.tools
+            return await _retry_without_refused_images(
+                lambda rest: tokenizer.count(rest, options, tools, tenant=tenant.id), text
             )
 
     def image_refusal(self, asked: str | None, *, may_load: bool) -> str:
-        """Say that a model, loaded or on disk, cannot see images, and why; empty if it can, or if
-        that is not known yet. Raises `UnknownModel`."""
+        """Return why a model, loaded or on disk, does not support images.
+
+        The result is empty if the model does, or if that is not known yet. Raises `UnknownModel`.
+        """
         try:
             name = find_model(self.cluster, asked, may_load=may_load)
         except NotReady:
             return ""
-        if (planned := self.cluster.planned(name)) and planned.spec.is_known:
+        planned = self.cluster.planned(name)
+        if planned and planned.spec.is_known:
             return self._image_refusal(planned)
         if self.cluster.model_settings.of(name).options.vision == "off":
             return cannot_see(name, explain(Cause("vision-off"), name, self.cluster.members))
@@ -185,66 +215,49 @@ class ChatIngress:
 
     def _image_refusal(self, model: ModelPlan) -> str:
         why = why_no_images(model, self.cluster.members)
-        return why and cannot_see(model.name, why)
+        return cannot_see(model.name, why) if why else ""
 
-    def _visible(self, model: ModelPlan, prompt: Prompt) -> Prompt:
-        """See `omit_all`. Some models turn out not to see only when they are loaded."""
-        if images_of(messages := as_chat(prompt)) and (refusal := self._image_refusal(model)):
-            return omit_all(messages, refusal)
-        return prompt
+    def _omit_unsupported_images(self, model: ModelPlan, prompt: Prompt) -> Prompt:
+        """Replace a chat's images with notes if the model supports none; see `omit_all`.
 
-    async def _begin(
+        For some models that is known only once they are loaded.
+        """
+        messages = as_chat(prompt)
+        if not images_of(messages):
+            return prompt
+        refusal = self._image_refusal(model)
+        return omit_all(messages, refusal) if refusal else prompt
+
+    async def _prepare_request(
         self,
-        planned: ModelPlan,
-        hold: ModelHold,
+        tokenizer: TokenizerProcess,
+        model: ModelPlan,
         prompt: Prompt,
         generation: Generation,
-        request: RequestContext,
-    ) -> RequestStream:
-        chat = await self._tokenizer(planned)
-        settings = self.cluster.model_settings.of(planned.name)
-        if generation.raw_for_base_model and not chat.vocabulary.has_chat_template:
-            prompt = messages[-1].content if (messages := as_chat(prompt)) else prompt
+        tenant: str,
+    ) -> PreparedRequest:
+        """Fill in a request's defaults, validate it, and tokenize its prompt."""
+        settings = self.cluster.model_settings.of(model.name)
+        if generation.raw_for_base_model and not tokenizer.vocabulary.has_chat_template:
+            prompt = _last_message_only(prompt)
         prompt, generation = with_settings(prompt, generation, settings)
-        check_task(planned.name, chat.vocabulary.embedding.task, task_asked(prompt, generation))
-        prompt = self._visible(planned, prompt)
+        check_task(model.name, tokenizer.vocabulary.embedding.task, task_asked(prompt, generation))
+        prompt = self._omit_unsupported_images(model, prompt)
+
         is_chat = bool(as_chat(prompt))
-        vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
-        if is_chat and generation.constraint is None:
-            vocabulary = vocabulary.with_think_tags()
-        if generation.suffix:
-            vocabulary = _for_infill(planned.name, vocabulary)
+        vocabulary = _adapt_vocabulary(
+            model.name, tokenizer.vocabulary, generation, is_chat=is_chat
+        )
         generation = with_defaults(generation, vocabulary.defaults)
         generation = with_reasoning_budget(generation, settings, vocabulary)
-        _check_tokens(planned.name, vocabulary, "stop_token_ids", generation.stop_token_ids)
-        biased = [token for token, _ in generation.sampling.logit_bias]
-        _check_tokens(planned.name, vocabulary, "logit_bias", biased)
-        if generation.embeds:
-            check_embedding(planned.name, vocabulary.embedding, generation)
-        context = context_limits(planned, self.cluster.members).advertised or planned.max_context
-        tenant = request.tenant.id
-        why = partial(explain_context, planned, self.cluster.plan, self.cluster.members)
-        limit = vocabulary.embedding.max_tokens if generation.embeds else None
-        with _prompt_errors(_field(prompt, generation), min(limit or context, context), why):
-            encode = partial(_encode, chat, planned, generation, tenant)
-            if generation.drops_oldest:
-                encode = partial(encode_newest, encode, generation.max_tokens)
-            encoded, task = await encode(prompt, context)
+        _check_parameters(model.name, vocabulary, generation)
+
+        encoded, task = await self._tokenize(tokenizer, model, prompt, generation, tenant)
         tokens = encoded.tokens
-        if generation.score_prompt and len(tokens) > MAX_PROMPT_LOGPROBS:
-            raise InvalidRequest(
-                f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, "
-                f"not {len(tokens)}",
-                param="echo",
-            )
-        grammar = await self._grammar(chat, generation, tokens, tenant, is_chat=is_chat)
-        # Nothing can follow an output that completes its grammar. lm-eval asks for one token after
-        # the prompt, and counts on its log probability.
-        endless = generation.ignore_eos or (generation.score_prompt and generation.max_tokens == 1)
-        ends = () if generation.embeds or (endless and not grammar) else vocabulary.eos
-        eos = tuple(dict.fromkeys((*ends, *generation.stop_token_ids)))
-        prepared = PreparedRequest(
-            model=planned,
+        grammar = await self._build_grammar(tokenizer, generation, tokens, tenant, is_chat=is_chat)
+        eos = _stop_token_ids(vocabulary, generation, has_grammar=bool(grammar))
+        return PreparedRequest(
+            model=model,
             vocabulary=vocabulary,
             tokens=tokens,
             text=prompt if isinstance(prompt, str) else None,
@@ -255,31 +268,74 @@ class ChatIngress:
             task=task,
             eos=eos,
         )
+
+    async def _tokenize(
+        self,
+        tokenizer: TokenizerProcess,
+        model: ModelPlan,
+        prompt: Prompt,
+        generation: Generation,
+        tenant: str,
+    ) -> tuple[EncodedPrompt, Task]:
+        """Tokenize a prompt within the context that the cluster has. Raises `RequestError`."""
+        context = context_limits(model, self.cluster.members).advertised or model.max_context
+        explain_limit = partial(explain_context, model, self.cluster.plan, self.cluster.members)
+        limit = context
+        if generation.embeds:
+            limit = min(tokenizer.vocabulary.embedding.max_tokens or context, context)
+
+        encode = partial(_encode, tokenizer, model, generation, tenant)
+        with _prompt_errors(_prompt_field(prompt, generation), limit, explain_limit):
+            if generation.drops_oldest:
+                encoded, task = await encode_newest(encode, generation.max_tokens, prompt, context)
+            else:
+                encoded, task = await encode(prompt, context)
+        if generation.score_prompt and len(encoded.tokens) > MAX_PROMPT_LOGPROBS:
+            raise InvalidRequest(
+                f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, "
+                f"not {len(encoded.tokens)}",
+                param="echo",
+            )
+        return encoded, task
+
+    async def _open_stream(
+        self,
+        tokenizer: TokenizerProcess,
+        hold: ModelHold,
+        prepared: PreparedRequest,
+        request: RequestContext,
+    ) -> RequestStream:
+        """Submit a request, and return its stream once a head has accepted it."""
+        generation = prepared.generation
         stream = RequestStream(self.dispatch, self.loader, hold, prepared, request)
-        stream.may_reason = vocabulary.thinks(tokens) or bool(
-            chat.vocabulary.markers and generation.template_options.get("enable_thinking", True)
-        )
-        if grammar:
-            stream.check = Validation(chat, generation, tenant).check
+        thinking_enabled = generation.template_options.get("enable_thinking", True)
+        may_start_reasoning = bool(tokenizer.vocabulary.markers and thinking_enabled)
+        stream.may_reason = prepared.vocabulary.thinks(prepared.tokens) or may_start_reasoning
+        if prepared.sampling.grammar:
+            stream.check = Validation(tokenizer, generation, request.tenant.id).check
         try:
             await stream.submit(first=True)
         except BaseException as error:
-            # The metrics count refused requests, too.
+            # No caller will close this stream, and the metrics count refused requests, too.
             await stream.__aexit__(type(error), error, None)
             raise
         return stream
 
-    async def _grammar(
+    async def _build_grammar(
         self,
-        chat: TokenizerProcess,
+        tokenizer: TokenizerProcess,
         generation: Generation,
         prompt: list[int],
         tenant: str,
         *,
         is_chat: bool,
     ) -> bytes:
-        """Raises `InvalidRequest` for a constraint that is wrong or cannot be enforced."""
-        constraint, tools = generation.constraint, generation.tools
+        """Return the grammar that the output must follow; empty if the output is unconstrained.
+
+        Raises `InvalidRequest` for a constraint that is wrong or cannot be enforced.
+        """
+        constraint = generation.constraint
+        tools = generation.tools
         calls = None
         is_restricted = any(tool.strict or not tool.is_allowed for tool in tools)
         if generation.must_call or (tools and constraint) or is_restricted:
@@ -288,7 +344,7 @@ class ChatIngress:
         elif constraint is None:
             return b""
         try:
-            written = await chat.write_grammar(
+            written = await tokenizer.write_grammar(
                 constraint, calls, prompt, is_chat=is_chat, tenant=tenant
             )
         except ModelError as error:
@@ -298,15 +354,34 @@ class ChatIngress:
         await self.dispatch.throttle.spend(tenant, written.seconds)
         return written.grammar
 
-    async def _tokenizer(self, model: ModelPlan) -> TokenizerProcess:
+    async def _get_tokenizer(self, model: ModelPlan) -> TokenizerProcess:
         try:
             return await self.tokenizers.tokenizer(model.name)
         except ModelError as error:
             raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
 
 
+def _last_message_only(prompt: Prompt) -> Prompt:
+    """Reduce a chat to the text of its last message. Other prompts stay as they are."""
+    messages = as_chat(prompt)
+    return messages[-1].content if messages else prompt
+
+
+def _adapt_vocabulary(
+    model: str, vocabulary: Vocabulary, generation: Generation, *, is_chat: bool
+) -> Vocabulary:
+    """Return the vocabulary with the markers and EOS tokens that apply to this request."""
+    if not is_chat:
+        vocabulary = vocabulary.without_chat()
+    elif generation.constraint is None:
+        vocabulary = vocabulary.with_think_tags()
+    if generation.suffix:
+        vocabulary = _for_infill(model, vocabulary)
+    return vocabulary
+
+
 def _for_infill(model: str, vocabulary: Vocabulary) -> Vocabulary:
-    """Raises `InvalidRequest` if the model cannot fill in the middle."""
+    """Switch to the EOS tokens of fill-in-the-middle. Raises `InvalidRequest` if there are none."""
     if not vocabulary.infill_eos:
         raise InvalidRequest(
             f"suffix: {model} does not support insert, as it has no tokens for fill-in-the-middle; "
@@ -317,8 +392,29 @@ def _for_infill(model: str, vocabulary: Vocabulary) -> Vocabulary:
     return msgspec.structs.replace(vocabulary, eos=vocabulary.infill_eos)
 
 
+def _stop_token_ids(
+    vocabulary: Vocabulary, generation: Generation, *, has_grammar: bool
+) -> tuple[int, ...]:
+    """Return the tokens that end the output: the model's EOS tokens and the client's."""
+    # lm-eval asks for one token after the prompt, and counts on its log probability.
+    only_scores = generation.score_prompt and generation.max_tokens == 1
+    # Nothing but EOS can follow an output that completes its grammar.
+    ignores_eos = (generation.ignore_eos or only_scores) and not has_grammar
+    model_eos = () if generation.embeds or ignores_eos else vocabulary.eos
+    return tuple(dict.fromkeys((*model_eos, *generation.stop_token_ids)))
+
+
+def _check_parameters(model: str, vocabulary: Vocabulary, generation: Generation) -> None:
+    """Check the parameters whose valid values depend on the model. Raises `InvalidRequest`."""
+    _check_tokens(model, vocabulary, "stop_token_ids", generation.stop_token_ids)
+    biased_ids = [token for token, _ in generation.sampling.logit_bias]
+    _check_tokens(model, vocabulary, "logit_bias", biased_ids)
+    if generation.embeds:
+        check_embedding(model, vocabulary.embedding, generation)
+
+
 def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
-    """Raises `InvalidRequest` for token ids that the model's tokenizer does not have."""
+    """Check that the model's tokenizer has these token ids. Raises `InvalidRequest`."""
     for token in tokens:
         if not vocabulary.knows(token):
             raise InvalidRequest(
@@ -327,22 +423,30 @@ def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterab
 
 
 def _text_of(prompt: Prompt) -> tuple[Message, ...] | str | None:
-    """The chat or the text that a prompt is; None for token ids."""
-    return prompt if isinstance(prompt, str) else as_chat(prompt) or None
+    """Return the prompt if it is a chat or a text, and otherwise None."""
+    if isinstance(prompt, str):
+        return prompt
+    return as_chat(prompt) or None
 
 
 def _ids_of(prompt: Prompt) -> list[int]:
-    return [part for part in prompt if isinstance(part, int)] if isinstance(prompt, tuple) else []
+    """Return the prompt if it consists of token ids, and otherwise an empty list."""
+    if not isinstance(prompt, tuple):
+        return []
+    return [part for part in prompt if isinstance(part, int)]
 
 
-def _field(prompt: Prompt, generation: Generation) -> str:
+def _prompt_field(prompt: Prompt, generation: Generation) -> str:
+    """Return the name of the API field that holds the prompt, for errors."""
     if isinstance(prompt, TextPair):
         return "documents"
-    return "messages" if as_chat(prompt) else "input" if generation.embeds else "prompt"
+    if as_chat(prompt):
+        return "messages"
+    return "input" if generation.embeds else "prompt"
 
 
 async def _encode(
-    chat: TokenizerProcess,
+    tokenizer: TokenizerProcess,
     model: ModelPlan,
     generation: Generation,
     tenant: str,
@@ -350,19 +454,21 @@ async def _encode(
     context: int,
 ) -> tuple[EncodedPrompt, Task]:
     """Return a prompt's tokens and task. Raises `PromptTooLong` if they exceed the `context`."""
-    field, ids = _field(prompt, generation), _ids_of(prompt)
+    field = _prompt_field(prompt, generation)
+    ids = _ids_of(prompt)
     task: Task = Generate()
     encoded = None
     # Only an encoder needs no position for output.
-    max_tokens = context if chat.vocabulary.embedding.encoder else context - 1
+    max_tokens = context if tokenizer.vocabulary.embedding.encoder else context - 1
     if generation.embeds:
-        tokens, task = await encode_embedded(chat, prompt, generation, max_tokens, tenant)
+        tokens, task = await encode_embedded(tokenizer, prompt, generation, max_tokens, tenant)
     elif generation.suffix and isinstance(prompt, str):
-        tokens = await chat.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
+        tokens = await tokenizer.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
     elif (text := _text_of(prompt)) is not None:
-        options, tools = generation.template_options, generation.tools
-        encoded = await _omitting_refused(
-            lambda rest: chat.encode(rest, options, max_tokens, tools, tenant=tenant), text
+        options = generation.template_options
+        tools = generation.tools
+        encoded = await _retry_without_refused_images(
+            lambda rest: tokenizer.encode(rest, options, max_tokens, tools, tenant=tenant), text
         )
         tokens = encoded.tokens
     elif len(ids) > max_tokens:
@@ -370,14 +476,15 @@ async def _encode(
     else:
         tokens = ids
     if ids:
-        _check_tokens(model.name, chat.vocabulary, field, tokens)
+        _check_tokens(model.name, tokenizer.vocabulary, field, tokens)
     if not tokens:
         raise InvalidRequest(f"{field}: it is empty", param=field)
-    task = Score(tuple(tokens[1:])) if generation.score_prompt else task
+    if generation.score_prompt:
+        task = Score(tuple(tokens[1:]))
     return encoded or EncodedPrompt(tokens), task
 
 
-async def _omitting_refused(
+async def _retry_without_refused_images(
     encode: Callable[[tuple[Message, ...] | str], Awaitable[ResultT]],
     prompt: tuple[Message, ...] | str,
 ) -> ResultT:
@@ -387,7 +494,8 @@ async def _omitting_refused(
             return await encode(prompt)
         except ImagesRefused as error:
             messages = as_chat(prompt)
-            if (prompt := omit(messages, error.reasons)) == messages:
+            prompt = omit(messages, error.reasons)
+            if prompt == messages:
                 raise
 
 

@@ -13,9 +13,11 @@ SHOWN_S = 600.0
 
 
 class LostAnswerLog:
+    """Counts the responses that recovery could not save, for the cluster's status."""
+
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._shown = trio.CancelScope()
+        self._expiry = trio.CancelScope()
         self._counted = WeakSet[WaitNotice]()
 
     def add(self, reason: str, notice: WaitNotice) -> None:
@@ -29,11 +31,12 @@ class LostAnswerLog:
         if len(reason) > MAX_FAULT_REASON:
             reason = reason[: MAX_FAULT_REASON - 2].rpartition(" ")[0] + " …"
         self._cluster.update(lost_answers=LostAnswers(count, reason))
-        self._shown.deadline = trio.current_time() + SHOWN_S
+        self._expiry.deadline = trio.current_time() + SHOWN_S
 
     async def run(self) -> None:
+        """Clear the record `SHOWN_S` after the latest loss, until cancelled."""
         while True:
-            with self._shown:
+            with self._expiry:
                 await trio.sleep_forever()
-            self._shown = trio.CancelScope()
+            self._expiry = trio.CancelScope()
             self._cluster.update(lost_answers=None)

@@ -1,6 +1,16 @@
 """Gets models loaded for this node's requests, and keeps them loaded while the requests run.
 
 The node only publishes its demand in its record. The leader decides: see `pxd.control.residency`.
+
+Two objects track a request:
+
+- A `ModelLease` lasts for a client's whole API request. It lets `pxd stop` cancel the request.
+- A `ModelHold` belongs to one prompt. While it is "waiting" it asks for a load, and while it is
+  "running" it keeps the model from being evicted. Every hold must be released.
+
+`ModelLoader.on_change` sums up each model's holds in a `ModelDemand`, and publishes it. Each change
+of the record is gossiped to all nodes, so demands are rounded and delayed to change rarely. The
+demands of all nodes together are a model's `ModelUse`.
 """
 
 import math
@@ -38,27 +48,28 @@ STALL_TIMEOUT_S = 600.0
 """How long a request waits for a load that makes no progress."""
 PROGRESS_EVERY_S = 1.0
 HOLD_S = 0.5
-"""A model counts as running for so long after a request, so that a client that sends one after the
-other does not change the record with each."""
+"""A model counts as running for this long after a request, so that back-to-back requests do not
+change the record."""
 TOKENIZE_S = 5.0
-"""The same between a load and the prompt of a request that has waited for it."""
+"""A model counts as running for this long after a wait for it, until the prompt arrives."""
 STOP_GRACE_S = 3.0
 """How long running requests may go on after their model was stopped."""
 UNLOAD_TIMEOUT_S = 10.0
 IDLE_DEMANDS = 4
-"""How many models that are no longer loaded stay in the record, to tell what was used last."""
+"""How many unloaded models stay in the record, to show which were used last."""
 TOKENS_STEP = 1024
-"""To what the context of a running prompt is rounded up, so that the record changes rarely."""
+"""A hold's context is rounded up to a multiple of this."""
 
 
 @dataclass(eq=False)
 class ModelLease:
-    """A client's request for a `model`, by its full name. It holds nothing; its prompts do."""
+    """A client's request for a model. It does not keep the model loaded; a `ModelHold` does."""
 
     model: str
     waited: float = 0.0
     """Seconds until the model was loaded."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Surrounds the request, and is cancelled if somebody stops the model."""
 
 
 @dataclass(eq=False)
@@ -70,14 +81,16 @@ class ModelHold:
     changed: Callable[["ModelHold"], None]
     state: Literal["waiting", "running", "released"] = "released"
     tokens: int = 0
-    """The context that it needs."""
+    """The context that the prompt needs; 0 until it is tokenized."""
 
     def set(self, state: Literal["waiting", "running"], tokens: int) -> None:
-        """Say that it needs so many `tokens` now. A running prompt keeps room for its output."""
-        tokens += TOKENS_STEP // 2 if tokens and state == "running" else 0
+        """Set the state, and the context that the prompt needs now."""
+        if tokens and state == "running":
+            tokens += TOKENS_STEP // 2  # For the output.
         tokens = min(math.ceil(tokens / TOKENS_STEP) * TOKENS_STEP, MAX_CONTEXT)
         if (state, tokens) != (self.state, self.tokens):
-            self.state, self.tokens = state, tokens
+            self.state = state
+            self.tokens = tokens
             self.changed(self)
 
     def release(self) -> None:
@@ -87,42 +100,56 @@ class ModelHold:
 
 
 @dataclass
-class _Requests:
+class _ModelRequests:
     """This node's requests for one model."""
 
     leases: set[ModelLease] = field(default_factory=set)
     holds: set[ModelHold] = field(default_factory=set)
     held_until: float = -math.inf
+    """Until when the model counts as running without a hold; see `HOLD_S`."""
     serial: int = 0
+    """See `ModelDemand.serial`."""
     keep_alive: float | None = None
-    """What a request has changed it to, until that is published."""
+    """A new keep-alive time in seconds that has yet to be published."""
     stop: int = 0
+    """The serial of the latest stop command at this node. It is published until `stop_until`."""
     stop_until: float = -math.inf
-    """`ModelDemand.stop`, and until when it is published."""
     stops: frozenset[tuple[str, int]] = frozenset()
-    """Those of `ModelUse.stops` that have taken effect here."""
+    """The stop commands of all nodes (`ModelUse.stops`) that have taken effect here."""
 
 
 class ModelLoader:
-    """The owner calls `on_change` whenever the plan or a record has changed."""
+    """Publishes this node's demand for models, and lets requests wait until theirs is loaded.
+
+    The owner calls `on_change` whenever the plan or a record has changed.
+    """
 
     def __init__(self, cluster: Cluster, settings: Settings) -> None:
-        self._cluster, self._settings = cluster, settings
-        self._requests: dict[str, _Requests] = {}
-        """The least recently used first."""
+        self._cluster = cluster
+        self._settings = settings
+        self._requests: dict[str, _ModelRequests] = {}
+        """By model name, the least recently used first."""
         self._serial = 0
-        self._ended = ChangeSignal()
+        self._timers_changed = ChangeSignal()
+        """Wakes `run` when a `held_until` or a `stop_until` has changed."""
         self._obstacles = Obstacles(cluster)
         self.progress = ModelProgress(cluster)
 
     async def run(self) -> None:
         """Publish that models have become idle, until cancelled."""
         while True:
-            ended, now = self._ended.event, trio.current_time()
+            changed = self._timers_changed.event
+            now = trio.current_time()
             self.on_change()
-            dates = (t for e in self._requests.values() for t in (e.held_until, e.stop_until))
-            with trio.move_on_at(min((date for date in dates if date > now), default=math.inf)):
-                await ended.wait()
+            with trio.move_on_at(self._next_expiry(now)):
+                await changed.wait()
+
+    def _next_expiry(self, now: float) -> float:
+        """Return when the next `held_until` or `stop_until` passes."""
+        expiries: list[float] = []
+        for requests in self._requests.values():
+            expiries += [requests.held_until, requests.stop_until]
+        return min((expiry for expiry in expiries if expiry > now), default=math.inf)
 
     @asynccontextmanager
     async def use(
@@ -135,29 +162,33 @@ class ModelLoader:
         may_load: bool = True,
         deadline: float = math.inf,
     ) -> AsyncIterator[ModelLease]:
-        """Wait until a model serves. The block ends with an error if somebody stops the model.
+        """Wait until a model serves, and run the `async with` block under a lease on it.
 
-        None asks for the default model with that `capability`. A model on demand stays for
-        `keep_alive` seconds after its last prompt; None leaves that as it is. Raises
-        `UnknownModel`, `LoadForbidden`, `CannotLoad`, `NotReady`, `GenerationFailed` and, at
-        `deadline` on trio's clock, `DeadlineExceeded`.
+        Args:
+            asked: The name that the client uses; None for the default model with `capability`.
+            notice: Is set to the reason while the request waits.
+            keep_alive: How many seconds an on-demand model stays loaded after its last prompt.
+                None keeps the current value.
+            may_load: Whether the request's API key may load models.
+            deadline: The client's deadline, on trio's clock.
+
+        Raises:
+            LoadForbidden: The model would have to be loaded, and `may_load` is false.
+            InvalidRequest: The model would have to be loaded, and lacks the `capability`.
+            GenerationFailed: Somebody stopped the model, which cancels the block.
+            UnknownModel, CannotLoad, NotReady, DeadlineExceeded: See `find` and `wait`.
         """
-        cluster, began = self._cluster, trio.current_time()
+        cluster = self._cluster
+        began = trio.current_time()
         name = await self.find(asked, capability, may_load=may_load, deadline=deadline)
         is_pinned = name in cluster.choice.names
-        if not is_pinned and not may_load and self._is_stopped(name):
-            raise LoadForbidden(f"{name} was stopped, and this API key may not load models")
-        if not is_pinned and not self._is_planned(name):
-            if not may_load:
-                raise LoadForbidden(f"{name} is not loaded, and this API key may not load models")
-            for stored in stored_models(cluster.live_records()):
-                if stored.name == name:
-                    check_capability(name, stored.capabilities, capability)
+        if not is_pinned:
+            self._check_on_demand(name, capability, may_load=may_load)
         if not self._is_planned(name):
-            # The client of a model without requests may be the one that has moved on to this one.
-            for other in (each for each in self._requests.values() if not each.leases):
-                other.held_until = -math.inf
-        lease, hold = ModelLease(name), self.hold(name)
+            self._release_idle_models()
+
+        lease = ModelLease(name)
+        hold = self.hold(name)
         requests = self._touch(name, None if is_pinned else keep_alive)
         requests.leases.add(lease)
         try:
@@ -174,9 +205,27 @@ class ModelLoader:
         finally:
             requests.leases.remove(lease)
             requests.held_until = min(requests.held_until, trio.current_time() + HOLD_S)
-            self._ended.notify()
+            self._timers_changed.notify()
         if lease.scope.cancelled_caught:
             raise GenerationFailed(f"{name} was stopped")
+
+    def _check_on_demand(self, name: str, capability: str, *, may_load: bool) -> None:
+        """Refuse a request that would cause a forbidden or a useless load."""
+        if not may_load and self._is_stopped(name):
+            raise LoadForbidden(f"{name} was stopped, and this API key may not load models")
+        if self._is_planned(name):
+            return
+        if not may_load:
+            raise LoadForbidden(f"{name} is not loaded, and this API key may not load models")
+        for stored in stored_models(self._cluster.live_records()):
+            if stored.name == name:
+                check_capability(name, stored.capabilities, capability)
+
+    def _release_idle_models(self) -> None:
+        """End `HOLD_S` early for models without requests: their client may have switched models."""
+        for requests in self._requests.values():
+            if not requests.leases:
+                requests.held_until = -math.inf
 
     async def find(
         self,
@@ -186,81 +235,102 @@ class ModelLoader:
         may_load: bool = True,
         deadline: float = math.inf,
     ) -> str:
-        """As `find_model`, but wait for a node that does not know its models yet: a while, or
-        until the client's own `deadline`."""
-        with trio.move_on_at(
-            deadline if deadline < math.inf else trio.current_time() + FIND_TIMEOUT_S
-        ):
+        """Return a model's full name, as `find_model` does, but wait while that raises `NotReady`.
+
+        The wait ends at the client's `deadline` with `DeadlineExceeded`. Without a deadline, it
+        ends after `FIND_TIMEOUT_S` with `NotReady`.
+        """
+        has_deadline = deadline < math.inf
+        give_up_at = deadline if has_deadline else trio.current_time() + FIND_TIMEOUT_S
+        with trio.move_on_at(give_up_at):
             while True:
                 changed = self._cluster.changed.event
                 try:
                     return find_model(self._cluster, asked, capability, may_load=may_load)
                 except NotReady as error:
-                    obstacle = error
+                    last_error = error
                 await changed.wait()
-        if deadline < math.inf:
-            raise DeadlineExceeded(f"the request timed out: {obstacle}")
-        raise obstacle
+        if has_deadline:
+            raise DeadlineExceeded(f"the request timed out: {last_error}")
+        raise last_error
 
     def hold(self, name: str) -> ModelHold:
-        """For one prompt. It holds nothing until `wait`, and must be released."""
+        """Return a hold for one prompt. It takes effect in `wait`; the caller must release it."""
         return ModelHold(name, self._hold_changed)
 
     async def wait(
         self,
         hold: ModelHold,
         tokens: int,
-        say: Callable[[str, Progress | None], None],
+        report_wait: Callable[[str, Progress | None], None],
         deadline: float,
     ) -> None:
-        """Wait until a pipeline can take a prompt of so many `tokens`, or none ever will for its
-        length. The hold is then running. `say` is told what it waits for.
+        """Wait until a pipeline can take a prompt, and then set its hold to "running".
 
-        A `deadline` is the client's own, and also says how long it waits after a failure. Raises
-        `CannotLoad`, `NotReady` and `DeadlineExceeded`.
+        This also returns if the prompt is too long for any pipeline. The caller checks for that.
+
+        Args:
+            tokens: The context that the prompt needs; 0 waits only for the model.
+            report_wait: Is called with the reason for the wait, and the progress of a load.
+            deadline: The client's deadline, or infinity. It replaces the usual limit on how long
+                a request waits for an outage to end.
+
+        Raises:
+            CannotLoad, NotReady: Waiting longer is of no use; see `Obstacles`.
+            DeadlineExceeded: The deadline has passed.
         """
-        name, seen, stalled_at = hold.model, "", math.inf
-        is_patient = deadline < math.inf
+        name = hold.model
+        has_deadline = deadline < math.inf
         deadline = min(deadline, trio.current_time() + MAX_TIMEOUT_S)
+        last_reason = ""
+        stalled_at = math.inf
         while True:
-            changed, now = self._cluster.changed.event, trio.current_time()
-            obstacle = self._obstacles.of(name, tokens, has_begun=hold.state == "running")
+            changed = self._cluster.changed.event
+            now = trio.current_time()
+            obstacle = self._obstacles.find(name, tokens, has_begun=hold.state == "running")
             if obstacle is None:
-                return hold.set("running", tokens)
-            until = math.inf if is_patient and obstacle.may_pass else obstacle.until
-            if now >= until:
+                hold.set("running", tokens)
+                return
+
+            give_up_at = math.inf if has_deadline and obstacle.is_temporary else obstacle.until
+            if now >= give_up_at:
                 raise obstacle.error
-            if obstacle.text != seen or obstacle.is_turn:
-                seen, stalled_at = obstacle.text, now + STALL_TIMEOUT_S
+            # A new reason counts as progress.
+            if obstacle.text != last_reason or obstacle.awaits_turn:
+                last_reason = obstacle.text
+                stalled_at = now + STALL_TIMEOUT_S
             if now >= deadline:
                 raise DeadlineExceeded(f"the request timed out: {obstacle.text}")
             if now >= stalled_at:
                 raise NotReady(f"{obstacle.text}, but is not making progress; see `pxd status`")
+
             if obstacle.starts_load or hold.state != "released":
                 hold.set("waiting", tokens)  # First, since only an awaited model has progress.
-            progress = None if obstacle.is_turn else self.progress.of(name)
-            say(obstacle.text, progress)
-            again = now + PROGRESS_EVERY_S if progress else math.inf
-            with trio.move_on_at(min(until, deadline, stalled_at, again)):
+            progress = None if obstacle.awaits_turn else self.progress.of(name)
+            report_wait(obstacle.text, progress)
+            next_report_at = now + PROGRESS_EVERY_S if progress else math.inf
+            with trio.move_on_at(min(give_up_at, deadline, stalled_at, next_report_at)):
                 await changed.wait()
 
     def stop(self, name: str) -> None:
         """End the requests for a model at all nodes, and have it unloaded unless it is pinned."""
-        requests = self._touch(name, 0.0)
-        requests.stop = self._serial = self._serial + 1
+        requests = self._touch(name, keep_alive=0.0)
+        requests.stop = self._next_serial()
         requests.stop_until = trio.current_time() + UNLOAD_TIMEOUT_S
         self.on_change()
-        self._ended.notify()
+        self._timers_changed.notify()
 
     def keep(self, name: str) -> None:
         """Keep a loaded model for the usual idle time, as if a request had just used it."""
         if self._is_planned(name):
-            self._touch(name, None)
+            self._touch(name, keep_alive=None)
             self.on_change()
 
     async def unload(self, asked: str | None) -> None:
-        """Have a model unloaded as soon as it has no requests, and wait a little for that. Raises
-        as `find`, and `InvalidRequest` if it is pinned."""
+        """Have a model unloaded once it has no requests, and wait up to `UNLOAD_TIMEOUT_S`.
+
+        Raises `InvalidRequest` if the model is pinned, and otherwise as `find` does.
+        """
         name = await self.find(asked)
         if name in self._cluster.choice.names:
             raise InvalidRequest(
@@ -269,55 +339,65 @@ class ModelLoader:
                 code="model_pinned",
             )
         if self._is_planned(name):
-            self._touch(name, 0.0)
+            self._touch(name, keep_alive=0.0)
             self.on_change()
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
-            while self._is_planned(name) and not self._use(name).keep_alive:
+            while self._is_planned(name) and not self._cluster_use(name).keep_alive:
                 await self._cluster.changed.event.wait()
 
-    def _use(self, name: str) -> ModelUse:
+    def _next_serial(self) -> int:
+        self._serial += 1
+        return self._serial
+
+    def _cluster_use(self, name: str) -> ModelUse:
+        """Return the demand of all nodes for a model."""
         return self._cluster.model_uses().get(name, ModelUse())
 
     def _is_planned(self, name: str) -> bool:
-        """Whether the plan in force has a model, and it takes new requests."""
+        """Whether the model is in the current plan, and not stopped there."""
         model = self._cluster.planned(name)
         return model is not None and model.state != "stopped"
 
     def _is_stopped(self, name: str) -> bool:
         """Whether a model was just stopped, and no request has asked for it since. It stays in
         the plan until its running requests have ended."""
-        use = self._use(name)
+        use = self._cluster_use(name)
         return bool(use.stops) and not use.keep_alive
 
     def _is_encoder(self, name: str) -> bool:
         model = self._cluster.planned(name)
         return model is not None and bool(model.encoder)
 
-    def _touch(self, name: str, keep_alive: float | None) -> _Requests:
-        """Note a use of a model."""
-        use = self._use(name)
-        requests = self._requests.pop(name, None) or _Requests(stops=use.stops)
+    def _touch(self, name: str, keep_alive: float | None) -> _ModelRequests:
+        """Mark a model as most recently used, and return this node's requests for it.
+
+        If `keep_alive` is None, a model in use keeps its value, and any other gets the default.
+        """
+        use = self._cluster_use(name)
+        requests = self._requests.pop(name, None) or _ModelRequests(stops=use.stops)
         self._requests[name] = requests
         if keep_alive is None:
-            inherits = use.keep_alive and (use.busy or self._is_planned(name))
-            keep_alive = use.keep_alive if inherits else self._settings.keep_alive_s
+            if use.keep_alive and (use.busy or self._is_planned(name)):
+                keep_alive = use.keep_alive
+            else:
+                keep_alive = self._settings.keep_alive_s
         if keep_alive != use.keep_alive:
             requests.keep_alive = keep_alive
         # Others may never see that the model was running, as records are sent at intervals.
         if keep_alive != use.keep_alive or not self._is_running(name, requests):
-            requests.serial = self._serial = self._serial + 1
+            requests.serial = self._next_serial()
         return requests
 
     def _hold_changed(self, hold: ModelHold) -> None:
-        requests = self._requests.get(hold.model) or self._touch(hold.model, None)
+        requests = self._requests.get(hold.model) or self._touch(hold.model, keep_alive=None)
         if hold.state == "released":
             requests.holds.remove(hold)
-            # Without tokens, it has only waited for the model, and its prompt is yet to come.
+            # A hold without tokens has only waited for the model. The prompt is yet to come.
             requests.held_until = trio.current_time() + (HOLD_S if hold.tokens else TOKENIZE_S)
-            self._ended.notify()
+            self._timers_changed.notify()
         else:
             requests.holds.add(hold)
-        if self._demand(hold.model, requests) not in self._cluster.record.demands:
+        if self._build_demand(hold.model, requests) not in self._cluster.record.demands:
             self.on_change()
 
     def on_change(self) -> None:
@@ -326,53 +406,76 @@ class ModelLoader:
         self.progress.on_change()
         demands = []
         for name, requests in self._requests.items():
-            self._end_stopped(name, requests)
-            demands.append(self._demand(name, requests))
+            self._apply_stops(name, requests)
+            demands.append(self._build_demand(name, requests))
             requests.keep_alive = None
-        loaded = {e.name for e in demands if e.running or e.stop or self._is_planned(e.name)}
-        idle = [each.name for each in demands if not each.waiting and each.name not in loaded]
+        active = {
+            demand.name
+            for demand in demands
+            if demand.running or demand.stop or self._is_planned(demand.name)
+        }
+        self._forget_idle_models(demands, active)
+        demands = [demand for demand in demands if demand.name in self._requests]
+        # Active models first, then awaited ones. Those beyond `MAX_DEMANDS` get their turn later.
+        demands.sort(
+            key=lambda demand: (demand.name not in active, not demand.waiting, demand.name)
+        )
+        published = tuple(demands[:MAX_DEMANDS])
+        if published != self._cluster.record.demands:
+            self._cluster.update(demands=published)
+
+    def _forget_idle_models(self, demands: list[ModelDemand], active: set[str]) -> None:
+        """Forget models that are neither active nor awaited, except the last `IDLE_DEMANDS`."""
+        idle = [
+            demand.name for demand in demands if not demand.waiting and demand.name not in active
+        ]
         for name in idle[:-IDLE_DEMANDS]:
             if not self._requests[name].leases:
                 del self._requests[name]
-        # Models that are waited for but do not fit into the record get their turn later.
-        demands = [each for each in demands if each.name in self._requests]
-        demands.sort(key=lambda each: (each.name not in loaded, not each.waiting, each.name))
-        if (published := tuple(demands[:MAX_DEMANDS])) != self._cluster.record.demands:
-            self._cluster.update(demands=published)
 
-    def _end_stopped(self, name: str, requests: _Requests) -> None:
-        stops = self._use(name).stops
-        if stops - requests.stops:
-            grace = STOP_GRACE_S if any(e.state == "running" for e in requests.holds) else 0.0
+    def _apply_stops(self, name: str, requests: _ModelRequests) -> None:
+        """Cancel a model's leases if any node has published a new stop command for it."""
+        stops = self._cluster_use(name).stops
+        new_stops = stops - requests.stops
+        if new_stops:
+            any_running = any(hold.state == "running" for hold in requests.holds)
+            grace_s = STOP_GRACE_S if any_running else 0.0
             for lease in requests.leases:
-                lease.scope.deadline = min(lease.scope.deadline, trio.current_time() + grace)
+                lease.scope.deadline = min(lease.scope.deadline, trio.current_time() + grace_s)
             if requests.leases or trio.current_time() < requests.held_until:
                 # A request may have renewed the keep-alive while the stop was on its way here.
                 requests.keep_alive = 0.0
-                requests.serial = self._serial = self._serial + 1
+                requests.serial = self._next_serial()
         requests.stops = stops
 
-    def _demand(self, name: str, requests: _Requests) -> ModelDemand:
-        published = (each for each in self._cluster.record.demands if each.name == name)
+    def _build_demand(self, name: str, requests: _ModelRequests) -> ModelDemand:
+        """Return what this node's record should say about a model now."""
+        published = (demand for demand in self._cluster.record.demands if demand.name == name)
         old = next(published, ModelDemand(name, serial=0))
         waiting = any(hold.state == "waiting" for hold in requests.holds)
         tokens = max((hold.tokens for hold in requests.holds), default=0)
+        awaits_load = waiting and not self._is_planned(name)
+        if not tokens and not awaits_load:
+            tokens = old.tokens  # Keep the context that the last prompts needed.
         demand = msgspec.structs.replace(
             old,
             serial=requests.serial,
             waiting=waiting,
             running=self._is_running(name, requests),
-            tokens=tokens if tokens or (waiting and not self._is_planned(name)) else old.tokens,
+            tokens=tokens,
             stop=requests.stop if trio.current_time() < requests.stop_until else 0,
         )
         if demand == old:
             return old
-        # Another node may have had a later request.
-        seconds = self._use(name).keep_alive if requests.keep_alive is None else requests.keep_alive
+        seconds = requests.keep_alive
+        if seconds is None:
+            # Not `old.keep_alive`: a later request at another node may have changed the value.
+            seconds = self._cluster_use(name).keep_alive
         return msgspec.structs.replace(demand, keep_alive=None if seconds == math.inf else seconds)
 
-    def _is_running(self, name: str, requests: _Requests) -> bool:
+    def _is_running(self, name: str, requests: _ModelRequests) -> bool:
+        """Whether a prompt of this node runs on the model, or did so a moment ago."""
         if any(hold.state == "running" for hold in requests.holds):
             return True
         is_held = trio.current_time() < requests.held_until
-        return is_held and self._is_planned(name) and bool(self._use(name).keep_alive)
+        return is_held and self._is_planned(name) and bool(self._cluster_use(name).keep_alive)

@@ -21,7 +21,9 @@ class WaitNotice:
 
     def set(self, text: str, progress: Progress | None = None) -> None:
         # Names come from other machines, and a line break would end the stream's comment.
-        text = text and " ".join(text.split())[:MAX_NOTICE]
+        if text:
+            text = " ".join(text.split())[:MAX_NOTICE]
         if (text, progress) != (self.text, self.progress):
-            self.text, self.progress = text, progress
+            self.text = text
+            self.progress = progress
             self.changed.notify()

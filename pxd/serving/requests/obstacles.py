@@ -1,6 +1,6 @@
 """Says what keeps a request from running, and for how long it is worth waiting.
 
-The same goes for a request that has just come and for one that was running.
+The same rules apply to a new request and to one that is resubmitted after a failure.
 """
 
 import math
@@ -23,13 +23,14 @@ OUTAGE_S = 120.0
 
 
 class Obstacle(NamedTuple):
-    """At `until`, on trio's clock, the request fails with `error`."""
+    """A reason why a request has to wait."""
 
     error: RequestError
     until: float = math.inf
-    is_turn: bool = False
+    """When the request fails with `error`, on trio's clock: -inf is at once, and inf never."""
+    awaits_turn: bool = False
     """Whether other requests have to end first, which may take any time."""
-    may_pass: bool = False
+    is_temporary: bool = False
     """Whether a client that has set its own time limit waits beyond `until`."""
     starts_load: bool = True
     """Whether a new request asks the leader to load the model in the meantime."""
@@ -43,19 +44,21 @@ class Obstacle(NamedTuple):
 class _Outage:
     """A timer that runs while a model that has served is neither serving nor on its way."""
 
-    left: float = OUTAGE_S
+    seconds_left: float = OUTAGE_S
     ends: float = math.inf
+    """Infinite while the timer is paused."""
     began: float | None = None
 
     def update(self, now: float, *, runs: bool) -> None:
+        """Run or pause the timer."""
         if self.began is None:
             self.began = now
-        self.left = min(self.left, self.ends - now)
-        self.ends = min(self.ends, now + self.left) if runs else math.inf
+        self.seconds_left = min(self.seconds_left, self.ends - now)
+        self.ends = min(self.ends, now + self.seconds_left) if runs else math.inf
 
 
 class Obstacles:
-    """The owner calls `on_change` whenever the plan or a record has changed."""
+    """Derives a request's `Obstacle` from its model's status, and times the models' outages."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -63,7 +66,9 @@ class Obstacles:
         self._describing: set[str] = set()
 
     def on_change(self) -> None:
-        outages, now = {}, trio.current_time()
+        """Update the outage timers. Call this whenever the plan or a record has changed."""
+        outages = {}
+        now = trio.current_time()
         statuses = self._cluster.statuses()
         codes = {name: status.cause.code for name, status in statuses.items() if status.cause}
         for name, status in statuses.items():
@@ -77,42 +82,48 @@ class Obstacles:
         self._outages = outages
         self._describing = {name for name, code in codes.items() if code == "describing"}
 
-    def of(self, name: str, tokens: int, *, has_begun: bool) -> Obstacle | None:
-        """None if a pipeline can take so many `tokens`, or if they are too many anyway. A prompt
-        that `has_begun` may still use a model that is stopping."""
+    def find(self, name: str, tokens: int, *, has_begun: bool) -> Obstacle | None:
+        """Return what a prompt that needs a context of `tokens` has to wait for.
+
+        None means that a pipeline can take the prompt, or that it is too long anyway. A prompt
+        that `has_begun` may still use a model that is stopping or being updated.
+        """
         cluster = self._cluster
-        model, status = cluster.planned(name), cluster.status(name)
+        model = cluster.planned(name)
+        status = cluster.status(name)
         revision = cluster.model_settings.revision_of(name)
         if model and status.ready and not (has_begun or revision.matches(model.spec.revision)):
-            return _waiting(f"{name} is being updated", is_turn=False)
+            return _waiting(f"{name} is being updated", awaits_turn=False)
         if model and status.ready and (status.state == "serving" or has_begun):
             if not tokens:
                 return None
             limits = context_limits(model, cluster.members)
-            if not limits.available < tokens <= limits.advertised:
+            fits_only_later = limits.available < tokens <= limits.advertised
+            if not fits_only_later:
                 return None
-            return _waiting(f"{name} is waiting for memory for {tokens:,} tokens", is_turn=True)
+            return _waiting(f"{name} is waiting for memory for {tokens:,} tokens", awaits_turn=True)
         if status.state == "stopping":
-            return _waiting(f"{name} is waiting for its next turn", is_turn=True)
+            return _waiting(f"{name} is waiting for its next turn", awaits_turn=True)
         if missing := missing_machines(cluster, name):
-            return self._wait_for_machines(name, missing)
+            return self._missing_machines_obstacle(name, missing)
         why = explain(status.cause, name, cluster.members)
         if status.is_coming:
-            is_turn = status.cause is not None and status.cause.code in ("turn", "unload")
-            return _waiting(f"{name} is being loaded: {why}", is_turn=is_turn)
+            awaits_turn = status.cause is not None and status.cause.code in ("turn", "unload")
+            return _waiting(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
         if model is None:
             refusal = CannotLoad(f"{name} cannot be loaded: {why}")
             return Obstacle(refusal, self._outage_ends(name, status))
         error = NotReady(f"model {name} is not ready: {why}", retry_after=10)
         if is_stopped_by_drain(model, cluster.members):
             return Obstacle(error, -math.inf)
-        # The leader gives up on a model on demand in a moment, unless a node has just gone.
         ends = self._outage_ends(name, status)
-        ends = math.inf if model.on_demand and ends == -math.inf else ends
-        return Obstacle(error, ends, may_pass=status.state != "failed")
+        if model.on_demand and ends == -math.inf:
+            # The leader gives up on an on-demand model in a moment, unless a node has just gone.
+            ends = math.inf
+        return Obstacle(error, ends, is_temporary=status.state != "failed")
 
-    def _wait_for_machines(self, name: str, missing: MissingMachines) -> Obstacle:
-        """Requests wait for `OUTAGE_S` after the loss of a machine. Later ones fail at once."""
+    def _missing_machines_obstacle(self, name: str, missing: MissingMachines) -> Obstacle:
+        """Return an obstacle at which requests wait until `OUTAGE_S` after a machine was lost."""
         cluster = self._cluster
         lost_at = trio.current_time() - (cluster.now() - missing.lost_at)
         outage = self._outages.get(name)
@@ -125,16 +136,17 @@ class Obstacles:
             advice = "`pxd search` lists the models that fit here"
         error = CannotLoad(f"{name} {missing.reason}. {advice}")
         # A load without the files would fail, after evicting other models.
-        return Obstacle(error, lost_at + OUTAGE_S, may_pass=True, starts_load=False)
+        return Obstacle(error, lost_at + OUTAGE_S, is_temporary=True, starts_load=False)
 
     def _outage_ends(self, name: str, status: ModelStatus) -> float:
+        """Return `Obstacle.until` for a model that is neither serving nor being loaded."""
         if status.cause and status.cause.code == "crowded" and not status.cause.shortage:
-            return -math.inf  # Rule 3: it does not fit beside the pinned models.
+            return -math.inf  # The model does not fit beside the pinned ones.
         outage = self._outages.get(name)
         if outage is None:
             return math.inf if status.state == "interrupted" else -math.inf
         return outage.ends
 
 
-def _waiting(text: str, *, is_turn: bool) -> Obstacle:
-    return Obstacle(NotReady(text), is_turn=is_turn)
+def _waiting(text: str, *, awaits_turn: bool) -> Obstacle:
+    return Obstacle(NotReady(text), awaits_turn=awaits_turn)

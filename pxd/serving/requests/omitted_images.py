@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, MessageImage
 from pxd.serving.requests.generation import InvalidRequest
+from pxd.units import cdiv
 from pxd.wire import MAX_IMAGES
 
 Chat = tuple[Message, ...]
@@ -23,18 +24,23 @@ def images_of(chat: Chat) -> list[MessageImage]:
 
 
 def new_images(chat: Chat) -> list[MessageImage]:
-    """Those of the last user message, unless the model has gone on to call tools, and those of
-    the system prompt in the first turn.
+    """Return the images that a person has just sent.
 
-    A user message right behind a tool's result is not a person's: agents put the tool's images
-    there, because Chat Completions has no other place for them.
+    These are the images of the last user message, unless the model has gone on to call tools, and
+    those of the system prompt in the first turn. A user message right after a tool's result is not
+    a person's: agents put the tool's images there, as Chat Completions has no other place for them.
     """
-    is_first = not any(message.role == "assistant" for message in chat)
-    new = [each for each in chat if is_first and each.role in ("system", "developer")]
-    users = [number for number, message in enumerate(chat) if message.role == "user"]
-    if users and not any(each.role == "tool" for each in chat[max(0, users[-1] - 1) :]):
-        new.append(chat[users[-1]])
-    return images_of(tuple(new))
+    new_messages: list[Message] = []
+    is_first_turn = not any(message.role == "assistant" for message in chat)
+    if is_first_turn:
+        new_messages += [message for message in chat if message.role in ("system", "developer")]
+    user_indices = [index for index, message in enumerate(chat) if message.role == "user"]
+    if user_indices:
+        last_user = user_indices[-1]
+        tail = chat[max(0, last_user - 1) :]
+        if not any(message.role == "tool" for message in tail):
+            new_messages.append(chat[last_user])
+    return images_of(tuple(new_messages))
 
 
 def omit(chat: Chat, reasons: Mapping[str, str]) -> Chat:
@@ -45,11 +51,11 @@ def omit(chat: Chat, reasons: Mapping[str, str]) -> Chat:
     for image in new_images(chat):
         if image.field in reasons:
             raise _refused(image, reasons[image.field])
-    return tuple(_with_notes(each, reasons) if each.images else each for each in chat)
+    return tuple(_with_notes(message, reasons) if message.images else message for message in chat)
 
 
 def omit_all(chat: Chat, refusal: str) -> Chat:
-    """For a model that cannot see. Raises `InvalidRequest` with `refusal` if an image is new."""
+    """Replace all images with notes. Raises `InvalidRequest` with `refusal` if an image is new."""
     if new := new_images(chat):
         raise _refused(new[0], refusal)
     return omit(chat, {image.field: "this model cannot see images" for image in images_of(chat)})
@@ -57,14 +63,17 @@ def omit_all(chat: Chat, refusal: str) -> Chat:
 
 def omit_oldest(chat: Chat) -> Chat:
     """Leave at most `MAX_IMAGES`. Raises `InvalidRequest` if more than that are new."""
-    images, new = images_of(chat), {image.field for image in new_images(chat)}
-    if (excess := len(images) - MAX_IMAGES) <= 0:
+    images = images_of(chat)
+    new = {image.field for image in new_images(chat)}
+    excess = len(images) - MAX_IMAGES
+    if excess <= 0:
         return chat
     reason = f"a request can have at most {MAX_IMAGES} images"
     if len(new) > MAX_IMAGES:
         raise _refused(new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
     old = [image.field for image in images if image.field not in new]
-    return omit(chat, dict.fromkeys(old[: excess + -excess % OMITTED_AT_ONCE], reason))
+    num_omitted = cdiv(excess, OMITTED_AT_ONCE) * OMITTED_AT_ONCE
+    return omit(chat, dict.fromkeys(old[:num_omitted], reason))
 
 
 def _refused(image: MessageImage, reason: str) -> InvalidRequest:
@@ -72,9 +81,12 @@ def _refused(image: MessageImage, reason: str) -> InvalidRequest:
 
 
 def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
-    """Each note has a line of its own."""
-    text, pieces, kept = message.content, list[str](), list[MessageImage]()
-    begin = added = 0
+    """Replace the images that have a reason with notes, each on a line of its own."""
+    text = message.content
+    pieces: list[str] = []
+    kept: list[MessageImage] = []
+    begin = 0  # The text before this offset is in `pieces`.
+    added = 0  # The length of the notes so far, by which later images shift.
     for image in message.images:
         if image.field not in reasons:
             kept.append(replace(image, at=image.at + added))
@@ -83,5 +95,6 @@ def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
         after = "\n" if image.at < len(text) else ""
         note = f"{before}[Attachment omitted: {reasons[image.field]}]{after}"
         pieces += [text[begin : image.at], note]
-        begin, added = image.at, added + len(note)
+        begin = image.at
+        added += len(note)
     return replace(message, content="".join((*pieces, text[begin:])), images=tuple(kept))

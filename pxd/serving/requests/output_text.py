@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.tool_calls import ToolCallParser
+from pxd.chat.tool_calls import CallDelta, ToolCallParser
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.serving.requests.stop_strings import StopMatcher
 from pxd.wire import Finish, Logprobs
@@ -38,8 +38,10 @@ class OutputText:
         self._one_call = one_call
         if allowed:
             self._reasoning.call = vocabulary.tool_format.outer_markers
-        self._decoded = self._emitted = 0
-        self._waiting: deque[tuple[int, TokenLogprobs]] = deque()
+        self._decoded_chars = 0
+        self._emitted_chars = 0
+        self._pending_logprobs: deque[tuple[int, TokenLogprobs]] = deque()
+        """Log probabilities that are not sent yet, each with its token's offset in the text."""
 
     def add(
         self, tokens: Sequence[int], logprobs: Sequence[Logprobs], finish: Finish | None
@@ -48,50 +50,72 @@ class OutputText:
 
         The delta finishes with "stop", whatever `finish` is, if a stop string was found.
         """
-        text, stopped = "", False
+        text = ""
+        stopped = False
         for index, token in enumerate(tokens):
             if logprobs:
-                self._waiting.append(
-                    (self._decoded, with_pieces(self._vocabulary, token, logprobs[index]))
-                )
-            certain, stopped = self._pass_on(self._detokenizer.add([token]))
+                scored = with_pieces(self._vocabulary, token, logprobs[index])
+                self._pending_logprobs.append((self._decoded_chars, scored))
+            certain, stopped = self._match_stops(self._detokenizer.add([token]))
             text += certain
             if stopped:
                 # Draft tokens accepted after the stop string are not part of the output.
                 tokens = tokens[: index + 1]
                 break
         if finish is not None and not stopped:
-            certain, stopped = self._pass_on(self._detokenizer.finish())
+            certain, stopped = self._match_stops(self._detokenizer.finish())
             text += certain + self._stops.finish()
-        self._emitted += len(text)
-        complete = finish is not None and self._emitted == self._decoded
+        self._emitted_chars += len(text)
+        complete = finish is not None and self._emitted_chars == self._decoded_chars
         ended: Finish | None = "stop" if stopped else finish
-        reasoning, content = self._reasoning.add(text)
-        if ended is not None:
-            reasoning_rest, content_rest = self._reasoning.finish()
-            reasoning, content = reasoning + reasoning_rest, content + content_rest
-        content, calls = self._calls.add(content)
-        if ended is not None:
-            content_rest, last_calls = self._calls.finish(cut=ended == "length")
-            content, calls = content + content_rest, calls + last_calls
+        reasoning, content, calls = self._parse(text, ended)
         if self._one_call and calls:
-            calls, ended = calls[:1], "stop"
-        scored = self._ready(complete)
-        stop = self._stops.found
-        return Delta(content, len(tokens), ended, scored, reasoning, calls, stop, tuple(tokens))
+            calls = calls[:1]
+            ended = "stop"
+        return Delta(
+            text=content,
+            tokens=len(tokens),
+            finish=ended,
+            logprobs=self._pop_logprobs(complete),
+            reasoning=reasoning,
+            calls=calls,
+            stopped_by=self._stops.found,
+            token_ids=tuple(tokens),
+        )
 
-    def _pass_on(self, piece: str) -> tuple[str, bool]:
-        self._decoded += len(piece)
+    def _parse(self, text: str, finish: Finish | None) -> tuple[str, str, tuple[CallDelta, ...]]:
+        """Split new text into reasoning, content and tool calls. A `finish` flushes the parsers."""
+        reasoning, content = self._reasoning.add(text)
+        if finish is not None:
+            reasoning_rest, content_rest = self._reasoning.finish()
+            reasoning += reasoning_rest
+            content += content_rest
+        content, calls = self._calls.add(content)
+        if finish is not None:
+            content_rest, last_calls = self._calls.finish(cut=finish == "length")
+            content += content_rest
+            calls += last_calls
+        return reasoning, content, calls
+
+    def _match_stops(self, piece: str) -> tuple[str, bool]:
+        """Return the text that is safe to emit, and whether a stop string was found."""
+        self._decoded_chars += len(piece)
         return self._stops.add(piece)
 
-    def _ready(self, everything: bool) -> tuple[TokenLogprobs, ...]:
+    def _pop_logprobs(self, everything: bool) -> tuple[TokenLogprobs, ...]:
+        """Take the log probabilities of the tokens that begin in the emitted text, or all."""
         ready = []
-        while self._waiting and (everything or self._waiting[0][0] < self._emitted):
-            ready.append(self._waiting.popleft()[1])
+        while self._pending_logprobs:
+            offset, logprobs = self._pending_logprobs[0]
+            if not everything and offset >= self._emitted_chars:
+                break
+            self._pending_logprobs.popleft()
+            ready.append(logprobs)
         return tuple(ready)
 
 
 def with_pieces(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:
+    """Return a token's log probabilities with bytes in place of token ids."""
     piece = vocabulary.piece
     return TokenLogprobs(
         ScoredPiece(piece(token), logprobs.token),

@@ -11,25 +11,28 @@ from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 class Validation:
     """Checks the structured output and the calls of strict tools in one completion."""
 
-    def __init__(self, chat: TokenizerProcess, generation: Generation, tenant: str) -> None:
-        self._chat, self._tenant = chat, tenant
-        self._strict = {tool.name: tool.parameters for tool in generation.tools if tool.strict}
-        self._excluded = {tool.name for tool in generation.tools if not tool.is_allowed}
-        wanted = generation.constraint
-        schema = wanted.text if wanted and wanted.kind == "json_schema" else ""
+    def __init__(self, tokenizer: TokenizerProcess, generation: Generation, tenant: str) -> None:
+        self._tokenizer = tokenizer
+        self._tenant = tenant
+        self._strict_schemas = {
+            tool.name: tool.parameters for tool in generation.tools if tool.strict
+        }
+        self._excluded_tools = {tool.name for tool in generation.tools if not tool.is_allowed}
+        constraint = generation.constraint
+        schema = constraint.text if constraint and constraint.kind == "json_schema" else ""
         self._schema = schema if needs_validation(schema) else ""
         self._text: list[str] = []
 
     async def check(self, delta: Delta) -> None:
-        """Call before a client gets `delta`. Raises `GenerationFailed`."""
+        """Validate a delta before the client gets it. Raises `GenerationFailed`."""
         for call in delta.calls:
-            self._schema = ""
-            if call.name in self._excluded:
+            self._schema = ""  # The response format does not apply to an output that calls tools.
+            if call.name in self._excluded_tools:
                 raise GenerationFailed(
                     f"the model called {call.name}, which tool_choice excludes; try again"
                 )
-            if call.name in self._strict:
-                schema = json.dumps(self._strict[call.name])
+            if call.name in self._strict_schemas:
+                schema = json.dumps(self._strict_schemas[call.name])
                 await self._validate(schema, call.arguments, f"call of {call.name}")
         if self._schema:
             self._text.append(delta.text)
@@ -39,7 +42,7 @@ class Validation:
 
     async def _validate(self, schema: str, text: str, what: str) -> None:
         try:
-            await self._chat.validate(schema, text, tenant=self._tenant)
+            await self._tokenizer.validate(schema, text, tenant=self._tenant)
         except ModelError as error:
             raise GenerationFailed(
                 f"the model's {what} does not match its schema ({error}); try again, or state "

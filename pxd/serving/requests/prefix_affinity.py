@@ -32,7 +32,7 @@ class PrefixAffinity:
             self._pipelines.popitem(last=False)
 
     def find(self, prefix: Prefix) -> Iterator[tuple[int, str]]:
-        """The known prefixes, longest first: their length in blocks, and their latest pipeline."""
+        """Yield the known prefixes, longest first, as (length in blocks, latest pipeline)."""
         for length in range(min(len(prefix), MAX_PREFIX_BLOCKS), 0, -1):
             pipeline_id = self._pipelines.get(prefix[length - 1])
             if pipeline_id is not None:

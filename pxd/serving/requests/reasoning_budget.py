@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pxd.chat.detokenizer import Vocabulary
 
 MIN_TO_WRAP_UP = 256
-"""A smaller budget has no tokens to spare for `Vocabulary.wrap_up`. A larger one includes all that
-is appended."""
+"""The min budget that has tokens to spare for `Vocabulary.wrap_up`. From here on, the appended
+tokens count against the budget."""
 
 
 class ReasoningBudget:
@@ -23,20 +23,32 @@ class ReasoningBudget:
         self._detokenizer = vocabulary.detokenizer()
         wrap_up = vocabulary.wrap_up if (tokens or 0) >= MIN_TO_WRAP_UP else ()
         self._closing = (*wrap_up, *vocabulary.end_of_reasoning)
-        self._left = tokens - len(self._closing) if tokens and wrap_up else tokens
+        self._tokens_left = tokens
+        if tokens and wrap_up:
+            self._tokens_left = tokens - len(self._closing)
 
     def add(self, tokens: Sequence[int]) -> tuple[int, tuple[int, ...]]:
-        """Return how many of the output's next `tokens` stay, and the tokens that must follow them
-        instead of the rest, if any. The result does not depend on how the output is divided."""
-        parser, count = self._parser, 0
-        while self._left is not None and not parser.is_in_content:
+        """Count the output's next tokens. How the output is divided into calls does not matter.
+
+        Returns:
+            How many of `tokens` to keep, and the closing tokens that replace the rest. There are
+            closing tokens only in the call in which the budget runs out.
+        """
+        parser = self._parser
+        num_kept = 0
+        while self._tokens_left is not None and not parser.is_in_content:
             # A grammar would refuse half a character.
-            if self._left <= 0 and parser.is_reasoning and not self._detokenizer.is_in_character:
-                self._left = None
-                return count, self._closing
-            if count == len(tokens):
+            if (
+                self._tokens_left <= 0
+                and parser.is_reasoning
+                and not self._detokenizer.is_in_character
+            ):
+                self._tokens_left = None
+                return num_kept, self._closing
+            if num_kept == len(tokens):
                 break
-            self._left -= parser.is_reasoning
-            parser.add(self._detokenizer.add(tokens[count : count + 1]))
-            count += 1
+            if parser.is_reasoning:
+                self._tokens_left -= 1
+            parser.add(self._detokenizer.add(tokens[num_kept : num_kept + 1]))
+            num_kept += 1
         return len(tokens), ()

@@ -9,7 +9,7 @@ LOW_EFFORT_TOKENS = 1024
 
 
 def thinking_options(effort: str | bool | None) -> dict[str, Any]:
-    """Variables of chat templates for whether and how much to think; most know one of them."""
+    """Return the chat template variables for an effort. Most templates know one of them."""
     if effort is None:
         return {}
     thinks = effort not in (False, "none")
@@ -20,21 +20,27 @@ def thinking_options(effort: str | bool | None) -> dict[str, Any]:
 
 
 def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
-    """Add a model's setting to a request's variables, as far as those do not decide. A request that
-    only turns reasoning on gets the model's effort."""
+    """Add a model's reasoning setting to a request's template variables, which take precedence.
+
+    A request that only turns reasoning on gets the model's effort.
+    """
     switches = [options[name] for name in ("enable_thinking", "thinking") if name in options]
     if setting is None or "reasoning_effort" in options or not all(switches):
         return options
     if setting == "off":
         return options if switches else thinking_options(False) | options
-    return thinking_options(setting == "on" or setting) | options
+    effort: str | bool = True if setting == "on" else setting
+    return thinking_options(effort) | options
 
 
 def reasoning_budget(
     options: dict[str, Any], setting: int | None, *, knows_effort: bool
 ) -> int | None:
-    """The budget of a request that names none: the model's `setting`, or less if its variables ask
-    for an effort that the template cannot give. None means no limit."""
+    """Return the token budget of a request that sets none. None means no limit.
+
+    That is the model's `setting`, or less if `options` ask for little or no reasoning and the chat
+    template does not support efforts.
+    """
     if knows_effort:
         return setting
     if options.get("enable_thinking") is False:

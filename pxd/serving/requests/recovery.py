@@ -7,6 +7,21 @@ A recovery always gives a valid continuation: no token is lost, repeated or chan
 and penalties and grammars still apply. Sampling noise depends only on seed and position, so later
 tokens also match an uninterrupted run, except where rounding tips a choice: the replay prefills
 what was decoded before, and prefill and decode round differently.
+
+Each submission is a `RequestAttempt`, and a stream has at most one at a time:
+
+    submit ──> attempt ──> tokens ──> _process_output ──> a delta for the client
+       ^          │
+       │          ├──> a failure, silence or a gap ──> _recover ──┐
+       │          └──> KV cache full, or reasoning cut ───────────┤
+       └───────────────────────── _resume <───────────────────────┘
+
+Invariants:
+
+- `_tokens` only grows. With the `PreparedRequest`, it is all that a new head needs to continue.
+- Every output carries the index of its first token, which reveals duplicates and gaps.
+- Every attempt ends in `_drop_attempt`, which keeps the router's loads right.
+- The limits on retries count from the last new token (`_Failures`).
 """
 
 import contextlib
@@ -65,18 +80,18 @@ from pxd.wire import (
 
 log = logging.getLogger("pxd.serving.ingress")
 
-# Four heartbeats of the head.
 STALL_S = 20.0
+"""An attempt fails if its head sends nothing for this long, which is four heartbeats."""
 REFUSED_S = 120.0
-"""How long a request tries again while the heads of ready pipelines do not take it."""
+"""How long a request is retried while the heads of ready pipelines refuse it."""
 DEADLINE_GRACE_S = 1.0
-"""How long after the deadline the head may still say why it missed it."""
+"""How long to wait after the deadline for the head's own, more precise, error."""
 
 RETRY_S = (0.05, 0.2, 0.5, 1.0)
 MAX_EXECUTOR_DEATHS = 2
 MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
 MAX_MOVES = 3
-"""How often a request may leave silent nodes between two tokens. Then it waits."""
+"""How often a request may move away from silent nodes between two tokens. After that it stays."""
 FAILED_GRAMMAR_S = 0.25
 """About how long a step has waited for a grammar that turned out to be too expensive."""
 
@@ -94,7 +109,7 @@ class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The prompt as its client wrote it, if it is neither a chat nor token ids."""
     images: tuple[ImageSpan, ...]
     files: Mapping[bytes, bytes]
-    """Those of the images, by digest."""
+    """The image files, by digest."""
     generation: Generation
     sampling: SamplingParams
     task: Task
@@ -102,24 +117,32 @@ class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def output_start(self) -> int:
-        """Where the head's output begins. It returns scored prompt tokens as output, too."""
+        """The position of the head's first output. Scored prompt tokens come as output, too."""
         return len(self.tokens) - len(scored_tokens(self.task))
 
     @property
     def free_tokens(self) -> int:
-        """An encoder's result comes as a token, but takes no position of its context."""
-        return int(isinstance(self.task, EncoderPass))
+        """How many output tokens need no context. An encoder's result comes as such a token."""
+        return 1 if isinstance(self.task, EncoderPass) else 0
+
+    @property
+    def max_generated(self) -> int:
+        """The max tokens that heads may send, including scored prompt tokens."""
+        context_left = self.model.max_context + self.free_tokens - len(self.tokens)
+        max_new = min(self.generation.max_tokens or context_left, context_left)
+        return max_new + len(scored_tokens(self.task))
 
 
 class _Failures(msgspec.Struct):
     """What has happened to a request since its last token."""
 
     is_interrupted: bool = False
-    attempts: int = 0
-    moves: int = 0
-    """How often it has left a silent node."""
+    num_failed: int = 0
+    """How many attempts have failed, apart from moves."""
+    num_moves: int = 0
+    """How often the request has moved away from a silent node."""
     deaths: set[tuple[str, Incarnations]] = set()
-    """The executors that died before its first token there."""
+    """The executor deaths before an attempt's first token. The request may have caused them."""
 
 
 class RequestStream:
@@ -139,9 +162,13 @@ class RequestStream:
         prepared: PreparedRequest,
         request: RequestContext,
     ) -> None:
-        """It releases the `hold` on its model. Raises `InvalidRequest`."""
-        model, prompt, images = prepared.model, prepared.tokens, prepared.images
-        vocabulary, generation, task = prepared.vocabulary, prepared.generation, prepared.task
+        """Take over `hold`, to release it when the stream is closed. Raises `InvalidRequest`."""
+        model = prepared.model
+        prompt = prepared.tokens
+        images = prepared.images
+        vocabulary = prepared.vocabulary
+        generation = prepared.generation
+        task = prepared.task
         if images and (scored_tokens(task) or images[-1].end >= len(prompt)):
             raise InvalidRequest("a prompt cannot end in an image, or be scored if it has one")
         self.id = secrets.token_hex(12)
@@ -149,9 +176,12 @@ class RequestStream:
         """The served model's full name."""
         self.prompt_tokens = len(prompt)
         self.cached_tokens = 0
-        """How many of them came from the prefix cache; known with the first output token."""
+        """How many prompt tokens came from the prefix cache; known with the first output token."""
         self.prompt_logprobs: list[TokenLogprobs] = []
-        """Of all its tokens, if they are asked for; known with the first output token."""
+        """One entry per prompt token, if requested; complete with the first output token."""
+        if generation.score_prompt:
+            first = ScoredPiece(vocabulary.piece(prompt[0]), None)
+            self.prompt_logprobs.append(TokenLogprobs(first, ()))
         self.embedding: Sequence[float] = ()
         self.may_reason = False
         """Whether the output is likely to begin with reasoning."""
@@ -159,34 +189,37 @@ class RequestStream:
         """How often the request was submitted again after a failure."""
         self.check: Callable[[Delta], Awaitable[None]] | None = None
         """Sees each delta before the client does, and may raise `GenerationFailed`."""
-        self._dispatch, self._loader, self._hold = dispatch, loader, hold
+
+        self._dispatch = dispatch
+        self._loader = loader
+        self._hold = hold
         self._router = dispatch.router(model.name)
         self._prepared = prepared
+        self._request = request
+
+        # The output so far, which outlives attempts.
         self._tokens = prompt[: prepared.output_start]
-        if generation.score_prompt:
-            first = ScoredPiece(vocabulary.piece(prompt[0]), None)
-            self.prompt_logprobs.append(TokenLogprobs(first, ()))
-        self._holder, self._held = request.tenant.id or self.id, 0
+        """The prompt, followed by all tokens that heads have sent."""
+        self._max_generated = prepared.max_generated
+        self._quota_holder = request.tenant.id or self.id
+        self._logprob_bytes = 0
+        """How much of the quota `Dispatch.unread` the prompt's log probabilities use."""
         salt = request.tenant.cache_salt
         self._hashes = BlockHashes(model.spec.fingerprint.encode(), BLOCK_TOKENS, salt, images)
-        self._request = request
         self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), request.began)
-        left = model.max_context + prepared.free_tokens - len(prompt)
-        self._limit = min(generation.max_tokens or left, left)
-        self._limit += len(scored_tokens(task))
+        stops = (*(generation.stop or ()), *vocabulary.stops)
         self._text = OutputText(
-            vocabulary,
-            (*(generation.stop or ()), *vocabulary.stops),
-            prompt,
-            generation.tools,
-            one_call=generation.one_call,
+            vocabulary, stops, prompt, generation.tools, one_call=generation.one_call
         )
-        self._budget = ReasoningBudget(vocabulary, prompt, generation.reasoning_budget)
+        self._reasoning_budget = ReasoningBudget(vocabulary, prompt, generation.reasoning_budget)
+
+        # The attempts.
         self._attempt: RequestAttempt | None = None
-        self._attempts = 0
-        self._pipeline = ""
+        self._num_attempts = 0
+        self._pipeline_id = ""
+        """The pipeline of the latest attempt; empty if the latest try found none."""
         self._pipeline_failures: Counter[str] = Counter()
-        self._failed = _Failures()
+        self._failures = _Failures()
 
     @property
     def prompt(self) -> str:
@@ -201,12 +234,13 @@ class RequestStream:
         return self._prepared.tokens
 
     @property
-    def _generated(self) -> int:
-        """Tokens that heads have sent, including scored prompt tokens."""
+    def _num_generated(self) -> int:
+        """How many tokens heads have sent, including scored prompt tokens."""
         return len(self._tokens) - self._prepared.output_start
 
     @property
-    def _prefix(self) -> list[bytes]:
+    def _prefix_hashes(self) -> list[bytes]:
+        """The hashes of the full KV blocks so far, for cache-aware routing."""
         blocks = min(len(self._tokens) // BLOCK_TOKENS, MAX_PREFIX_BLOCKS)
         return self._hashes.of(self._tokens, blocks)
 
@@ -214,78 +248,91 @@ class RequestStream:
         return self
 
     async def __aexit__(self, _: object, error: object, __: object) -> None:
-        gave_up = error is not None and self._attempt is None
+        left_between_attempts = error is not None and self._attempt is None
         self._drop_attempt(cancel=True)
         self._hold.release()
         failed = isinstance(error, RequestError)
-        self._times.end(self.id, self._pipeline, self.recoveries, failed=failed)
-        if failed and self._failed.is_interrupted:
+        self._times.end(self.id, self._pipeline_id, self.recoveries, failed=failed)
+        if failed and self._failures.is_interrupted:
             self._dispatch.lost_answers.add(f"{self.model}: {error}", self._request.notice)
-        elif gave_up and self._failed.is_interrupted:
+        elif left_between_attempts and self._failures.is_interrupted:
             reason = f"{self.model}: the client disconnected during recovery"
             self._dispatch.lost_answers.add(reason, self._request.notice)
-        if self._held:
-            self._dispatch.unread.release(self._holder, self._held)
-            self._held = 0
+        if self._logprob_bytes:
+            self._dispatch.unread.release(self._quota_holder, self._logprob_bytes)
+            self._logprob_bytes = 0
 
     def _drop_attempt(self, *, cancel: bool) -> None:
-        attempt, self._attempt = self._attempt, None
+        """End the current attempt, if any. `cancel` is needed if its head may still run it."""
+        attempt = self._attempt
+        self._attempt = None
         if attempt is not None:
             self._dispatch.close(attempt, cancel=cancel)
             self._router.ended(attempt.pipeline)
             if attempt.has_token:
                 # The next turn of the conversation will begin with this output too.
-                self._router.remember(self._prefix, attempt.pipeline)
+                self._router.remember(self._prefix_hashes, attempt.pipeline)
 
     async def submit(self, *, first: bool = False) -> None:
-        """Submit prompt and output so far to a ready pipeline; see `ModelLoader.wait`.
+        """Submit the prompt and the output so far, and retry until a head accepts them.
 
-        If a pipeline is full, try all others before waiting. A new request is then refused. Raises
-        `NotReady`, `CannotLoad`, `InvalidRequest`, `GenerationFailed`, `DeadlineExceeded`.
+        After a refusal, all other ready pipelines are tried before pausing. If they are full, a
+        request's `first` submission raises `Overloaded`, while a resubmission keeps trying.
+
+        Raises:
+            NotReady, CannotLoad: The model is unavailable, or the heads keep refusing.
+            InvalidRequest: No pipeline supports the request's length or its images.
+            GenerationFailed: The model's weights were replaced, or the deadline has passed.
         """
-        request, cluster = self._request, self._dispatch.cluster
-        began, tries = trio.current_time(), 0
-        tried: set[str] = set()
-
-        def say(why: str, progress: Progress | None = None) -> None:
-            text = f"{INTERRUPTED}: {why}" if self._failed.is_interrupted else why
-            request.notice.set(text, progress)
-
+        request = self._request
+        cluster = self._dispatch.cluster
+        give_up_at = trio.current_time() + REFUSED_S
+        num_refusals = 0
+        tried_ids: set[str] = set()
         while True:
             paused_at = trio.current_time()
-            await self._loader.wait(self._hold, self._positions, say, request.own_deadline)
-            began += trio.current_time() - paused_at  # Waiting for the model does not count.
-            changed, self._pipeline = cluster.changed.event, ""
+            await self._loader.wait(
+                self._hold, self._context_needed, self._report_wait, request.client_deadline
+            )
+            give_up_at += trio.current_time() - paused_at  # Waiting for the model does not count.
+            changed = cluster.changed.event
+            self._pipeline_id = ""
             try:
                 await self._submit_once()
-                request.notice.set(REPLAYING if self._failed.is_interrupted else "")
+                request.notice.set(REPLAYING if self._failures.is_interrupted else "")
                 return
             except NotReady as error:
-                if self._pipeline and self._pipeline not in tried:
-                    tried.add(self._pipeline)
-                    if {*cluster.status(self.model).ready} - tried:
+                if self._pipeline_id and self._pipeline_id not in tried_ids:
+                    tried_ids.add(self._pipeline_id)
+                    untried_ids = set(cluster.status(self.model).ready) - tried_ids
+                    if untried_ids:
                         continue
-                tries += 1
+                num_refusals += 1
                 if first and isinstance(error, Overloaded):
                     raise
-                if not request.has_timeout and trio.current_time() >= began + REFUSED_S:
+                if not request.has_timeout and trio.current_time() >= give_up_at:
                     raise
-                pause = RETRY_S[min(tries, len(RETRY_S)) - 1]
+                pause = _retry_pause(num_refusals)
                 if request.left <= pause:
                     raise request.exceeded(str(error)) from error
-                say(str(error))
+                self._report_wait(str(error))
             with trio.move_on_after(pause):
                 await changed.wait()
 
+    def _report_wait(self, reason: str, progress: Progress | None = None) -> None:
+        text = f"{INTERRUPTED}: {reason}" if self._failures.is_interrupted else reason
+        self._request.notice.set(text, progress)
+
     @property
-    def _positions(self) -> int:
-        """The context that it needs for its next token."""
+    def _context_needed(self) -> int:
+        """The context that the request needs for its next token."""
         return max(len(self._tokens), self.prompt_tokens) + 1 - self._prepared.free_tokens
 
     def _open_attempt(self) -> RequestAttempt:
+        """Check that the model can still run the request, and choose a pipeline for it."""
         cluster = self._dispatch.cluster
         model = cluster.planned(self.model)
-        assert model is not None, "it has a ready pipeline"
+        assert model is not None, "a model with a ready pipeline is in the plan"
         if model.spec.fingerprint != self._prepared.model.spec.fingerprint:
             raise GenerationFailed(
                 f"{self.model} was replaced by different weights with the same name"
@@ -293,27 +340,34 @@ class RequestStream:
         hints = RoutingHints(
             session=self._request.session,
             has_images=bool(self._prepared.images),
-            prefix=self._prefix,
+            prefix=self._prefix_hashes,
             failures=self._pipeline_failures,
         )
-        known = max(len(self._tokens), self.prompt_tokens)
+        num_tokens = max(len(self._tokens), self.prompt_tokens)
         limits = context_limits(model, cluster.members)
-        if self._positions > (context := max(limits.advertised, limits.available)):
+        context = max(limits.advertised, limits.available)
+        if self._context_needed > context:
             why = explain_context(model, cluster.plan, cluster.members)
-            raise ContextExceeded(known, context, why, None)
-        # People may have asked for a shorter context since the request began.
-        left = model.max_context + self._prepared.free_tokens - self._prepared.output_start
-        self._limit = min(self._limit, left)
-        self._attempts += 1
-        name = f"{self.id}.{self._attempts}"
-        self._attempt, pipeline = self._dispatch.choose(name, model, hints, known + 1, self._holder)
-        self._attempt.notice, self._attempt.files = self._request.notice, self._prepared.files
-        self._attempt.on_end = self._hold.release
-        self._attempt.stays = self._failed.moves >= MAX_MOVES
-        self._pipeline = pipeline.id
-        return self._attempt
+            raise ContextExceeded(num_tokens, context, why, None)
+        # A user may have set a shorter context since the request began.
+        context_left = model.max_context + self._prepared.free_tokens - self._prepared.output_start
+        self._max_generated = min(self._max_generated, context_left)
+
+        self._num_attempts += 1
+        name = f"{self.id}.{self._num_attempts}"
+        attempt, pipeline = self._dispatch.choose(
+            name, model, hints, num_tokens + 1, self._quota_holder
+        )
+        attempt.notice = self._request.notice
+        attempt.files = self._prepared.files
+        attempt.on_end = self._hold.release
+        attempt.stays = self._failures.num_moves >= MAX_MOVES
+        self._attempt = attempt
+        self._pipeline_id = pipeline.id
+        return attempt
 
     async def _submit_once(self) -> None:
+        """Open an attempt and submit it. Raises `NotReady` if trying again may help."""
         timeout = min(self._request.left, MAX_TIMEOUT_S)
         if timeout <= 0:
             raise self._request.exceeded("it could not be submitted in time")
@@ -322,8 +376,8 @@ class RequestStream:
             pipeline=attempt.pipeline,
             request=attempt.name,
             tokens=tuple(self._tokens),
-            generated=self._generated,
-            max_new=self._limit - self._generated,
+            generated=self._num_generated,
+            max_new=self._max_generated - self._num_generated,
             sampling=self._prepared.sampling,
             task=self._prepared.task,
             eos=self._prepared.eos,
@@ -333,39 +387,40 @@ class RequestStream:
             tenant=self._request.tenant.id,
             client=self._request.client,
             cache_salt=self._request.tenant.cache_salt,
-            suspect=bool(self._failed.deaths),
+            suspect=bool(self._failures.deaths),
             images=self._prepared.images,
         )
         try:
-            taken = await self._dispatch.submit(attempt, submission)
+            accepted = await self._dispatch.submit(attempt, submission)
         except CallFailed as error:
             self._drop_attempt(cancel=False)
-            raise self._refused(attempt, error) from error
+            raise self._handle_refusal(attempt, error) from error
         except NetworkError as error:
-            self._record_failure(attempt)
+            self._penalize_pipeline(attempt)
             # The head may have accepted the request all the same.
             self._drop_attempt(cancel=True)
             raise NotReady(f"the head of the pipeline cannot be reached: {error}") from error
         except BaseException:
             self._drop_attempt(cancel=True)
             raise
-        if not taken:
+        if not accepted:
             self._drop_attempt(cancel=True)
             raise NotReady("the head of the pipeline did not respond")
 
-    def _refused(self, attempt: RequestAttempt, error: CallFailed) -> RequestError:
-        """Convert a head's refusal to the error for the client."""
+    def _handle_refusal(self, attempt: RequestAttempt, error: CallFailed) -> RequestError:
+        """Record a head's refusal, and return the error for the client."""
         if error.code in (ONE_AT_A_TIME, "never-fits"):
-            # If it does not fit there, a larger pipeline is planned.
+            # Waiting helps: the other suspect ends, or the leader plans a larger pipeline.
             return NotReady(str(error))
         if error.code == "overloaded":
             # The pipeline is healthy, only full.
             self._pipeline_failures[attempt.pipeline] += 1
             return Overloaded(str(error))
-        self._record_failure(attempt)
+        self._penalize_pipeline(attempt)
         return NotReady(f"the head of the pipeline refused: {error}", retry_after=2)
 
-    def _record_failure(self, attempt: RequestAttempt) -> None:
+    def _penalize_pipeline(self, attempt: RequestAttempt) -> None:
+        """Count a failure against the pipeline, for this request and in its circuit breaker."""
         self._pipeline_failures[attempt.pipeline] += 1
         now = trio.current_time()
         was_open = self._router.is_open(attempt.pipeline, now)
@@ -374,25 +429,18 @@ class RequestStream:
             log.warning("pipeline %s keeps failing: requests go to others first", attempt.pipeline)
 
     async def _recover(self, attempt: RequestAttempt, failure: Failure) -> None:
+        """Replace a failed attempt with a new one, or raise the error for the client."""
         self._drop_attempt(cancel=True)
-        code, reason = failure.code, failure.message
-        if code == "deadline" or self._request.left <= 0:
-            raise self._request.exceeded(f"{reason}, with {self._generated} tokens generated")
-        if code == "invalid-grammar":
-            self._dispatch.throttle.charge(self._request.tenant.id, FAILED_GRAMMAR_S)
-            raise InvalidRequest(reason, code="invalid_grammar")
-        if code == "invalid-image":
-            raise InvalidRequest(reason, code="invalid_image")
-        if code in ("too-slow", "constraint", "image-failed"):
-            raise GenerationFailed(reason)
-        self._failed.is_interrupted = True
-        if code == "silence" and self._failed.moves < MAX_MOVES:
+        self._raise_if_fatal(failure)
+        reason = failure.message
+        self._failures.is_interrupted = True
+        if failure.code == "silence" and self._failures.num_moves < MAX_MOVES:
             # The node may only be slow, so this does not count as a failure.
-            self._failed.moves += 1
+            self._failures.num_moves += 1
             pause = 0.0
         else:
-            self._count_failure(attempt, code, reason)
-            pause = RETRY_S[min(self._failed.attempts, len(RETRY_S)) - 1]
+            self._count_failure(attempt, failure.code, reason)
+            pause = _retry_pause(self._failures.num_failed)
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s resumed after a failure (%s)", self.id, reason)
@@ -400,40 +448,59 @@ class RequestStream:
         await trio.sleep(pause)
         await self._resume(reason)
 
+    def _raise_if_fatal(self, failure: Failure) -> None:
+        """Raise the error for the client if another attempt would not help."""
+        code = failure.code
+        reason = failure.message
+        if code == "deadline" or self._request.left <= 0:
+            raise self._request.exceeded(f"{reason}, with {self._num_generated} tokens generated")
+        if code == "invalid-grammar":
+            self._dispatch.throttle.charge(self._request.tenant.id, FAILED_GRAMMAR_S)
+            raise InvalidRequest(reason, code="invalid_grammar")
+        if code == "invalid-image":
+            raise InvalidRequest(reason, code="invalid_image")
+        if code in ("too-slow", "constraint", "image-failed"):
+            raise GenerationFailed(reason)
+
     async def _resume(self, reason: str) -> None:
-        """Continue after `reason`. Leaves no attempt if the output has filled the context."""
+        """Open the next attempt, after the last one ended for `reason`.
+
+        If the output has filled the context, `_attempt` stays None, which ends the stream.
+        """
         try:
             await self._resubmit()
         except GenerationFailed:
             raise
         except ContextExceeded:
-            if len(self._tokens) <= self.prompt_tokens:
+            has_output = len(self._tokens) > self.prompt_tokens
+            if not has_output:
                 raise
             return
         except RequestError as error:
-            if isinstance(error, NotReady | CannotLoad) and not self._generated:
-                raise
+            if isinstance(error, NotReady | CannotLoad) and not self._num_generated:
+                raise  # Before the first token, the client gets the error of a new request.
             raise GenerationFailed(f"{reason}; then: {error}") from error
-        log.info("request %s is on pipeline %s now", self.id, self._pipeline)
+        log.info("request %s is on pipeline %s now", self.id, self._pipeline_id)
 
     def _count_failure(self, attempt: RequestAttempt, code: str, reason: str) -> None:
-        """Count a failed attempt. Raises `GenerationFailed` after too many."""
-        self._record_failure(attempt)
+        """Count a failed attempt against the request. Raises `GenerationFailed` after too many."""
+        self._penalize_pipeline(attempt)
         if code == "executor-died" and not attempt.has_token:
             # The request itself may have killed the executor.
-            self._failed.deaths.add((attempt.pipeline, attempt.incarnations))
-        if len(self._failed.deaths) >= MAX_EXECUTOR_DEATHS:
+            self._failures.deaths.add((attempt.pipeline, attempt.incarnations))
+        if len(self._failures.deaths) >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(
-                f"gave up after {len(self._failed.deaths)} engine crashes: {reason}"
+                f"gave up after {len(self._failures.deaths)} engine crashes: {reason}"
             )
-        self._failed.attempts += 1
-        if self._failed.attempts > MAX_ATTEMPTS_WITHOUT_PROGRESS:
+        self._failures.num_failed += 1
+        if self._failures.num_failed > MAX_ATTEMPTS_WITHOUT_PROGRESS:
             raise GenerationFailed(
                 f"gave up after {MAX_ATTEMPTS_WITHOUT_PROGRESS} attempts without a token: {reason}"
             )
 
     async def _resubmit(self) -> None:
-        if not self._failed.deaths:
+        """Submit again. Requests that may have crashed an executor take turns."""
+        if not self._failures.deaths:
             await self.submit()
             return
         with trio.move_on_at(self._request.deadline):
@@ -443,6 +510,7 @@ class RequestStream:
         raise self._request.exceeded("other requests that may have crashed an engine went first")
 
     async def _next_output(self, attempt: RequestAttempt) -> Output:
+        """Wait for the attempt's next output. If the head stays silent, return a failure."""
         with contextlib.suppress(trio.WouldBlock):
             # If the client reads slowly, output may be waiting although the deadline has passed.
             return attempt.get_nowait()
@@ -458,81 +526,111 @@ class RequestStream:
             if attempt is None:
                 raise GenerationFailed("the stream was already closed")
             output = await self._next_output(attempt)
-            if output.failure is None and output.index <= self._generated:
-                began = time.thread_time()
-                delta, is_cut = self._take(attempt, output)
-                # With a grammar, a client can dictate calls that take long to parse.
-                seconds = time.thread_time() - began
-                await self._dispatch.throttle.spend(self._request.tenant.id, seconds)
-                if self.check is not None:
-                    await self.check(delta)
+            has_gap = output.index > self._num_generated
+            if output.failure is None and not has_gap:
+                delta, is_cut = await self._process_and_check(attempt, output)
+                head_finished = output.finish is not None
                 if delta.finish is not None:
-                    self._drop_attempt(cancel=output.finish is None)
+                    self._drop_attempt(cancel=not head_finished)
                     yield delta
                     return
-                if is_cut or output.finish is not None:
-                    self._drop_attempt(cancel=output.finish is None)
+                # Drop the attempt before yielding, because the client may read slowly.
+                if is_cut or head_finished:
+                    self._drop_attempt(cancel=not head_finished)
                 if delta.tokens:
                     yield delta
                 if is_cut:
                     await self._resume("its reasoning budget was spent")
-                elif output.finish is not None:
+                elif head_finished:
                     await self._resume("the KV cache of its pipeline is full")
-            elif self._generated < self._limit:
+            elif self._num_generated < self._max_generated:
                 gap = Failure("output-lost", "tokens were lost in transit")
                 await self._recover(attempt, output.failure or gap)
             else:
-                # All tokens are here; only the message that the last one was the end got lost.
+                # All tokens are here. Only the message with the finish reason was lost.
                 self._drop_attempt(cancel=True)
+
             if self._attempt is None:
-                yield self._add((), (), "length", attempt.arrived)
+                # The output has reached its limit, or has filled the context.
+                yield self._make_delta((), (), "length", attempt.arrived)
                 return
 
-    def _take(self, attempt: RequestAttempt, output: Output) -> tuple[Delta, bool]:
-        """Continue with the new tokens in `output`; those already here came twice. Also returns
-        whether the reasoning was cut, so that the head's further output is void."""
-        new = slice(self._generated - output.index, self._limit - output.index)
-        fresh = output.tokens[new]
-        logprobs = () if self._prepared.sampling.logprobs is None else output.logprobs[new]
-        num_scored = max(len(scored_tokens(self._prepared.task)) - self._generated, 0)
-        if num_scored and fresh:
-            self._take_prompt_logprobs(output, fresh[:num_scored], logprobs[:num_scored])
-        if not self._generated:
+    async def _process_and_check(
+        self, attempt: RequestAttempt, output: Output
+    ) -> tuple[Delta, bool]:
+        """Call `_process_output`, charge its CPU time to the tenant, and validate the delta."""
+        began = time.thread_time()
+        delta, is_cut = self._process_output(attempt, output)
+        # With a grammar, a client can dictate tool calls that take long to parse.
+        cpu_s = time.thread_time() - began
+        await self._dispatch.throttle.spend(self._request.tenant.id, cpu_s)
+        if self.check is not None:
+            await self.check(delta)
+        return delta, is_cut
+
+    def _process_output(self, attempt: RequestAttempt, output: Output) -> tuple[Delta, bool]:
+        """Append the new tokens of `output` to the request.
+
+        Returns:
+            The delta for the client, and whether the reasoning budget has cut the output. After a
+            cut the head continues from other tokens than ours, so the attempt must be dropped.
+        """
+        # Skip tokens that arrive a second time, and those beyond the limit.
+        new = slice(self._num_generated - output.index, self._max_generated - output.index)
+        tokens = output.tokens[new]
+        num_top = self._prepared.sampling.logprobs
+        logprobs = () if num_top is None else output.logprobs[new]
+
+        # Scored prompt tokens come first, and are not part of the delta.
+        num_scored = max(len(scored_tokens(self._prepared.task)) - self._num_generated, 0)
+        if num_scored and tokens:
+            self._store_prompt_logprobs(output, tokens[:num_scored], logprobs[:num_scored])
+        if not self._num_generated:
             self.cached_tokens = min(output.cached, self.prompt_tokens)
         if output.vector:
             dimensions = self._prepared.generation.dimensions
             self.embedding = self._prepared.vocabulary.embedding.finish(output.vector, dimensions)
-        kept, closing = self._budget.add(fresh)
+
         finish = output.finish
+        num_kept, closing = self._reasoning_budget.add(tokens)
         if closing:
-            closing = closing[: self._limit - self._generated - kept]
+            # The budget is spent: force the end of the reasoning, up to the limit or a stop token.
+            closing = closing[: self._max_generated - self._num_generated - num_kept]
             forced = tuple(takewhile(lambda token: token not in self._prepared.eos, closing))
-            fresh, finish = (*fresh[:kept], *forced), "length" if forced == closing else "stop"
-            if (top := self._prepared.sampling.logprobs) is not None:
-                certain = (Logprobs(0.0, ((token, 0.0),)[:top]) for token in forced)
-                logprobs = (*logprobs[:kept], *certain)
-        self._tokens.extend(fresh)
-        if fresh:
-            if self._hold.state == "running":
-                self._hold.set("running", self._positions)
-            if self._failed.is_interrupted:
-                cluster = self._dispatch.cluster
-                cluster.update(resumed_answers=cluster.record.resumed_answers + 1)
-            self._failed = _Failures()
-            self._request.notice.set("")
-            if not attempt.has_token:
-                attempt.has_token = True
-                if self.recoveries:
-                    log.info("request %s has its next token", self.id)
-                self._router.succeeded(attempt.pipeline, attempt.began)
-                self._router.remember(self._prefix, attempt.pipeline)
-        # A head also says "length" when its KV cache is full. Another pipeline may hold more.
-        if finish == "length" and self._generated < self._limit:
+            tokens = (*tokens[:num_kept], *forced)
+            finish = "length" if forced == closing else "stop"
+            if num_top is not None:
+                logprobs = (*logprobs[:num_kept], *_forced_logprobs(forced, num_top))
+
+        self._tokens.extend(tokens)
+        if tokens:
+            self._record_progress(attempt)
+        # Below the limit, "length" ends only this attempt: the reasoning was cut, or the head's KV
+        # cache is full, and another pipeline may hold more.
+        if finish == "length" and self._num_generated < self._max_generated:
             finish = None
-        delta = self._add(fresh[num_scored:], logprobs[num_scored:], finish, attempt.arrived)
+        delta = self._make_delta(
+            tokens[num_scored:], logprobs[num_scored:], finish, attempt.arrived
+        )
         return delta, bool(closing)
 
-    def _add(
+    def _record_progress(self, attempt: RequestAttempt) -> None:
+        """After new tokens, update the hold and the router, and forget earlier failures."""
+        if self._hold.state == "running":
+            self._hold.set("running", self._context_needed)
+        if self._failures.is_interrupted:
+            cluster = self._dispatch.cluster
+            cluster.update(resumed_answers=cluster.record.resumed_answers + 1)
+        self._failures = _Failures()
+        self._request.notice.set("")
+        if not attempt.has_token:
+            attempt.has_token = True
+            if self.recoveries:
+                log.info("request %s has its next token", self.id)
+            self._router.succeeded(attempt.pipeline, attempt.began)
+            self._router.remember(self._prefix_hashes, attempt.pipeline)
+
+    def _make_delta(
         self,
         tokens: Sequence[int],
         logprobs: Sequence[Logprobs],
@@ -543,13 +641,25 @@ class RequestStream:
         self._times.add(delta.tokens, delta.finish, self.cached_tokens, arrived)
         return delta
 
-    def _take_prompt_logprobs(
+    def _store_prompt_logprobs(
         self, output: Output, tokens: Sequence[int], logprobs: Sequence[Logprobs]
     ) -> None:
         """Keep the log probabilities of the prompt, which come long before the output ends."""
         size = size_of(output)
-        if not self._dispatch.unread.acquire(self._holder, size):
+        if not self._dispatch.unread.acquire(self._quota_holder, size):
             raise Overloaded("this node holds too many log probabilities; send fewer prompts")
-        self._held += size
-        scored = zip(tokens, logprobs, strict=True)
-        self.prompt_logprobs += [with_pieces(self._prepared.vocabulary, *each) for each in scored]
+        self._logprob_bytes += size
+        self.prompt_logprobs += [
+            with_pieces(self._prepared.vocabulary, token, token_logprobs)
+            for token, token_logprobs in zip(tokens, logprobs, strict=True)
+        ]
+
+
+def _forced_logprobs(tokens: Sequence[int], num_top: int) -> list[Logprobs]:
+    """Return the log probabilities of forced tokens: each is certain, and has no alternatives."""
+    return [Logprobs(0.0, ((token, 0.0),)[:num_top]) for token in tokens]
+
+
+def _retry_pause(num_failures: int) -> float:
+    """Return the seconds to wait after this many failures in a row."""
+    return RETRY_S[min(num_failures, len(RETRY_S)) - 1]

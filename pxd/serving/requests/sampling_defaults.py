@@ -36,10 +36,14 @@ def with_settings(
         if generation.truncate is None and settings.truncate:
             generation = msgspec.structs.replace(generation, truncate=MAX_CONTEXT)
         return prompt, generation
-    sampling = _filled(generation.sampling, {name: getattr(settings, name) for name in _SAMPLING})
-    max_tokens = settings.max_tokens and max(settings.max_tokens, generation.min_tokens)
+    sampling = _fill_unset(
+        generation.sampling, {name: getattr(settings, name) for name in _SAMPLING}
+    )
+    max_tokens = settings.max_tokens
+    if max_tokens:
+        max_tokens = max(max_tokens, generation.min_tokens)
     generation = msgspec.structs.replace(
-        _filled(generation, {"stop": settings.stop, "max_tokens": max_tokens}),
+        _fill_unset(generation, {"stop": settings.stop, "max_tokens": max_tokens}),
         sampling=sampling,
         template_options=with_reasoning(generation.template_options, settings.reasoning),
     )
@@ -51,7 +55,8 @@ def with_settings(
 
 
 def with_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
-    return _filled(generation, msgspec.structs.asdict(defaults))
+    """Fill in what is still unset from the defaults in the model's files."""
+    return _fill_unset(generation, msgspec.structs.asdict(defaults))
 
 
 def with_reasoning_budget(
@@ -60,10 +65,11 @@ def with_reasoning_budget(
     budget = reasoning_budget(
         generation.template_options, settings.reasoning_budget, knows_effort=vocabulary.knows_effort
     )
-    return _filled(generation, {"reasoning_budget": budget})
+    return _fill_unset(generation, {"reasoning_budget": budget})
 
 
-def _filled(request: StructT, defaults: dict[str, Any]) -> StructT:
+def _fill_unset(request: StructT, defaults: dict[str, Any]) -> StructT:
+    """Return a copy of `request` in which `defaults` replace the fields that are None."""
     unset = {name: value for name, value in defaults.items() if getattr(request, name) is None}
     return msgspec.structs.replace(request, **unset)
 
@@ -75,13 +81,16 @@ def sampling_params(
     eos: tuple[int, ...],
     grammar: bytes,
 ) -> SamplingParams:
+    """Return the final parameters for the sampler. They fix the seed for all attempts."""
     asked = generation.sampling
     seed = secrets.randbits(63) if generation.seed is None else generation.seed
     return SamplingParams(
-        temperature=_or(asked.temperature, _or(vocabulary.temperature, asked.default_temperature)),
-        top_p=_or(asked.top_p, vocabulary.top_p),
-        top_k=_or(asked.top_k, vocabulary.top_k),
-        min_p=_or(asked.min_p, vocabulary.min_p),
+        temperature=_or_default(
+            asked.temperature, _or_default(vocabulary.temperature, asked.default_temperature)
+        ),
+        top_p=_or_default(asked.top_p, vocabulary.top_p),
+        top_k=_or_default(asked.top_k, vocabulary.top_k),
+        min_p=_or_default(asked.min_p, vocabulary.min_p),
         seed=seed & ((1 << 63) - 1),
         **_penalties(asked, vocabulary),
         logit_bias=asked.logit_bias,
@@ -93,18 +102,18 @@ def sampling_params(
 
 
 def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
-    """The fields of `SamplingParams` for penalties."""
+    """Return the fields of `SamplingParams` for penalties; see `Sampling.repeat_last_n`."""
     windows = asked.repeat_last_n, vocabulary.penalty_window, asked.default_repeat_last_n
-    window = next((each for each in windows if each is not None), None)
+    window = next((size for size in windows if size is not None), None)
     if window == 0:
         return {}
     return {
-        "repetition_penalty": _or(asked.repetition_penalty, vocabulary.repetition_penalty),
+        "repetition_penalty": _or_default(asked.repetition_penalty, vocabulary.repetition_penalty),
         "presence_penalty": asked.presence_penalty or 0.0,
         "frequency_penalty": asked.frequency_penalty or 0.0,
         "penalty_window": MAX_CONTEXT if window == -1 else min(window or 0, MAX_CONTEXT),
     }
 
 
-def _or(value: Number | None, default: Number) -> Number:
+def _or_default(value: Number | None, default: Number) -> Number:
     return default if value is None else value

@@ -17,27 +17,38 @@ class StopMatcher:
         """The stop string that ended the text."""
 
     def add(self, text: str) -> tuple[str, bool]:
-        """Return (certain text, whether a stop string was found). Later text is dropped."""
+        """Return the text that is safe to emit, and whether a stop string has ended the text."""
         if self.found:
             return "", True
         self._held += text
-        matches = [(at, stop) for stop in self._stops if (at := self._held.find(stop)) >= 0]
-        first_open = self._first_open()
-        if matches and min(matches)[0] <= first_open:
+        matches = self._find_stops(self._held)
+        partial_start = self._find_partial_match()
+        # A match has to wait if a partial match that begins earlier may still complete.
+        if matches and min(matches)[0] <= partial_start:
             end, self.found = min(matches)
-            certain, self._held = self._held[:end], ""
+            certain = self._held[:end]
+            self._held = ""
             return certain, True
-        certain, self._held = self._held[:first_open], self._held[first_open:]
+        certain = self._held[:partial_start]
+        self._held = self._held[partial_start:]
         return certain, False
 
     def finish(self) -> str:
         """Return the text that was held back, up to a stop string in it; the text has ended."""
-        held, self._held = self._held, ""
-        matches = [index for stop in self._stops if (index := held.find(stop)) >= 0]
-        return held[: min(matches)] if matches else held
+        held = self._held
+        self._held = ""
+        matches = self._find_stops(held)
+        if not matches:
+            return held
+        end, _ = min(matches)
+        return held[:end]
 
-    def _first_open(self) -> int:
-        """Where the first possible beginning of an unfinished stop string is."""
+    def _find_stops(self, text: str) -> list[tuple[int, str]]:
+        """Return (first index, stop string) for each stop string in `text`."""
+        return [(text.index(stop), stop) for stop in self._stops if stop in text]
+
+    def _find_partial_match(self) -> int:
+        """Return where the first partial match in the held text begins, or the text's length."""
         longest = max((len(stop) for stop in self._stops), default=1)
         for index in range(max(0, len(self._held) - longest + 1), len(self._held)):
             rest = self._held[index:]

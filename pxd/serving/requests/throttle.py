@@ -6,7 +6,8 @@ import trio
 
 from pxd.cluster.token_bucket import TokenBucket
 
-SHARE, BURST_S = 0.1, 0.5
+SHARE = 0.1
+BURST_S = 0.5
 FREE_S = 0.002
 """Ordinary work takes less, and never waits."""
 

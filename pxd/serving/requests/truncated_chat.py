@@ -16,33 +16,43 @@ async def encode_newest(
     prompt: Prompt,
     context: int,
 ) -> EncodedT:
-    """Encode a chat, or as much of its end as fits. `encode` gets a prompt and a context in tokens,
-    and raises `PromptTooLong`; so does this if the last turn alone is too long.
+    """Encode a chat, or as much of its end as fits.
 
-    System messages and the last user message stay. Templates refuse a chat that begins with an
-    answer, or has a tool's result without its call, so whole turns go.
+    System messages and the last user message stay. Whole turns are dropped, as templates refuse a
+    chat that begins with an answer, or has a tool's result without its call.
+
+    Args:
+        encode: Encodes a prompt within a context, or raises `PromptTooLong`.
+        max_tokens: The request's limit on output tokens.
+
+    Raises:
+        PromptTooLong: The last turn alone is too long.
     """
     with suppress(PromptTooLong):
         return await encode(prompt, context)
     chat = as_chat(prompt)
-    users = [at for at, message in enumerate(chat) if message.role == "user"]
-    asked = max(users, default=0)
-    starts = [0, *users, *(at for at in range(asked, len(chat)) if chat[at].role == "assistant")]
+    user_indices = [index for index, message in enumerate(chat) if message.role == "user"]
+    last_user = max(user_indices, default=0)
+    later_answers = [i for i in range(last_user, len(chat)) if chat[i].role == "assistant"]
+    starts = [0, *user_indices, *later_answers]
 
-    def since(start: int) -> tuple[Message, ...]:
+    def drop_before(start: int) -> tuple[Message, ...]:
         kept = (
-            each for at, each in enumerate(chat[:start]) if each.role == "system" or at == asked
+            message
+            for index, message in enumerate(chat[:start])
+            if message.role == "system" or index == last_user
         )
         return *kept, *chat[start:]
 
-    # Ollama shifts the context while it answers. pxd does not, so the answer needs room.
-    shorter = context - min(max_tokens or context, context // 4)
+    # Ollama shifts the context while it generates. pxd does not, so it reserves some for output.
+    prompt_budget = context - min(max_tokens or context, context // 4)
+    # Binary search for the earliest start that fits.
     low, high = 0, len(starts) - 1
     while low < high:
         middle = (low + high) // 2
         try:
-            await encode(since(starts[middle]), shorter)
+            await encode(drop_before(starts[middle]), prompt_budget)
             high = middle
         except PromptTooLong:
             low = middle + 1
-    return await encode(since(starts[low]), context)
+    return await encode(drop_before(starts[low]), context)

@@ -25,7 +25,7 @@ class Failover:
         self._dispatch = dispatch
         self._cluster = dispatch.cluster
         # Since when each node or pipeline has been silent.
-        self._silent: dict[str, float] = {}
+        self._silent_since: dict[str, float] = {}
 
     async def run(self) -> None:
         """Move requests away from nodes and executors that may be gone, until cancelled.
@@ -40,50 +40,58 @@ class Failover:
                 await changed.wait()
 
     def _check(self, now: float) -> float:
-        """Returns the seconds until the next check."""
+        """Move or notify the attempts on silent nodes. Return the seconds until the next check."""
         members = self._cluster.members
         suspects = {peer for peer, member in members.items() if member.state == "suspect"}
-        stalled = self._stalled()
-        before = self._silent
-        self._silent = {each: before.get(each, now) for each in suspects | stalled}
-        if not self._silent and not before:
+        stalled = self._stalled_pipeline_ids()
+        before = self._silent_since
+        self._silent_since = {key: before.get(key, now) for key in suspects | stalled}
+        if not self._silent_since and not before:
             return math.inf
-        again = SILENCE_S
+        next_check_s = SILENCE_S
         for attempt in self._dispatch.attempts.values():
-            silent = (attempt.nodes | {attempt.pipeline}) & self._silent.keys()
+            silent = (attempt.nodes | {attempt.pipeline}) & self._silent_since.keys()
             if not silent:
                 attempt.report_silence("")
             if not silent or attempt.lost:
                 continue
-            first = min(silent, key=self._silent.__getitem__)
-            due = self._silent[first] + GRACE_S
+            longest_silent = min(silent, key=self._silent_since.__getitem__)
+            due = self._silent_since[longest_silent] + GRACE_S
             if attempt.pipeline not in stalled:
                 due = max(due, attempt.heard + SILENCE_S)
             if now < due:
-                again = min(again, due - now)
+                next_check_s = min(next_check_s, due - now)
                 continue
-            who = members[first].record.name if first in members else "an engine"
+            who = members[longest_silent].record.name if longest_silent in members else "an engine"
             if not attempt.stays and self._has_healthy_pipeline(attempt, now):
                 attempt.fail(Failure.of("silence", f"{who} is not responding"))
             else:
                 attempt.report_silence(f"{who} is not responding")
-        return again
+        return next_check_s
 
-    def _stalled(self) -> set[str]:
+    def _stalled_pipeline_ids(self) -> set[str]:
         """The ids of pipelines whose heads report a stalled executor."""
-        plan, members = self._cluster.plan, self._cluster.members
-        lines = (line for model in (plan.models if plan else ()) for line in model.all_pipelines)
-        return {line.id for line in lines if is_stalled(line, members)}
+        plan = self._cluster.plan
+        members = self._cluster.members
+        if not plan:
+            return set()
+        pipelines = (pipeline for model in plan.models for pipeline in model.all_pipelines)
+        return {pipeline.id for pipeline in pipelines if is_stalled(pipeline, members)}
 
     def _has_healthy_pipeline(self, attempt: RequestAttempt, now: float) -> bool:
         """Whether the request would get a pipeline whose nodes all respond."""
-        model, members = self._cluster.planned(attempt.model), self._cluster.members
+        model = self._cluster.planned(attempt.model)
+        members = self._cluster.members
         if model is None:
             return False
         states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
         router = self._dispatch.router(model.name)
         has_images = bool(attempt.files)
+        candidates = candidates_of(model, states, members, attempt.tokens, has_images=has_images)
         return any(
-            each.healthy and each.fits and not each.degraded and not router.is_open(each.id, now)
-            for each in candidates_of(model, states, members, attempt.tokens, has_images=has_images)
+            candidate.healthy
+            and candidate.fits
+            and not candidate.degraded
+            and not router.is_open(candidate.id, now)
+            for candidate in candidates
         )
