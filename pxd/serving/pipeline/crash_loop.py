@@ -6,7 +6,9 @@ from collections import deque
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import MAX_QUARANTINE_REASON, MAX_QUARANTINED, Quarantine
 
-FAILURES, FAILED_LOADS = 5, 3
+FAILURES = 5
+FAILED_LOADS = 3
+"""How many executor deaths, or failed loads, within `WITHIN_S` lead to a quarantine."""
 WITHIN_S = 600.0
 PAUSES_S = (60.0, 300.0, 900.0, 3600.0)
 RESET_AFTER_S = 3600.0
@@ -14,21 +16,23 @@ RESET_AFTER_S = 3600.0
 
 
 class _History:
-    """The failures of one model's stages here. Others should run it until `until`."""
+    """The failures of one model's stages on this node."""
 
     def __init__(self) -> None:
         self.failures: deque[float] = deque(maxlen=FAILURES)
-        self.failed_check = -math.inf
-        self.pauses = 0
+        self.check_failed_at = -math.inf
+        self.num_pauses = 0
         self.until = -math.inf
-        self.reason = self.advice = ""
+        """When the quarantine ends."""
+        self.reason = ""
+        self.advice = ""
         self.refused_files: str | None = None
+        """The digest of the files that the executor has refused."""
         self.lacks_files = False
 
 
 class CrashLoopBackoff:
-    """Counts dead executors and failed loads. After some within `WITHIN_S` the model is quarantined
-    on this node for a while, and each time for longer."""
+    """Counts executor deaths and failed loads. Repeated quarantines grow, as in `PAUSES_S`."""
 
     def __init__(self) -> None:
         self._histories: dict[str, _History] = {}
@@ -42,7 +46,7 @@ class CrashLoopBackoff:
         *,
         lacks_files: bool = False,
     ) -> None:
-        """Note a failure. `threshold` are needed, as a load may take minutes to fail."""
+        """Record a failure, and quarantine the model after `threshold` of them in `WITHIN_S`."""
         history = self._histories.setdefault(model, _History())
         if now < history.until:
             # The stage keeps running until another node replaces it.
@@ -52,9 +56,9 @@ class CrashLoopBackoff:
         if len(history.failures) < threshold or now - history.failures[-threshold] > WITHIN_S:
             return
         if now - history.until > RESET_AFTER_S:
-            history.pauses = 0
-        pause = PAUSES_S[min(history.pauses, len(PAUSES_S) - 1)]
-        history.pauses += 1
+            history.num_pauses = 0
+        pause = PAUSES_S[min(history.num_pauses, len(PAUSES_S) - 1)]
+        history.num_pauses += 1
         history.until = now + pause
         history.reason = f"it keeps failing: {why[:200]}; paused for {pause / 60:g} min"
         history.failures.clear()
@@ -62,15 +66,16 @@ class CrashLoopBackoff:
     def refused(self, model: ModelPlan, now: float, why: str) -> None:
         """Note that the executor refuses a model's files, which gets the longest pause at once."""
         history = self._histories[model.name] = _History()
-        history.until, history.refused_files = now + PAUSES_S[-1], model.spec.files_digest
+        history.until = now + PAUSES_S[-1]
+        history.refused_files = model.spec.files_digest
         history.reason = f"its engine rejects it: {why[:200]}"
 
     def advise(self, model: str, advice: str) -> None:
-        """Set what the reason of a model's quarantine ends with, after a failure."""
-        self._histories[model].advice = advice and f"; {advice}"
+        """Set the advice that follows the reason for a quarantine. Call this after a failure."""
+        self._histories[model].advice = f"; {advice}" if advice else ""
 
     def planned(self, model: ModelPlan) -> None:
-        """Forget a refusal of other files than the model has now."""
+        """Forget that a model's files were refused, if the plan now has other files for it."""
         history = self._histories.get(model.name)
         if history and history.refused_files not in (None, model.spec.files_digest):
             del self._histories[model.name]
@@ -85,8 +90,9 @@ class CrashLoopBackoff:
         """Note a failed health check. A second one within `RESET_AFTER_S` shows that a restart does
         not help."""
         history = self._histories.setdefault(model, _History())
-        again, history.failed_check = now - history.failed_check <= RESET_AFTER_S, now
-        self.failed(model, now, why, 1 if again else FAILURES)
+        is_repeated = now - history.check_failed_at <= RESET_AFTER_S
+        history.check_failed_at = now
+        self.failed(model, now, why, threshold=1 if is_repeated else FAILURES)
 
     def reset(self) -> None:
         """Forget all failures, because a person asked for another try."""
@@ -94,9 +100,9 @@ class CrashLoopBackoff:
 
     def quarantined(self, now: float) -> tuple[Quarantine, ...]:
         """The models that this node must not run now."""
-        found = [
+        quarantines = [
             Quarantine(name, (history.reason + history.advice)[:MAX_QUARANTINE_REASON])
             for name, history in self._histories.items()
             if now < history.until
         ]
-        return tuple(sorted(found)[:MAX_QUARANTINED])
+        return tuple(sorted(quarantines)[:MAX_QUARANTINED])

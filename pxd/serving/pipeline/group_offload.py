@@ -11,15 +11,17 @@ MAX_INCOMPLETE = 256
 
 
 class GroupOffload:
-    """A copy is done when all ranks have done it, and a slot is of use only if it is on all."""
+    """Merges the ranks' reports. A copy or an offloaded block counts only if all ranks have it."""
 
     def __init__(self, ranks: int) -> None:
-        self._ranks = ranks
+        self._num_ranks = ranks
         self._incomplete: dict[tuple[int, int | None], tuple[set[int], OffloadReport]] = {}
+        """By session and copy id: the ranks that have reported, and their merged report."""
 
     def add(self, rank: int, report: OffloadReport) -> OffloadReport | None:
-        """Return the group's report if that of `rank` completes it."""
-        key = report.session, report.event if isinstance(report, CopyDone) else None
+        """Merge one rank's report. Return the group's report once all ranks have sent theirs."""
+        copy_id = report.event if isinstance(report, CopyDone) else None
+        key = report.session, copy_id
         ranks, earlier = self._incomplete.pop(key, (set(), None))
         ranks.add(rank)
         if isinstance(report, CopyDone) and isinstance(earlier, CopyDone):
@@ -27,9 +29,11 @@ class GroupOffload:
             report = replace(report, failed=tuple(failed[:MAX_COPY_BLOCKS]))
         elif isinstance(report, OffloadedBlocks) and isinstance(earlier, OffloadedBlocks):
             held = earlier.blocks
-            common = {slot: each for slot, each in report.blocks.items() if held.get(slot) == each}
+            common = {
+                slot: block for slot, block in report.blocks.items() if held.get(slot) == block
+            }
             report = replace(report, blocks=common)
-        if len(ranks) == self._ranks:
+        if len(ranks) == self._num_ranks:
             return report
         self._incomplete[key] = ranks, report
         if len(self._incomplete) > MAX_INCOMPLETE:

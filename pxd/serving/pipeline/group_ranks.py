@@ -1,16 +1,27 @@
-"""Runs the ranks of a group: links their executors, and links them again after a failure.
+"""Runs the ranks of a tensor-parallel group: links their executors, and relinks after a failure.
 
-Each rank is a stage with a report of its own. When the others report `ready`, rank 0 asks them to
-link, and is itself `ready` only while the link holds. Any daemon breaks the group by closing its
-sockets, which ends the all-reduces of all ranks; before that, it tells rank 0 why. Only an executor
-that dies or hangs counts against its node; the others keep their weights.
+Each rank is a `Stage` with its own executor and report. A *link* is the set of sockets between the
+ranks, which the daemons open and pass to their executors. Each link has a new id. Its lifecycle:
+
+1. Rank 0 (`FirstRank`) waits until the others (`OtherRank`) report `ready`, and invites them.
+2. Each rank opens its sockets and has its executor join (`_run_link`). Rank 0 reports `ready`.
+3. Each rank watches its sockets, its executor and the other nodes, and calls `_break` on a failure.
+4. The breaking rank tells rank 0 why, and closes its sockets. This ends all ranks' all-reduces.
+5. Each executor leaves the group (`_leave_group`), and rank 0 starts over.
+
+Invariants:
+
+- Rank 0 is `ready` only while the link holds. The rest of the pipeline sees no other rank.
+- A rank has at most one link. The first `_break` records the cause; later calls do nothing.
+- Only an executor that dies or hangs counts against its node. The others keep their weights,
+  unless they use the backend's own collective, which needs a new process.
 """
 
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 import trio
@@ -47,23 +58,25 @@ LEAVE_TIMEOUT_S = 30.0
 """An executor notices a closed link at its next all-reduce."""
 WATCH_EVERY_S = 0.5
 SUSPECTED_POLLS = STOPPED_POLLS = 4
-"""Most suspicions are refuted sooner, and a break costs the prefix cache. Polls are counted, so
-that time in which this daemon did not run either does not count."""
+"""For how many polls a node may be suspected, or the executor suspended. Most suspicions are
+refuted sooner, and a break costs the prefix cache. Counting polls instead of seconds leaves out the
+time in which this daemon was suspended too."""
 TELL_TIMEOUT_S = 1.0
 """How long a rank tries to tell rank 0 why it breaks the group."""
 RETRY_S = (0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 FAILED_AFTER_S = 15.0
-"""A group has failed if it cannot be linked for so long, though all ranks have loaded."""
+"""A group counts as failed if all ranks have loaded, but linking fails for this long."""
 WAITING = "waiting for the other ranks of its group"
 
 LinkId = Annotated[bytes, msgspec.Meta(min_length=LINK_ID_BYTES, max_length=LINK_ID_BYTES)]
 
 
 class BreakCause(msgspec.Struct, frozen=True):
-    """If an executor `has_failed`, a request may be the cause, as when one dies outside a group."""
+    """Why a link ended."""
 
     why: Reason
     has_failed: bool = False
+    """Whether an executor failed. A request may have caused that, as with any executor's death."""
 
 
 class LinkRequest(msgspec.Struct, frozen=True):
@@ -75,7 +88,7 @@ class LinkRequest(msgspec.Struct, frozen=True):
 
 
 class RankLeaves(msgspec.Struct, frozen=True):
-    """Another rank is about to close a link. For rank 0 on `device`."""
+    """Tells rank 0, which is on `device`, that the sender is about to close a link."""
 
     pipeline: Identifier
     device: DeviceIndex
@@ -84,7 +97,7 @@ class RankLeaves(msgspec.Struct, frozen=True):
 
 
 class RankOffload(msgspec.Struct, frozen=True):
-    """Another rank's report, for rank 0 on `device`."""
+    """Carries a rank's report on KV offloading to rank 0, which is on `device`."""
 
     device: DeviceIndex
     report: OffloadReport
@@ -96,7 +109,7 @@ OFFLOAD: Method[RankOffload, None] = Method("group.offload", RankOffload, type(N
 
 
 def serve_group_calls(network: Network, stages: Mapping[tuple[str, int], Stage]) -> None:
-    """`stages` are this node's at any time, by pipeline and device."""
+    """Serve the RPCs between ranks. `stages` is a live view, by pipeline id and device."""
 
     async def link(peer: str, request: LinkRequest) -> None:
         stage = stages.get((request.pipeline, request.device))
@@ -119,22 +132,28 @@ def serve_group_calls(network: Network, stages: Mapping[tuple[str, int], Stage])
     network.serve(OFFLOAD, offload)
 
 
+class _Link(NamedTuple):
+    id: bytes
+    scope: trio.CancelScope
+    """Cancelling this scope closes the link."""
+
+
 class _Rank(Stage, ABC):
-    """What all ranks do beside the steps, while their supervisor has an executor."""
+    """Opens, watches and closes the links of one rank, while its executor is loaded."""
 
     def __init__(self, host: StageContext, assignment: Assignment) -> None:
         self._rank = assignment.shard.rank if assignment.shard else 0
-        self._is_native = assignment.stage.collective != "tls"
-        """Whether all-reduces use the backend's own collective. It starts once in a process, and
-        may spin for ever on a rank that is gone."""
-        self._link: tuple[bytes, trio.CancelScope] | None = None
-        """The id of the link that is open or being opened, and what closes it."""
+        self._has_native_collective = assignment.stage.collective != "tls"
+        """Whether all-reduces use the backend's own collective, such as NCCL. That starts only once
+        per process, and may spin forever on a rank that is gone."""
+        self._link: _Link | None = None
+        """The link that is open or being opened."""
         self._cause = BreakCause("it has not been linked yet")
         """Why the latest link ended."""
         self._invited = ChangeSignal()
         self._has_joined = False
-        """Whether the executor has got the latest link."""
-        super().__init__(host, assignment)
+        """Whether the latest link was passed to the executor, which then has to leave it."""
+        super().__init__(host, assignment)  # Last, because it calls `bind`.
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         self._break("the plan changed")
@@ -147,30 +166,38 @@ class _Rank(Stage, ABC):
 
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
         super().start(nursery, executor)
-        executor.on_group_event = self._take_event
+        executor.on_group_event = self._on_group_event
         nursery.start_soon(self._keep_linked, executor)
         nursery.start_soon(self._watch_executor, executor)
 
     @abstractmethod
-    async def _keep_linked(self, executor: WorkerExecutor) -> None: ...
+    async def _keep_linked(self, executor: WorkerExecutor) -> None:
+        """Run one link after another, until cancelled."""
 
     @abstractmethod
     async def _before_link(self, link_id: bytes) -> None:
-        """Raises `NetworkError`."""
+        """Called before the sockets are opened. Raise `NetworkError` to give up on this link."""
 
     @abstractmethod
-    def _linked(self) -> None: ...
+    def _after_link(self) -> None:
+        """Called once the executor has joined the group."""
 
     @abstractmethod
-    async def _before_close(self, link_id: bytes, /) -> None: ...
+    async def _before_close(self, link_id: bytes, /) -> None:
+        """Called when a link has ended, before its sockets close. The task may be cancelled."""
 
     def _break(self, why: str, *, has_failed: bool = False) -> None:
-        if (link := self._link) is not None:
-            self._link, self._cause = None, BreakCause(why[: MAX_REASON // 2], has_failed)
-            link[1].cancel()
+        """End the current link, if there is one, so that `_run_link` returns."""
+        link = self._link
+        if link is not None:
+            self._link = None
+            self._cause = BreakCause(why[: MAX_REASON // 2], has_failed)
+            link.scope.cancel()
 
-    def _take_event(self, event: GroupEvent) -> None:
+    def _on_group_event(self, event: GroupEvent) -> None:
+        """Handle the executor's message that it runs rank 0's steps, or has left the group."""
         if isinstance(event, Following):
+            # These steps bypass this daemon, which would otherwise consider the stage idle.
             self._host.cluster.frame_arrived()
             self.supervisor.step_begins(has_tokens=True)
             return
@@ -182,67 +209,75 @@ class _Rank(Stage, ABC):
         return self._host.cluster.name_of(self.group.ranks[rank].node)
 
     async def _run_link(self, executor: WorkerExecutor, link_id: bytes) -> str:
-        """Open a link and keep it until the group breaks. Returns why it did."""
+        """Open a link, keep it until the group breaks, and return the reason for the break."""
         self._has_joined = False
-        with ExitStack() as links:
+        with ExitStack() as exit_stack:
             try:
+                # The watchers never return, so this block lasts until it is cancelled.
                 async with trio.open_nursery() as nursery:
-                    self._link = link_id, nursery.cancel_scope
+                    self._link = _Link(link_id, nursery.cancel_scope)
                     nursery.start_soon(self._watch_members)
                     try:
-                        link = links.enter_context(closing(await self._open_link(link_id)))
+                        link = exit_stack.enter_context(closing(await self._open_link(link_id)))
                         nursery.start_soon(self._watch_sockets, link)
-                        await self._join(executor, link)
+                        await self._join_group(executor, link)
                     except (NetworkError, ExecutorError, ExecutorDied) as error:
                         self._break(str(error))
             finally:
-                if self._link is not None:  # The stage no longer serves.
+                if self._link is not None:
+                    # Nobody has called `_break`: the supervisor has stopped serving.
                     has_failed = executor.has_ended or bool(self.supervisor.fault)
                     why = "its engine died" if executor.has_ended else "its stage was stopped"
-                    self._link, self._cause = None, BreakCause(why, has_failed)
+                    self._link = None
+                    self._cause = BreakCause(why, has_failed)
                 await self._before_close(link_id)
         return self._cause.why
 
     async def _open_link(self, link_id: bytes) -> OpenLink:
         await self._before_link(link_id)
-        nodes, ring = (
-            [rank.node for rank in self.group.ranks],
-            self.assignment.stage.collective == "ring",
-        )
+        nodes = [rank.node for rank in self.group.ranks]
+        ring = self.assignment.stage.collective == "ring"
         names = [self._host.cluster.name_of(node) for node in nodes]
         return await open_link(
             self._host.network, link_id, nodes, self._rank, ring=ring, names=names
         )
 
-    async def _join(self, executor: WorkerExecutor, link: OpenLink) -> None:
+    async def _join_group(self, executor: WorkerExecutor, link: OpenLink) -> None:
+        """Pass the link's sockets to the executor, and wait until it has joined the group."""
         self._check_path(link.spec)
         self._has_joined = True
-        limit = JOIN_TIMEOUT_S[self.assignment.stage.collective]
-        with trio.move_on_after(limit) as scope:
-            await executor.join_group(
-                JoinGroup(link.spec, self.assignment.stage.collective), link.sockets
-            )
+        collective = self.assignment.stage.collective
+        timeout_s = JOIN_TIMEOUT_S[collective]
+        with trio.move_on_after(timeout_s) as scope:
+            await executor.join_group(JoinGroup(link.spec, collective), link.sockets)
         if scope.cancelled_caught:
-            self._break(f"its engine did not join within {limit:g} s")
+            self._break(f"its engine did not join within {timeout_s:g} s")
         if self._link is not None:
-            self._linked()
+            self._after_link()
 
     def _check_path(self, link: LinkSpec) -> None:
-        """Raises `NetworkError`. The path may have changed since the plan was made, as when a cable
-        is pulled; and only this node knows which links its owner trusts."""
+        """Raise `NetworkError` for Wi-Fi, and for a native collective on an untrusted link.
+
+        The path may have changed since the plan was made, as when a cable is pulled. And only this
+        node knows which links its owner trusts.
+        """
         for peer in (*link.peers, *link.ring):
             if peer.here.wireless or peer.there.wireless:
                 raise NetworkError(f"the link to {peer.name} is Wi-Fi; connect them with a cable")
-            if self._is_native and not peer.here.host:
+            if self._has_native_collective and not peer.here.host:
                 raise NetworkError(
                     f"{self.assignment.stage.collective} needs a trusted link to {peer.name}"
                 )
 
-    async def _leave(self, executor: WorkerExecutor) -> None:
-        """After `_run_link`, see to it that the executor no longer waits for the others."""
+    async def _leave_group(self, executor: WorkerExecutor) -> None:
+        """After `_run_link`, make sure that the executor no longer waits for the other ranks.
+
+        This returns only if the executor can join another link. Otherwise it waits to be
+        cancelled by the supervisor, which replaces the process.
+        """
         if not self._has_joined:
             return
-        if not self._is_native:
+        if not self._has_native_collective:
             try:
                 with trio.fail_after(LEAVE_TIMEOUT_S):
                     await executor.leave_group()
@@ -256,51 +291,60 @@ class _Rank(Stage, ABC):
         await trio.sleep_forever()
 
     async def _watch_sockets(self, link: OpenLink) -> None:
+        """Break the group if a connection to another rank is cut."""
         for connection in link.sockets:
             start_probes(connection)
+        peers = (*link.spec.peers, *link.spec.ring)
         while True:
             await trio.sleep(WATCH_EVERY_S)
-            for peer, each in zip((*link.spec.peers, *link.spec.ring), link.sockets, strict=True):
-                if is_cut(each):
+            for peer, connection in zip(peers, link.sockets, strict=True):
+                if is_cut(connection):
                     self._break(f"lost the link to {peer.name}")
 
     async def _watch_members(self) -> None:
-        cluster, suspected = self._host.cluster, 0
+        """Break the group if another rank is gone, stays suspected, or is no longer ready."""
+        cluster = self._host.cluster
+        suspected_polls = 0
         others = {rank.node for rank in self.group.ranks} - {self.assignment.stage.node}
         while True:
             await trio.sleep(WATCH_EVERY_S)
             members = {node: cluster.members.get(node) for node in sorted(others)}
             silent = {
-                node: not (member and member.live)
+                node: member
                 for node, member in members.items()
                 if member is None or member.state != "alive"
             }
-            suspected = suspected + 1 if silent else 0
-            if any(silent.values()) or suspected >= SUSPECTED_POLLS:
+            any_gone = any(member is None or not member.live for member in silent.values())
+            suspected_polls = suspected_polls + 1 if silent else 0
+            if any_gone or suspected_polls >= SUSPECTED_POLLS:
                 self._break(f"{', '.join(map(cluster.name_of, silent))} is not responding")
             elif not silent and not self._others_are_ready():
                 self._break("another rank is no longer ready")
 
     def _others_are_ready(self) -> bool:
-        """As far as this rank has to know."""
+        """Whether the other ranks report `ready`. Only rank 0 checks that."""
         return True
 
     async def _watch_executor(self, executor: WorkerExecutor) -> None:
-        stopped = 0
+        """Kill the executor if it stays suspended, and break the group if a step is overdue."""
+        stopped_polls = 0
         while True:
             await trio.sleep(WATCH_EVERY_S)
-            stopped = stopped + 1 if executor.is_stopped else 0
-            if stopped >= STOPPED_POLLS:
+            stopped_polls = stopped_polls + 1 if executor.is_stopped else 0
+            if stopped_polls >= STOPPED_POLLS:
                 executor.kill_as_hung("it was suspended while its group needed it")
             elif executor.is_overdue:
-                # If it only waits for another rank, it replies now, and is not killed.
+                # An executor that only waits for another rank then replies, and is not killed.
                 self._break("a step took far too long", has_failed=True)
 
 
 class FirstRank(_Rank):
     """Rank 0, which is all that the head and the other stages see of a group."""
 
-    _is_linked = _was_linked = False
+    _is_linked = False
+    """Whether the group is linked now."""
+    _was_linked = False
+    """Whether the latest try to link succeeded, even if that link has broken since."""
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         self._is_linked = False
@@ -310,61 +354,86 @@ class FirstRank(_Rank):
         self._offload = GroupOffload(len(self.group.ranks))
 
     def _report_loaded(self) -> None:
+        """Report that rank 0 waits for its group. It becomes `ready` only in `_after_link`."""
         self._is_linked = False
         if self.reporter.report.state != "restarting":
             self.reporter.set(state="loading", reason=WAITING)
 
     async def _keep_linked(self, executor: WorkerExecutor) -> None:
-        failures, failing_since = 0, 0.0
+        num_failures = 0
+        failing_since = 0.0
         while True:
-            if await self._wait_for_others():
-                failures = 0
-            failing_since = failing_since if failures else trio.current_time()
-            pipeline, self._has_joined, self._was_linked = self.assignment.pipeline, False, False
-            why = self._mismatch() or await self._run_link(executor, new_link_id())
-            if self._was_linked or self.assignment.pipeline is not pipeline:
-                failures = 0
-                if (
-                    self._latest is not None
-                    and self._latest.pipeline == self.assignment.pipeline.id
-                ):
-                    # A head on another node may miss the report, and count on KV that is gone.
-                    await self._nack(self._latest, "session-closed", why)
+            had_to_wait = await self._wait_for_others()
+            if had_to_wait:
+                num_failures = 0
+            if not num_failures:
+                failing_since = trio.current_time()
+
+            pipeline = self.assignment.pipeline
+            self._has_joined = False
+            self._was_linked = False
+            why = self._find_executor_mismatch()
+            if not why:
+                why = await self._run_link(executor, new_link_id())
+
+            plan_changed = self.assignment.pipeline is not pipeline
+            if self._was_linked or plan_changed:
+                num_failures = 0
+                await self._close_head_session(why)
             else:
-                failures += 1
-                log.warning("the group of %s cannot be linked: %s", self.assignment, why)
-                if self._has_joined and self._is_native:
-                    # All ranks load again, so only this tells the leader to plan TLS.
-                    self.reporter.set(breaks=self.reporter.report.breaks + 1)
-                if trio.current_time() >= failing_since + FAILED_AFTER_S:
-                    reason = f"its group cannot be linked: {why}"
-                    self.reporter.set(state="failed", reason=reason[:MAX_REASON])
-            await self._leave(executor)
-            await trio.sleep(RETRY_S[min(failures, len(RETRY_S) - 1)])
+                num_failures += 1
+                self._report_link_failure(why, failing_since)
+            await self._leave_group(executor)
+            await trio.sleep(RETRY_S[min(num_failures, len(RETRY_S) - 1)])
+
+    async def _close_head_session(self, why: str) -> None:
+        """Nack the latest step, to tell the head that the group's KV cache is gone.
+
+        The stage's report says so too, but a head on another node may miss a brief change of it.
+        """
+        step = self._latest_step
+        if step is not None and step.pipeline == self.assignment.pipeline.id:
+            await self._nack(step, "session-closed", why)
+
+    def _report_link_failure(self, why: str, failing_since: float) -> None:
+        """Report a link that never came up. After `FAILED_AFTER_S`, the stage counts as failed."""
+        log.warning("the group of %s cannot be linked: %s", self.assignment, why)
+        if self._has_joined and self._has_native_collective:
+            # All ranks now reload, so only this count tells the leader to plan TLS instead.
+            self.reporter.set(breaks=self.reporter.report.breaks + 1)
+        if trio.current_time() >= failing_since + FAILED_AFTER_S:
+            reason = f"its group cannot be linked: {why}"
+            self.reporter.set(state="failed", reason=reason[:MAX_REASON])
 
     def _other_reports(self) -> list[StageReport | None]:
-        """None for a rank whose node does not answer."""
+        """Return the reports from rank 1 on; None where there is none, or the node is silent."""
         members = self._host.cluster.members
-        return [
-            stage_report(member.record, self.assignment.pipeline.id, rank.device)
-            if (member := members.get(rank.node)) and member.state == "alive"
-            else None
-            for rank in self.group.other_ranks
-        ]
+        pipeline_id = self.assignment.pipeline.id
+        reports: list[StageReport | None] = []
+        for rank in self.group.other_ranks:
+            member = members.get(rank.node)
+            if member and member.state == "alive":
+                reports.append(stage_report(member.record, pipeline_id, rank.device))
+            else:
+                reports.append(None)
+        return reports
 
     def _others_are_ready(self) -> bool:
         return all(report and report.state == "ready" for report in self._other_reports())
 
     async def _wait_for_others(self) -> bool:
-        """Wait until they have loaded. Returns whether they had not."""
+        """Wait until the other ranks have loaded. Return whether that took any waiting."""
         waited = False
         while not self._others_are_ready():
             waited = True
             await self._host.cluster.changed.event.wait()
         return waited
 
-    def _mismatch(self) -> str:
-        """Other kinds of executors cut a layer differently, so their sums would be wrong."""
+    def _find_executor_mismatch(self) -> str:
+        """Return an error message if a rank runs another kind of executor; otherwise empty.
+
+        Each kind shards a layer differently, so the all-reduces would give wrong sums.
+        """
         executor = self.reporter.report.executor
         for rank, report in enumerate(self._other_reports(), 1):
             if report is not None and report.executor != executor:
@@ -372,6 +441,7 @@ class FirstRank(_Rank):
         return ""
 
     async def _before_link(self, link_id: bytes) -> None:
+        """Invite the other ranks to open the link."""
         for number, rank in enumerate(self.group.other_ranks, 1):
             request = LinkRequest(self.assignment.pipeline.id, rank.device, link_id)
             try:
@@ -379,15 +449,15 @@ class FirstRank(_Rank):
             except NetworkError as error:
                 raise NetworkError(f"{self._name_of(number)}: {error}") from error
 
-    def _linked(self) -> None:
+    def _after_link(self) -> None:
         log.info("the group of %s is linked", self.assignment)
         self._is_linked = self._was_linked = True
         self._offload = GroupOffload(len(self.group.ranks))
         self.reporter.set(state="ready", reason="")
 
     def rank_leaves(self, peer: str, link_id: bytes, cause: BreakCause) -> None:
-        """Only the ranks know `link_id`."""
-        if self._link is not None and self._link[0] == link_id:
+        """Break the group for another rank's `cause`. Knowing `link_id` proves `peer` is a rank."""
+        if self._link is not None and self._link.id == link_id:
             why = f"{self._host.cluster.name_of(peer)}: {cause.why}"
             self._break(why, has_failed=cause.has_failed)
 
@@ -408,8 +478,10 @@ class FirstRank(_Rank):
     async def _nack(
         self, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
     ) -> None:
-        if code == "session-closed":  # The executor does not know why.
-            code = "executor-died" if self._cause.has_failed else code
+        if code == "session-closed":
+            # The executor knows only that the link closed. Tell the head why.
+            if self._cause.has_failed:
+                code = "executor-died"
             reason = f"its group broke: {self._cause.why}"
         await super()._nack(step, code, reason, requests)
 
@@ -419,13 +491,15 @@ class FirstRank(_Rank):
             await self.take_offload(self.assignment.stage.node, located)
 
     async def take_offload(self, peer: str, report: OffloadReport) -> None:
-        """Take a report from the rank on `peer` and the report's device."""
+        """Merge a rank's report, and send the result to the head once all ranks have reported."""
         ranks = [(rank.node, rank.device) for rank in self.group.ranks]
-        if (peer, report.device) in ranks and (
-            joined := self._offload.add(ranks.index((peer, report.device)), report)
-        ):
+        sender = peer, report.device
+        if sender not in ranks:
+            return
+        merged = self._offload.add(ranks.index(sender), report)
+        if merged is not None:
             await self._send_to_head(
-                msgspec.structs.replace(joined, device=self.assignment.stage.device)
+                msgspec.structs.replace(merged, device=self.assignment.stage.device)
             )
 
 
@@ -437,7 +511,7 @@ class OtherRank(_Rank):
         super().bind(model, pipeline)
 
     def invite(self, link_id: bytes) -> None:
-        """Have it open a link, in place of any other. Raises `CallFailed`."""
+        """Replace any current link with a new one. Raises `CallFailed` if not loaded yet."""
         if self.supervisor.executor is None:
             raise CallFailed("not-ready", "its engine has not loaded yet")
         self._break("rank 0 is reconnecting")
@@ -448,18 +522,20 @@ class OtherRank(_Rank):
         while True:
             while self._invitation is None:
                 await self._invited.event.wait()
-            link_id, self._invitation = self._invitation, None
+            link_id = self._invitation
+            self._invitation = None
             why = await self._run_link(executor, link_id)
             log.info("stage %s has left its group: %s", self.assignment, why)
-            await self._leave(executor)
+            await self._leave_group(executor)
 
     async def _before_link(self, link_id: bytes) -> None:
-        """Rank 0 has asked all ranks."""
+        """Do nothing: rank 0 invites all ranks."""
 
-    def _linked(self) -> None:
+    def _after_link(self) -> None:
         log.info("stage %s is rank %d of its group", self.assignment, self._rank)
 
     async def _before_close(self, link_id: bytes) -> None:
+        """Tell rank 0 why the link ends. Otherwise it would see only a closed socket."""
         request = RankLeaves(self.assignment.pipeline.id, self.group.device, link_id, self._cause)
         with trio.move_on_after(TELL_TIMEOUT_S, shield=True):
             try:
@@ -478,5 +554,5 @@ class OtherRank(_Rank):
                     self.group.node, OFFLOAD, request, timeout=CALL_TIMEOUT_S
                 )
             except NetworkError as error:
-                # The head would wait for it.
+                # The head would keep waiting for the lost report.
                 self._break(f"cannot reach {self._name_of(0)}: {error}")

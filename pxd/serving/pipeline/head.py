@@ -4,6 +4,13 @@ A *session* is one incarnation of a pipeline's scheduler. It begins when all sta
 ends when one no longer is. Every request then goes back to its ingress, which submits it again. The
 stages forget a session when they see the next one. Resizing their KV caches does not end it, but
 rebuilding one does.
+
+One task runs the loop in `_run_steps`, and only that task sends steps. The other entry points
+(`submit`, `cancel`, `take`, `on_change`) are synchronous: they change the state and set `_wake`.
+So a session can end at any `await`, after which `_scheduler` is None or another object.
+
+A request has two identifiers. Its ingress gives it a name, and the head a small integer id, which
+the scheduler and the stages use. Every request leaves through `_remove_request`.
 """
 
 import logging
@@ -61,10 +68,11 @@ RESTORE_S = 3.0
 """How long a session waits, after its first step, to learn which blocks the stages have offloaded.
 The requests that resume in it would otherwise compute those again."""
 
-CAUTION_S, MAX_CAUTION = 600.0, 3
-"""An executor that dies in a step has often run out of memory, though systems seldom say so.
-Sessions begin with smaller steps for this long after a death, and with still smaller ones after the
-next."""
+CAUTION_S = 600.0
+"""New sessions begin with smaller steps for this long after an executor died in a step. Such an
+executor has often run out of memory, though systems seldom say so."""
+MAX_CAUTION = 3
+"""How many recent deaths count. Each makes the steps smaller still."""
 
 MAX_TOKENS = 1 << 23
 """The max tokens of all requests together, as submitted. A token takes about 36 bytes."""
@@ -87,15 +95,20 @@ class _Client:
     )
 
     def __init__(self, ingress: str, submission: Submission, now: float) -> None:
-        self.ingress, self.request = ingress, submission.request
-        self.tenant, self.source = submission.tenant, submission.tenant or ingress
+        self.ingress = ingress
+        self.request = submission.request
+        """The request's name at its ingress."""
+        self.tenant = submission.tenant
+        self.source = submission.tenant or ingress
+        """Whose share of the quota the request uses."""
         self.waits_since: float | None = now
-        """None once it has been in a step."""
+        """None once the request has been in a step."""
         self.index = submission.generated
+        """The index of the next token within the output."""
         self.prefilled = 0
-        """As last reported."""
-        held = len(submission.tokens) + len(scored_tokens(submission.task))
-        self.tokens = max(held, MIN_TOKENS)
+        """The number of prefilled tokens in the last heartbeat."""
+        num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
+        self.tokens = max(num_tokens, MIN_TOKENS)
 
 
 class Head:
@@ -116,29 +129,42 @@ class Head:
     ) -> None:
         """`waited` is called with the seconds that each request waited for its first step."""
         self.pipeline = pipeline
-        self._waited = waited
+        self._record_queue_time = waited
         self.cancel_scope = trio.CancelScope()
         self._stages = stages
         self._outbox = outbox
-        self._state: PipelineStatus | None = None
-        self._scheduler: Scheduler | None = None
+        self._images = images
         self._pacer = OffloadPacer(pipeline.id, stages)
-        self._images, self._encoding = images, trio.CancelScope()
-        self._session = 0
+        self._state: PipelineStatus | None = None
+        self._frames: deque[tuple[str, ToHead]] = deque()
+        """Frames from the stages that `run` has yet to handle, each with its sender."""
+        self._wake = trio.Event()
+        self._death_times: deque[float] = deque(maxlen=MAX_CAUTION)
+
+        # The current session.
+        self._scheduler: Scheduler | None = None
+        """None between sessions."""
+        self._session_id = 0
+        self._encoding_scope = trio.CancelScope()
         self._is_full = False
         """Whether the latest step left requests waiting. New ones always wait for a step."""
         self._restores_until: float | None = None
+        """When `RESTORE_S` is over; None before the session's first step."""
         self._timings = PipelineTimings(len(self.pipeline.stages))
-        self._frames: deque[tuple[str, ToHead]] = deque()
-        self._wake = trio.Event()
-        self._next_request = 0
+        self._oldest_copy: int | None = None
+        """The id of the oldest unfinished copy of KV blocks."""
+        self._oldest_copy_since = 0.0
+
+        # The requests.
+        self._next_request_id = 0
         self._clients: dict[int, _Client] = {}
-        self._numbers: dict[tuple[str, str], int] = {}
+        """By request id."""
+        self._request_ids: dict[tuple[str, str], int] = {}
+        """By ingress and request name."""
         self._quota = Quota(MAX_TOKENS)
         self._tenants = ActiveTenants()
-        self._suspect: int | None = None
-        self._oldest_copy: tuple[int | None, float] = None, 0.0
-        self._deaths: deque[float] = deque(maxlen=MAX_CAUTION)
+        self._suspect_id: int | None = None
+        """The request that may have crashed an executor, until it gets a token here."""
 
     async def run(self) -> None:
         """Schedule steps, have the stages run them, and deliver the tokens, until cancelled."""
@@ -149,28 +175,37 @@ class Head:
 
     async def _run_steps(self, nursery: trio.Nursery) -> None:
         while True:
-            self._wake, began = trio.Event(), trio.current_time()
-            generated = self._take_frame()
+            self._wake = trio.Event()
+            began = trio.current_time()
+            generated = self._handle_next_frame()
             if self._clients:
                 self._pacer.note_busy()
             self._check_deadlines()
-            while (step := self._schedule()) is not None:
-                await self._stages.begin(self.pipeline.stages[0].device, *step)
-            # Submit the next step to the stages before delivering tokens.
+            while (scheduled := self._schedule()) is not None:
+                step, body = scheduled
+                await self._stages.begin(self.pipeline.stages[0].device, step, body)
+            # Deliver tokens only now, so that the stages already work on the next step.
             for result in generated:
                 self._deliver(result)
             self._pacer.report(self._scheduler)
-            if (scheduler := self._scheduler) is not None and (job := scheduler.next_image()):
-                self._encoding, client = trio.CancelScope(), self._clients[job.request.number]
-                nursery.start_soon(self._encode, scheduler, job, client, self._encoding)
+            self._start_next_image(nursery)
             if not self._frames:
-                with trio.move_on_at(self._next_deadline(began)):
+                with trio.move_on_at(self._next_wakeup(began)):
                     await self._wake.wait()
 
-    async def _encode(
+    def _start_next_image(self, nursery: trio.Nursery) -> None:
+        scheduler = self._scheduler
+        if scheduler is None:
+            return
+        if job := scheduler.next_image():
+            client = self._clients[job.request.number]
+            self._encoding_scope = trio.CancelScope()
+            nursery.start_soon(self._encode_image, scheduler, job, client, self._encoding_scope)
+
+    async def _encode_image(
         self, scheduler: Scheduler, job: ImageJob, client: _Client, session: trio.CancelScope
     ) -> None:
-        """Encode an image beside the steps. `session` ends when `scheduler` is discarded."""
+        """Encode an image while steps go on. `close_session` cancels the scope `session`."""
         with session:
             await trio.lowlevel.checkpoint_if_cancelled()
             timings = self._timings
@@ -180,7 +215,7 @@ class Head:
             except ImageFailed as error:
                 scheduler.image_cache.failed()
                 scheduler.cancel(job.request.number)
-                self._fail(job.request.number, error.failure)
+                self._fail_request(job.request.number, error.failure)
             else:
                 scheduler.image_cache.done(size)
             timings.encoding_until = trio.current_time()
@@ -191,40 +226,55 @@ class Head:
         self._frames.append((peer, frame))
         self._wake.set()
 
-    def _take_frame(self) -> list[Generated]:
-        """Take the next frame, if there is one, and return its tokens."""
+    def _handle_next_frame(self) -> list[Generated]:
+        """Handle the oldest queued frame, if there is one, and return its tokens."""
         if not self._frames:
             return []
         peer, frame = self._frames.popleft()
-        if self._scheduler is None or frame.session != self._session:
+        if self._scheduler is None or frame.session != self._session_id:
             return []
         if isinstance(frame, Sampled):
             results = self._scheduler.step_done(frame.step, frame.tokens)
-            now, running = trio.current_time(), self._scheduler.running
+            now = trio.current_time()
+            running = self._scheduler.running
             self._timings.returned(frame.step, results, now, running=running)
             return results
         if isinstance(frame, (CopyDone, OffloadedBlocks)):
-            devices = [(stage.node, stage.device) for stage in self.pipeline.stages]
-            if (peer, frame.device) not in devices:
-                return []
-            stage = devices.index((peer, frame.device))
-            if isinstance(frame, CopyDone):
-                self._scheduler.copy_done(frame.event, stage, frame.failed)
-            else:
-                self._scheduler.kv_cache.offload.found(stage, frame.blocks)
-        elif frame.code in ("executor-died", "session-closed"):
+            self._handle_offload_report(self._scheduler, peer, frame)
+        else:
+            self._handle_nack(self._scheduler, frame)
+        return []
+
+    def _handle_offload_report(
+        self, scheduler: Scheduler, peer: str, frame: CopyDone | OffloadedBlocks
+    ) -> None:
+        devices = [(stage.node, stage.device) for stage in self.pipeline.stages]
+        sender = peer, frame.device
+        if sender not in devices:
+            return
+        stage_index = devices.index(sender)
+        if isinstance(frame, CopyDone):
+            scheduler.copy_done(frame.event, stage_index, frame.failed)
+        else:
+            scheduler.kv_cache.offload.found(stage_index, frame.blocks)
+
+    def _handle_nack(self, scheduler: Scheduler, frame: Nack) -> None:
+        """Handle a stage's failure, which ends either one step or the whole session."""
+        if frame.code in ("executor-died", "session-closed"):
+            # The stage has lost its KV cache. `on_change` opens the next session.
             self.close_session(Failure.of(frame.code, frame.reason))
-        elif frame.code == "frames-lost" or not self._scheduler.survives_loss_of(frame.step):
-            if self._timings.in_flight or self._scheduler.kv_cache.offload.copying:
+        elif frame.code == "frames-lost" or not scheduler.survives_loss_of(frame.step):
+            awaits_frames = self._timings.in_flight or scheduler.kv_cache.offload.copying
+            if awaits_frames:
                 self.close_session(Failure.of(frame.code, frame.reason))
-                # The stages are as ready as before, so no update of their records will reopen it.
+                # The stages are as ready as before, so no change of a record will open a session.
                 if self._state is not None:
                     self._open_session(self._state)
         else:
-            self._step_failed(self._scheduler, frame)
-        return []
+            self._step_failed(scheduler, frame)
 
     def _step_failed(self, scheduler: Scheduler, frame: Nack) -> None:
+        """Report a failed step to the scheduler, and fail the requests that it gives up on."""
         self._timings.failed(frame.step)
         out_of_memory = frame.code == "out-of-memory"
         failed = scheduler.step_failed(frame.step, frame.requests, out_of_memory=out_of_memory)
@@ -233,12 +283,13 @@ class Head:
             log.warning(
                 "pipeline %s continues with smaller steps: %s", self.pipeline.id, failure.message
             )
-        for number in failed:
-            self._fail(number, failure)
+        for request_id in failed:
+            self._fail_request(request_id, failure)
 
     def _schedule(self) -> tuple[Step, Buffer] | None:
-        """The next step in the form that stages receive; None if there is none."""
-        scheduler, now = self._scheduler, trio.current_time()
+        """Schedule the next step, and return its frame and body; None if none can start now."""
+        scheduler = self._scheduler
+        now = trio.current_time()
         if scheduler is None:
             return None
         if self._restores_until is None:
@@ -255,21 +306,23 @@ class Head:
         step = scheduler.schedule(limits)
         if step is None:
             return None
-        self._is_full, now = scheduler.waiting > 0, trio.current_time()
+        self._is_full = scheduler.waiting > 0
+        now = trio.current_time()
         self._timings.sent(step.number, step.rows, now, scores=step.num_scored > 0)
         for new_request in step.new_requests:
             client = self._clients.get(new_request.request)
             if client is not None and client.waits_since is not None:
-                self._waited(now - client.waits_since)
+                self._record_queue_time(now - client.waits_since)
                 client.waits_since = None
-        return step.frame(self.pipeline.id, self._session)
+        return step.frame(self.pipeline.id, self._session_id)
 
     def _deliver(self, result: Generated) -> None:
+        """Send a request's new tokens, or its failure, to its ingress."""
         client = self._clients.get(result.request)
         if client is None:
             return
         if result.failure:
-            self._fail(result.request, result.failure)
+            self._fail_request(result.request, result.failure)
             return
         self._outbox.put(
             client.ingress,
@@ -284,48 +337,54 @@ class Head:
             ),
         )
         client.index += len(result.tokens)
-        if result.tokens and result.request == self._suspect:
-            self._suspect = None
+        if result.tokens and result.request == self._suspect_id:
+            self._suspect_id = None
         if result.finish is not None:
-            self._forget(result.request)
+            self._remove_request(result.request)
 
-    def _fail(self, number: int, failure: Failure) -> None:
-        client = self._forget(number)
+    def _fail_request(self, request_id: int, failure: Failure) -> None:
+        client = self._remove_request(request_id)
         if client is not None:
             output = Output(request=client.request, index=client.index, failure=failure)
             self._outbox.put(client.ingress, output)
 
-    def _forget(self, number: int) -> _Client | None:
-        client = self._clients.pop(number, None)
+    def _remove_request(self, request_id: int) -> _Client | None:
+        """Remove a request and free its quota. The caller removes it from the scheduler."""
+        client = self._clients.pop(request_id, None)
         if client is not None:
-            del self._numbers[client.ingress, client.request]
+            del self._request_ids[client.ingress, client.request]
             self._quota.release(client.source, client.tokens)
             self._tenants.ended(client.tenant, trio.current_time())
             self._pacer.note_busy()
         return client
 
-    def _next_deadline(self, began: float) -> float:
-        """When to wake up. A wait that was over at `began` is already handled."""
-        request = self._scheduler.next_deadline if self._scheduler else math.inf
-        pause = 0.0 if self._clients else self._pacer.pause_at
-        waits = self._restores_until or 0.0, pause
-        again = trio.current_time() + STEP_DEADLINE_S / 4
-        return min(request, again, *(end for end in waits if end > began))
+    def _next_wakeup(self, began: float) -> float:
+        """Return when the loop must wake up. Its last pass handled all timers up to `began`."""
+        request_deadline = self._scheduler.next_deadline if self._scheduler else math.inf
+        next_check = trio.current_time() + STEP_DEADLINE_S / 4
+        timers = [self._restores_until or 0.0]
+        if not self._clients:
+            timers.append(self._pacer.pause_at)
+        return min(request_deadline, next_check, *(timer for timer in timers if timer > began))
 
     def _check_deadlines(self) -> None:
         """End requests that have passed their deadline, and a session that makes no progress."""
-        scheduler, now = self._scheduler, trio.current_time()
+        scheduler = self._scheduler
+        now = trio.current_time()
         if scheduler is None:
             return
         if now >= scheduler.next_deadline:
             queued = set(scheduler.queued)
-            for number in scheduler.expire(now):
-                state = "queued" if number in queued else "running"
-                self._fail(number, Failure.of("deadline", f"it timed out while {state}"))
+            for request_id in scheduler.expire(now):
+                state = "queued" if request_id in queued else "running"
+                self._fail_request(
+                    request_id, Failure.of("deadline", f"it timed out while {state}")
+                )
         copy = scheduler.kv_cache.offload.oldest
-        if copy is None or copy != self._oldest_copy[0]:
-            self._oldest_copy = copy, now
-        if max(self._timings.longest(now), now - self._oldest_copy[1]) > STEP_DEADLINE_S:
+        if copy is None or copy != self._oldest_copy:
+            self._oldest_copy = copy
+            self._oldest_copy_since = now
+        if max(self._timings.longest(now), now - self._oldest_copy_since) > STEP_DEADLINE_S:
             message = f"a step or a copy took longer than {STEP_DEADLINE_S:g} s"
             self.close_session(Failure("session-closed", message))
 
@@ -337,73 +396,64 @@ class Head:
         """
         scheduler = self._scheduler
         if scheduler is None:
-            reason = (
-                explain_stages(self._state.unready)
-                if self._state
-                else "the pipeline is being set up"
-            )
-            raise CallFailed("not-ready", reason)
-        if submission.images and not (self._state and self._state.capabilities.takes_images):
-            raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
-        if (ingress, submission.request) in self._numbers:
-            raise CallFailed("duplicate", "the head already has a request with this ID")
-        if submission.suspect and self._suspect in self._clients:
-            raise CallFailed(
-                ONE_AT_A_TIME, "another request that may have crashed an engine goes first"
-            )
-        prompt = len(submission.tokens)
-        if prompt + submission.max_new <= len(scored_tokens(submission.task)):
-            raise CallFailed("never-fits", "it asks for too many prompt logprobs")
-        number, now = self._next_request, trio.current_time()
+            if self._state is None:
+                raise CallFailed("not-ready", "the pipeline is being set up")
+            raise CallFailed("not-ready", explain_stages(self._state.unready))
+        self._check_submission(ingress, submission)
+
+        request_id = self._next_request_id
+        now = trio.current_time()
         client = _Client(ingress, submission, now)
         if not self._quota.acquire(client.source, client.tokens):
             raise CallFailed("overloaded", "this pipeline has too many requests")
-        request = EngineRequest(
-            number=number,
-            tokens=submission.tokens,
-            max_new=submission.max_new,
-            sampling=submission.sampling,
-            task=submission.task,
-            generated=submission.generated,
-            eos=frozenset(submission.eos),
-            message_ends=frozenset(submission.message_ends),
-            priority=submission.priority,
-            source=client.source,
-            client=submission.client,
-            deadline=now + submission.timeout,
-            cache_salt=submission.cache_salt,
-            images=submission.images,
-        )
+        request = _engine_request(submission, request_id, client.source, now)
         try:
             scheduler.add(request)
         except (NeverFits, QueueFull) as error:
             self._quota.release(client.source, client.tokens)
             code = "never-fits" if isinstance(error, NeverFits) else "overloaded"
             raise CallFailed(code, str(error)) from error
-        self._next_request += 1
+
+        self._next_request_id += 1
+        # Only a plain prompt on an idle pipeline measures the time to first token.
         alone = not (self._clients or submission.images or scored_tokens(submission.task))
-        self._timings.submitted(number, prompt, now, alone=alone)
-        self._clients[number] = client
+        self._timings.submitted(request_id, len(submission.tokens), now, alone=alone)
+        self._clients[request_id] = client
         self._tenants.started(client.tenant)
-        self._numbers[ingress, submission.request] = number
+        self._request_ids[ingress, submission.request] = request_id
         if submission.suspect:
-            self._suspect = number
+            self._suspect_id = request_id
         self._wake.set()
 
+    def _check_submission(self, ingress: str, submission: Submission) -> None:
+        """Run the checks that need neither the quota nor the scheduler. Raises `CallFailed`."""
+        if submission.images and not (self._state and self._state.capabilities.takes_images):
+            raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
+        if (ingress, submission.request) in self._request_ids:
+            raise CallFailed("duplicate", "the head already has a request with this ID")
+        if submission.suspect and self._suspect_id in self._clients:
+            raise CallFailed(
+                ONE_AT_A_TIME, "another request that may have crashed an engine goes first"
+            )
+        if len(submission.tokens) + submission.max_new <= len(scored_tokens(submission.task)):
+            raise CallFailed("never-fits", "it asks for too many prompt logprobs")
+
     def cancel(self, ingress: str, request: str) -> None:
-        number = self._numbers.get((ingress, request))
-        if number is not None:
-            self._forget(number)
+        """End a request without any further output. An unknown request is ignored."""
+        request_id = self._request_ids.get((ingress, request))
+        if request_id is not None:
+            self._remove_request(request_id)
             if self._scheduler is not None:
-                self._scheduler.cancel(number)
+                self._scheduler.cancel(request_id)
             self._wake.set()
 
     def cancel_all_of(self, ingress: str) -> None:
-        for owner, request in [key for key in self._numbers if key[0] == ingress]:
-            self.cancel(owner, request)
+        for owner, request in list(self._request_ids):
+            if owner == ingress:
+                self.cancel(owner, request)
 
     def set_stopped(self, *, is_stopped: bool) -> None:
-        """Say whether the plan unloads the model."""
+        """Set whether the model is being unloaded, in which case its KV is offloaded at once."""
         self._pacer.is_stopped = is_stopped
         self._wake.set()
 
@@ -416,17 +466,16 @@ class Head:
         if state.ready and self._scheduler is None:
             self._open_session(state)
         elif not state.ready and self._scheduler is not None:
+            reason = explain_stages(state.unready)
             if "restarting" in state.states:
-                self.close_session(Failure.of("executor-died", explain_stages(state.unready)))
+                self.close_session(Failure.of("executor-died", reason))
             else:
-                self.close_session(
-                    Failure("session-closed", explain_stages(state.unready)[:MAX_REASON])
-                )
+                self.close_session(Failure("session-closed", reason[:MAX_REASON]))
         elif self._scheduler is not None:
             self._resize(self._scheduler, state)
 
     def _resize(self, scheduler: Scheduler, state: PipelineStatus) -> None:
-        """Follow the capacity of the stages, which changes with the plan."""
+        """Adapt the scheduler to the stages' KV capacity, which changes with the plan."""
         capabilities = state.capabilities
         before = scheduler.config.capabilities
         if capabilities.cache_generation != before.cache_generation:
@@ -439,14 +488,15 @@ class Head:
         if (kv_tokens, capabilities.max_requests) == (before.kv_tokens, before.max_requests):
             return
         log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, kv_tokens)
-        for number in scheduler.resize(kv_tokens, capabilities.max_requests):
+        for request_id in scheduler.resize(kv_tokens, capabilities.max_requests):
             reason = f"the KV cache has shrunk to {scheduler.kv_cache.capacity} tokens"
-            self._fail(number, Failure.of("never-fits", reason))
+            self._fail_request(request_id, Failure.of("never-fits", reason))
         self._wake.set()
 
     def connection_lost(self, peer: str) -> None:
         """Close the session if frames may have been lost on the way to or from `peer`."""
-        if self._scheduler is not None and any(s.node == peer for s in self.pipeline.stages):
+        has_stage = any(stage.node == peer for stage in self.pipeline.stages)
+        if self._scheduler is not None and has_stage:
             self.close_session(Failure.of("unreachable", "the connection to a machine was lost"))
 
     def _open_session(self, state: PipelineStatus) -> None:
@@ -457,13 +507,16 @@ class Head:
             image_cache_bytes=self._images.cache_bytes,
             root=self.pipeline.id.encode(),
         )
-        self._scheduler, now = Scheduler(config), trio.current_time()
+        self._scheduler = Scheduler(config)
+        now = trio.current_time()
         pressure = self._scheduler.pressure
-        # Twice per death: the next death would end the request.
-        for _ in range(2 * sum(now - death < CAUTION_S for death in self._deaths)):
+        recent_deaths = [died_at for died_at in self._death_times if now - died_at < CAUTION_S]
+        # Shrink twice per death, because the ingress gives up on a request at its second death.
+        for _ in range(2 * len(recent_deaths)):
             pressure.shrink(pressure.max_tokens, 1)
         self._scheduler.announce_session()
-        self._session, self._restores_until = secrets.randbits(47), None
+        self._session_id = secrets.randbits(47)
+        self._restores_until = None
         self._timings = PipelineTimings(len(self.pipeline.stages))
         self._wake.set()
         log.debug(
@@ -476,13 +529,14 @@ class Head:
     def close_session(self, failure: Failure) -> None:
         """Give every request back to its ingress, which may submit it again elsewhere."""
         if failure.code == "executor-died" and self._timings.in_flight:
-            self._deaths.append(trio.current_time())
+            self._death_times.append(trio.current_time())
         # Queued requests were in no step, so they did not cause the executor's death.
         queued = set(self._scheduler.queued) if self._scheduler else set()
         self._scheduler = None
-        self._encoding.cancel()
+        self._encoding_scope.cancel()
         self._timings = PipelineTimings(len(self.pipeline.stages))
-        self._oldest_copy = None, 0.0
+        self._oldest_copy = None
+        self._oldest_copy_since = 0.0
         if self._clients:
             log.warning(
                 "pipeline %s aborted %d requests: %s",
@@ -491,18 +545,21 @@ class Head:
                 failure.message,
             )
         not_started = Failure("not-started", f"not started: {failure.message}"[:MAX_REASON])
-        for number in list(self._clients):
-            self._fail(number, not_started if number in queued else failure)
+        for request_id in list(self._clients):
+            self._fail_request(request_id, not_started if request_id in queued else failure)
 
     def heartbeat(self, *, only_advances: bool = False) -> None:
-        """Report to every ingress that its requests are still running, and how far they are; or
-        only of those whose prefill has advanced."""
+        """Tell each request's ingress that the request is alive, and how far its prefill is.
+
+        `only_advances` skips the requests whose prefill has not advanced since the last time.
+        """
         scheduler = self._scheduler
-        for number, client in list(self._clients.items()):
-            prefilled = scheduler.prefilled(number) if scheduler else 0
+        for request_id, client in list(self._clients.items()):
+            prefilled = scheduler.prefilled(request_id) if scheduler else 0
             if only_advances and prefilled <= client.prefilled:
                 continue
-            client.prefilled, image = prefilled, scheduler.awaited_image(number) if scheduler else 0
+            client.prefilled = prefilled
+            image = scheduler.awaited_image(request_id) if scheduler else 0
             output = Output(
                 request=client.request, index=client.index, awaited_image=image, prefilled=prefilled
             )
@@ -510,7 +567,8 @@ class Head:
 
     def report(self) -> HeadReport:
         """Return the pipeline's load and speed, for this node's record."""
-        scheduler, timings = self._scheduler, self._timings
+        scheduler = self._scheduler
+        timings = self._timings
         if scheduler is None:
             return HeadReport()
         pool = scheduler.kv_cache.pool
@@ -522,3 +580,25 @@ class Head:
             kv=KvUsage(pool.capacity, pool.free, pool.idle),
             metrics=timings.metrics,
         )
+
+
+def _engine_request(
+    submission: Submission, request_id: int, source: str, now: float
+) -> EngineRequest:
+    """Convert a submission to the scheduler's form of a request."""
+    return EngineRequest(
+        number=request_id,
+        tokens=submission.tokens,
+        max_new=submission.max_new,
+        sampling=submission.sampling,
+        task=submission.task,
+        generated=submission.generated,
+        eos=frozenset(submission.eos),
+        message_ends=frozenset(submission.message_ends),
+        priority=submission.priority,
+        source=source,
+        client=submission.client,
+        deadline=now + submission.timeout,
+        cache_salt=submission.cache_salt,
+        images=submission.images,
+    )

@@ -22,6 +22,7 @@ from pxd.wire import (
 
 HEARTBEAT_S = 5.0
 PROGRESS_PER_HEARTBEAT = 5
+"""How many times per heartbeat interval the progress of prefills is reported."""
 
 
 class HeadHost:
@@ -40,23 +41,23 @@ class HeadHost:
 
     def reports(self) -> dict[str, HeadReport]:
         """Return the load and speed of each pipeline, by its id."""
-        return {key: head.report() for key, head in self._heads.items()}
+        return {pipeline_id: head.report() for pipeline_id, head in self._heads.items()}
 
     def loads(self) -> tuple[tuple[int, int], ...]:
-        """See `NodeRecord.loads`."""
+        """Return (device, number of requests) for each busy device; see `NodeRecord.loads`."""
         loads = Counter[int]()
         for head in self._heads.values():
             report = head.report()
             loads[head.pipeline.stages[0].device] += report.running + report.waiting
-        return tuple(sorted((+loads).items()))
+        return tuple(sorted((device, load) for device, load in loads.items() if load > 0))
 
     async def run(self) -> None:
         """Send heartbeats to ingresses, until cancelled."""
         while True:
-            for left in reversed(range(PROGRESS_PER_HEARTBEAT)):
+            for ticks_left in reversed(range(PROGRESS_PER_HEARTBEAT)):
                 await trio.sleep(HEARTBEAT_S / PROGRESS_PER_HEARTBEAT)
                 for head in list(self._heads.values()):
-                    head.heartbeat(only_advances=left > 0)
+                    head.heartbeat(only_advances=ticks_left > 0)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan: keep the heads that it still needs, close others, start new ones."""
@@ -66,17 +67,18 @@ class HeadHost:
             for pipeline in model.all_pipelines
             if pipeline.head == self._network.peer_id
         }
-        for key in self._heads.keys() - wanted.keys():
-            self._heads.pop(key).cancel_scope.cancel()
-        for key in wanted.keys() - self._heads.keys():
-            pipeline, model = wanted[key]
+        for pipeline_id in self._heads.keys() - wanted.keys():
+            self._heads.pop(pipeline_id).cancel_scope.cancel()
+        for pipeline_id in wanted.keys() - self._heads.keys():
+            pipeline, model = wanted[pipeline_id]
             waited = self._metrics.queue.labels(model.name).observe
             encoded = self._metrics.images_encoded.labels(model.name).inc
             images = ImageRunner(model, pipeline, self._stages, encoded)
-            head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited, images)
+            head = Head(pipeline, self._stages, self._outbox, waited, images)
+            self._heads[pipeline_id] = head
             self._nursery.start_soon(head.run)
-        for key, (_, model) in wanted.items():
-            self._heads[key].set_stopped(is_stopped=model.state == "stopped")
+        for pipeline_id, (_, model) in wanted.items():
+            self._heads[pipeline_id].set_stopped(is_stopped=model.state == "stopped")
 
     def on_change(self, members: Members) -> None:
         """Update the heads. Call it whenever a record or a member's state has changed."""
@@ -109,6 +111,8 @@ class HeadHost:
         head = self._heads.get(frame.pipeline)
         if head is None:
             return
-        stages = [stage.node for stage in head.pipeline.stages]
-        if peer in (stages[-1:] if isinstance(frame, Sampled) else stages):
+        senders = [stage.node for stage in head.pipeline.stages]
+        if isinstance(frame, Sampled):
+            senders = senders[-1:]  # Only the last stage samples.
+        if peer in senders:
             head.take(peer, frame)

@@ -12,7 +12,8 @@ from pxd.wire import Count, Identifier, ImageDigest
 
 PIECE_BYTES = 256 << 10
 """Small, since pings share the connection."""
-PIECE_TIMEOUT_S, FILE_TIMEOUT_S = 20.0, 300.0
+PIECE_TIMEOUT_S = 20.0
+FILE_TIMEOUT_S = 300.0
 
 
 class ImageRead(msgspec.Struct, frozen=True):
@@ -32,18 +33,19 @@ READ_IMAGE = Method("ingress.read-image", ImageRead, ImagePiece, limit=1024)
 
 
 async def fetch_image(network: Network, ingress: str, request: str, digest: bytes) -> bytes:
-    """The file with this SHA-256. The ingress may be this node. Raises `NetworkError`."""
-    pieces, found = [], hashlib.sha256()
+    """Fetch the file with this SHA-256 from `ingress`, even if local. Raises `NetworkError`."""
+    pieces = []
+    hasher = hashlib.sha256()
     with trio.move_on_after(FILE_TIMEOUT_S) as scope:
         for offset in range(0, MAX_FILE_BYTES + 1, PIECE_BYTES):
             read = ImageRead(request, digest, offset)
             piece = await network.call(ingress, READ_IMAGE, read, timeout=PIECE_TIMEOUT_S)
             pieces.append(piece.data)
-            found.update(piece.data)
+            hasher.update(piece.data)
             if len(piece.data) < PIECE_BYTES:
                 break
     if scope.cancelled_caught:
         raise CallTimeout(f"it did not arrive within {FILE_TIMEOUT_S:g} s")
-    if found.digest() != digest:
+    if hasher.digest() != digest:
         raise CallFailed("bad-response", "it arrived damaged, or is too large")
     return b"".join(pieces)

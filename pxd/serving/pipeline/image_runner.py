@@ -1,4 +1,4 @@
-"""Gets the images that a head's scheduler asks for encoded: from the file to the first stage."""
+"""Fetches, preprocesses and encodes the images that a head's scheduler asks for."""
 
 from collections.abc import Callable
 
@@ -16,7 +16,7 @@ from pxd.wire import Failure, FailureCode
 
 
 class ImageFailed(Exception):
-    """Ends the request whose image it is."""
+    """An image could not be encoded. Its request ends with `failure`."""
 
     def __init__(self, code: FailureCode, reason: str) -> None:
         super().__init__(reason)
@@ -24,7 +24,7 @@ class ImageFailed(Exception):
 
 
 class ImageRunner:
-    """Serves one pipeline of `model`. Calls `encoded` whenever its vision encoder has run."""
+    """Encodes the images of one pipeline. Calls `encoded` whenever the vision encoder has run."""
 
     def __init__(
         self,
@@ -33,23 +33,30 @@ class ImageRunner:
         stages: StageHost,
         encoded: Callable[[], None],
     ) -> None:
-        self._model, self._pipeline, self._stages = model.name, pipeline, stages
+        self._model = model.name
+        self._pipeline = pipeline
+        self._stages = stages
         self._encoded = encoded
         vision = model.cost.vision if model.cost else None
         self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
         """The memory that the plan has for recent encodings."""
 
     async def encode(self, job: ImageJob, ingress: str, request: str, tenant: str) -> int:
-        """Return the bytes of the encoding. `ingress` knows the job's request as `request`. Raises
-        `ImageFailed`."""
-        name, here = f"image {job.index + 1}", self._stages.settings.name
+        """Encode an image at the first stage, and return the size of the result in bytes.
+
+        `request` is the request's name at `ingress`, which has the file. Raises `ImageFailed`.
+        """
+        name = f"image {job.index + 1}"
+        here = self._stages.settings.name
         try:
             executor = self._stages.executor(self._pipeline.id, self._pipeline.stages[0].device)
             if executor is None:
                 raise ImageFailed("not-ready", f"{here} has no layers loaded")
             # No variable holds the inputs, which may be large, while the encoder runs.
             result = await executor.encode_image(
-                job.key, await self._inputs(job, name, ingress, request, tenant), job.keep
+                job.key,
+                await self._fetch_and_preprocess(job, name, ingress, request, tenant),
+                job.keep,
             )
         except NetworkError as error:
             raise ImageFailed("unreachable", f"{here} cannot fetch {name}: {error}") from error
@@ -63,14 +70,14 @@ class ImageRunner:
             self._encoded()
         return result.nbytes
 
-    async def _inputs(
+    async def _fetch_and_preprocess(
         self, job: ImageJob, name: str, ingress: str, request: str, tenant: str
     ) -> ImageInputs:
         span = job.request.images[job.index]
-        chat = await self._stages.tokenizers.tokenizer(self._model)
+        tokenizer = await self._stages.tokenizers.tokenizer(self._model)
         file = await fetch_image(self._stages.network, ingress, request, span.digest)
         try:
-            inputs = await chat.preprocess_image(file, tenant=tenant)
+            inputs = await tokenizer.preprocess_image(file, tenant=tenant)
         except TokenizerStopped:
             raise
         except ModelError as error:

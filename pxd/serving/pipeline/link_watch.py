@@ -12,7 +12,8 @@ from contextlib import suppress
 
 from pxd.p2p.transport.tcp import keep_alive
 
-PROBE_EVERY_S, PROBES = 1, 4
+PROBE_EVERY_S = 1
+PROBES = 4
 _RXT_CONNDROPTIME = 0x80
 """From netinet/tcp.h of macOS: the seconds of retransmissions after which a connection ends."""
 _UNANSWERED = slice(2, 4)
@@ -20,7 +21,7 @@ _UNANSWERED = slice(2, 4)
 
 
 def start_probes(connection: socket.socket) -> None:
-    """Call it before `is_cut`."""
+    """Turn on the TCP keepalive probes that `is_cut` relies on."""
     if connection.family == socket.AF_UNIX:
         return
     with suppress(OSError):  # It has ended already.

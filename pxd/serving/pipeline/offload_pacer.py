@@ -9,29 +9,37 @@ from pxd.engine.scheduler_config import Stores
 from pxd.serving.pipeline.stage_host import StageHost
 
 PAUSE_S = 2.0
-"""How long a pipeline is idle before it writes. Requests that follow each other meet no copies."""
+"""How long a pipeline is idle before it writes, so that copies delay no back-to-back requests."""
 
 
 class OffloadPacer:
-    """A pipeline that is about to end writes at once; its report holds up the end meanwhile."""
+    """Lets a busy pipeline write only evicted blocks, and an idle one all, within a daily budget.
+
+    A pipeline that is about to end writes at once, and its report delays the end until it is done.
+    """
 
     def __init__(self, pipeline: str, stages: StageHost) -> None:
-        self._pipeline, self._stages = pipeline, stages
-        self.is_stopped = self.is_leaving = False
-        """Whether its model is being unloaded, and whether one of its nodes is leaving."""
+        self._pipeline = pipeline
+        self._stages = stages
+        self.is_stopped = False
+        """Whether the model is being unloaded."""
+        self.is_leaving = False
+        """Whether one of the pipeline's nodes is leaving."""
         self.pause_at = -math.inf
-        """When it will have been idle for long enough, unless a request comes."""
+        """When the pipeline will have been idle for `PAUSE_S`, unless a request comes."""
         self._is_reported = False
 
     def note_busy(self) -> None:
         self.pause_at = trio.current_time() + PAUSE_S
 
     def stores(self, scheduler: Scheduler) -> Stores:
-        """What the next step may write."""
-        offload, now = scheduler.kv_cache.offload, trio.current_time()
+        """Charge the latest writes to the budget, and return what the next step may write."""
+        offload = scheduler.kv_cache.offload
+        now = trio.current_time()
         if not offload.slots.capacity:
             return "nothing"
-        written, offload.num_written = offload.num_written, 0
+        written = offload.num_written
+        offload.num_written = 0
         budget = self._stages.offload_budget
         budget.charge(now, written * scheduler.config.capabilities.slot_bytes)
         if not budget.has(now):

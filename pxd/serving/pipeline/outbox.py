@@ -27,6 +27,7 @@ class Outbox:
         self._network = network
         self._nursery = nursery
         self._waiting: dict[str, dict[str, Output]] = {}
+        """By ingress and request. Each inner dict has its own `_send` task."""
 
     def put(self, ingress: str, output: Output) -> None:
         """Queue an output. A request's outputs have no gaps, and none may follow its end."""
@@ -54,28 +55,31 @@ class Outbox:
 
     async def _send(self, ingress: str, waiting: dict[str, Output]) -> None:
         """Send all waiting outputs, the oldest request first."""
-        failed = False
+        has_warned = False
         while waiting:
             output = waiting.pop(next(iter(waiting)))
             if len(output.logprobs) > MAX_SCORES:
-                output, waiting[output.request] = _divided(output)
+                output, rest = _split_output(output)
+                waiting[output.request] = rest
+            # Retry until it is sent, or `forget` has dropped this queue.
             while self._waiting.get(ingress) is waiting:
                 try:
                     await self._network.send(ingress, output)
                     break
                 except NetworkError as error:
                     # Sending twice is harmless, since tokens carry their index.
-                    if not failed:
+                    if not has_warned:
                         log.warning("cannot send tokens to ingress %s: %s", ingress, error)
-                    failed = True
+                    has_warned = True
                     await trio.sleep(SEND_AGAIN_S)
         if self._waiting.get(ingress) is waiting:
             del self._waiting[ingress]
 
 
-def _divided(output: Output) -> tuple[Output, Output]:
+def _split_output(output: Output) -> tuple[Output, Output]:
     """Divide an output with more log probabilities than fit into a frame."""
-    first, rest = slice(MAX_SCORES), slice(MAX_SCORES, None)
+    first = slice(MAX_SCORES)
+    rest = slice(MAX_SCORES, None)
     return (
         replace(
             output,

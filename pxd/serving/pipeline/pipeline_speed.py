@@ -1,6 +1,6 @@
 """Measures at a pipeline's head the speeds that its clients get.
 
-Nothing is extrapolated: each figure comes with the load under which it was measured. So it includes
+Nothing is extrapolated: each metric comes with the load under which it was measured. So it includes
 links, speculation, and stages that share a machine's cores. It reads no clock.
 """
 
@@ -11,15 +11,17 @@ from statistics import median_low
 from typing import NamedTuple
 
 BLOCK_STEPS = 16
-"""A sample of the time per token is the mean of so many steps."""
+"""A sample of the time per token is the mean over this many steps."""
 SAMPLES = 3
-"""A figure is the median of so many of the latest samples, so that one pause does not count."""
-MIN_PROMPT, MAX_CACHED = 32, 0.25
-"""A prompt measures TTFT if it has so many new tokens, and at most this share was cached."""
+"""A metric is the median of this many latest samples, so that one pause does not count."""
+MIN_PROMPT = 32
+"""The min uncached tokens of a prompt that measures the time to first token (TTFT)."""
+MAX_CACHED = 0.25
+"""The max cached share of such a prompt."""
 
 
 class TokenTime(NamedTuple):
-    """Seconds for each of a request's tokens, with `tokens` of context or in its prompt."""
+    """Seconds per token of one request, measured at a context or prompt length of `tokens`."""
 
     seconds: float = 0.0
     tokens: int = 0
@@ -27,20 +29,26 @@ class TokenTime(NamedTuple):
 
 @dataclass(slots=True)
 class _Block:
+    """Sums up the decode steps of one sample."""
+
     steps: int = 0
     seconds: float = 0.0
     tokens: int = 0
 
 
 class PipelineSpeed:
+    """Keeps decode speeds by number of concurrent requests, and prefill speeds by prompt length."""
+
     def __init__(self) -> None:
         self._blocks: defaultdict[int, _Block] = defaultdict(_Block)
         self._decodes: dict[int, deque[TokenTime]] = {}
         self._prompts: dict[int, deque[TokenTime]] = {}
 
     def decoded(self, requests: int, tokens: int, seconds: float, context: int) -> None:
-        """Note that a step came back with `tokens`, `seconds` after the one before, while so many
-        `requests` were running and none was in prefill."""
+        """Record a decode step that returned `tokens`, `seconds` after the previous step.
+
+        `requests` is how many were running, none in prefill. `context` is their mean length.
+        """
         block = self._blocks[requests]
         block.steps += 1
         block.seconds += seconds
@@ -52,12 +60,13 @@ class PipelineSpeed:
 
     def first_token(self, prompt: int, cached: int, seconds: float) -> None:
         """Note the TTFT of a request that was alone."""
-        if (new := prompt - cached) >= MIN_PROMPT and cached <= MAX_CACHED * prompt:
-            samples = self._prompts.setdefault(new.bit_length(), deque(maxlen=SAMPLES))
-            samples.append(TokenTime(seconds / new, new))
+        num_uncached = prompt - cached
+        if num_uncached >= MIN_PROMPT and cached <= MAX_CACHED * prompt:
+            samples = self._prompts.setdefault(num_uncached.bit_length(), deque(maxlen=SAMPLES))
+            samples.append(TokenTime(seconds / num_uncached, num_uncached))
 
     def decode(self, requests: int) -> TokenTime:
-        """With so many requests at once; zeros if that has not been seen."""
+        """Return the decode speed with this many concurrent requests; zeros if not measured."""
         return _median(self._decodes.get(requests, ()))
 
     @property
@@ -67,7 +76,7 @@ class PipelineSpeed:
 
     @property
     def prefill(self) -> TokenTime:
-        """For one of the longest prompts; zeros if there was none."""
+        """The prefill speed of the longest prompts so far; zeros if not measured."""
         return _median(self._prompts[max(self._prompts)] if self._prompts else ())
 
 

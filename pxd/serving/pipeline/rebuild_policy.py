@@ -31,10 +31,10 @@ class RebuildPolicy:
         return self._tokens < target.context or self._has_higher_limit(target)
 
     def pays_now(self, target: CacheTarget, memory: MemoryReport, *, is_queueing: bool) -> bool:
-        """Whether the stage is idle, and a new cache would have more of what this one lacks.
+        """Whether the stage is idle, and a rebuild would give a cache that is worth it.
 
-        That is context, once other programs have freed memory; or room for more requests, if some
-        had to queue since other models gave memory back.
+        A cache with too short a context grows once other programs have freed memory. Any other
+        grows if requests had to queue, and the plan has raised the cache's limit.
         """
         self._has_queued |= is_queueing
         if memory.requests:

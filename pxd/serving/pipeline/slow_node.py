@@ -9,15 +9,19 @@ return the layers that the last one took away."""
 
 
 class Slowdown:
+    """Remembers a node's slowdown for `SLOW_FOR_S` after its slow stage is gone."""
+
     def __init__(self) -> None:
-        self._factor, self._until = 0.0, -math.inf
+        self._factor = 0.0
+        self._until = -math.inf
         self._slow_stages: set[Hashable] = set()
 
     def update(self, factors: Mapping[Hashable, float], now: float) -> float:
-        """How many times slower than usual the node is, given that of each stage; 0 is normal."""
+        """Return the node's slowdown factor, from the factors of its stages. 0 means normal."""
         slow = {stage for stage, factor in factors.items() if factor}
         if slow:
-            self._factor, self._until = max(factors.values()), now + SLOW_FOR_S
+            self._factor = max(factors.values())
+            self._until = now + SLOW_FOR_S
         elif self._slow_stages & factors.keys() or now >= self._until:
             # The slow stage has recovered, or was removed long ago.
             self._factor = 0.0

@@ -1,4 +1,8 @@
-"""Runs steps in the executor of one stage, and forwards their results."""
+"""Runs steps in the executor of one stage, and forwards their results.
+
+`feed` submits a step, `_on_result` queues its result, and `_forward_results` sends that on. Steps
+stay in order. Each holds one of `_slots` while it is in `_running` or `_results`.
+"""
 
 import contextlib
 import logging
@@ -33,10 +37,14 @@ log = logging.getLogger("pxd.serving.stage")
 MAX_IN_FLIGHT = 64
 
 _Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
+"""A step with its result: sampled tokens, the next stage's step and hidden states, or a failure."""
 
 
 class Stage:
-    """The `Workload` of its `supervisor`. The head gets a `Nack` for every step that is lost."""
+    """Runs the steps of one stage, as the `Workload` of its `supervisor`.
+
+    The head gets a `Nack` for every step that is lost.
+    """
 
     def __init__(self, host: StageContext, assignment: Assignment) -> None:
         self._host = host
@@ -46,9 +54,10 @@ class Stage:
         self.finished = trio.Event()
         self._slots = trio.Semaphore(MAX_IN_FLIGHT)
         self._running: deque[tuple[Step, float]] = deque()
+        """The steps that the executor has not answered yet, each with its time of arrival."""
         # Unbounded, but `_slots` limits how many results there can be.
         self._send_result, self._results = trio.open_memory_channel[_Result](math.inf)
-        self._latest: Step | None = None
+        self._latest_step: Step | None = None
         self.bind(assignment.model, assignment.pipeline)
 
     @property
@@ -58,10 +67,13 @@ class Stage:
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
         self.supervisor.bind(model, pipeline)
-        assignment, stages = self.assignment, pipeline.stages
-        index, leads = assignment.index, assignment.leads
+        assignment = self.assignment
+        stages = pipeline.stages
+        index = assignment.index
+        leads = assignment.leads
         self.sender = stages[max(index - 1, 0)].node if leads else None
-        self._next = stages[index + 1] if leads and index + 1 < len(stages) else None
+        """The only node whose steps this stage accepts. For the first stage, that is this node."""
+        self._next_stage = stages[index + 1] if leads and index + 1 < len(stages) else None
         untested = self._host.requires_self_test and assignment.is_first and not model.resumes
         self.reporter.bind(pipeline.id, untested=untested)
 
@@ -75,7 +87,7 @@ class Stage:
             self.finished.set()
 
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
-        """See `Workload`."""
+        """Report that the layers are loaded, and start forwarding results; see `Workload`."""
         self._report_loaded()
         nursery.start_soon(self._forward_results)
         nursery.start_soon(self._report_offload, executor)
@@ -84,11 +96,11 @@ class Stage:
         self.reporter.set(state="ready", reason="")
 
     async def abort_steps(self, code: NackCode, reason: str, *, corrupt: bool = False) -> None:
-        """See `Workload`."""
+        """Nack all steps in flight, because the executor has ended; see `Workload`."""
         lost = self._take_lost_steps()
-        if corrupt and not lost and self._latest is not None:
-            # Later stages have cached what followed from wrong results: the session must end.
-            lost = [self._latest]
+        if corrupt and not lost and self._latest_step is not None:
+            # Later stages have cached KV computed from wrong results, so the session must end.
+            lost = [self._latest_step]
         for step in lost:
             await self._nack(step, code, reason)
 
@@ -99,19 +111,20 @@ class Stage:
             self._slots.acquire_nowait()
         except trio.WouldBlock:
             await self._slots.acquire()
-        report, executor = self.reporter.report, self.supervisor.executor
+        report = self.reporter.report
+        executor = self.supervisor.executor
         if report.state != "ready" or executor is None:
             self._slots.release()
             await self._nack(step, "not-ready", report.reason or report.state)
             return
         self.supervisor.step_begins(has_tokens=bool(step.rows))
-        self._latest = step
+        self._latest_step = step
         self._running.append((step, trio.current_time()))
         # If the executor has died, all of its steps are nacked together.
         with contextlib.suppress(ExecutorDied):
-            executor.submit(step, body, self._take)
+            executor.submit(step, body, self._on_result)
 
-    def _take(self, result: StepResult) -> None:
+    def _on_result(self, result: StepResult) -> None:
         """Handle the result of the executor's oldest step."""
         if isinstance(result, ExecutorDied):
             return
@@ -120,7 +133,8 @@ class Stage:
         if isinstance(result, Nack):
             self.supervisor.step_failed(result.code, result.reason)
         elif not isinstance(result, ExecutorError) and not self._host.has_encoded_since(arrived):
-            self.reporter.timings.add(step.rows, now - max(arrived, self.supervisor.replied_at))
+            started = max(arrived, self.supervisor.replied_at)
+            self.reporter.timings.add(step.rows, now - started)
         self.supervisor.replied_at = now
         self._send_result.send_nowait((step, result))
 
@@ -139,12 +153,15 @@ class Stage:
             elif isinstance(result, Sampled):
                 await self._send_to_head(result)
             else:
-                receiver = self._next or self.assignment.pipeline.stages[0]
-                onward = msgspec.structs.replace(result[0], device=receiver.device)
-                try:
-                    await self._host.network.send(receiver.node, onward, result[1])
-                except NetworkError as error:
-                    await self._nack(step, "unreachable", f"cannot reach the next stage: {error}")
+                await self._send_to_next_stage(step, *result)
+
+    async def _send_to_next_stage(self, step: Step, next_step: Step, hidden_states: Buffer) -> None:
+        receiver = self._next_stage or self.assignment.pipeline.stages[0]
+        next_step = msgspec.structs.replace(next_step, device=receiver.device)
+        try:
+            await self._host.network.send(receiver.node, next_step, hidden_states)
+        except NetworkError as error:
+            await self._nack(step, "unreachable", f"cannot reach the next stage: {error}")
 
     async def _send_to_head(self, frame: ToHead) -> None:
         try:
@@ -153,10 +170,12 @@ class Stage:
             log.warning("the head of %s is unreachable: %s", self.assignment, error)
 
     async def frames_lost(self, peer: str) -> None:
-        """Nack the latest step if results sent to `peer` may be lost: it would wait for them."""
+        """Nack the latest step if frames to `peer` may be lost, so that the head does not wait."""
         # Every stage reports failed steps and finished copies to the head.
-        step, pipeline = self._latest, self.assignment.pipeline
-        receivers = pipeline.head, self._next.node if self._next else None
+        step = self._latest_step
+        pipeline = self.assignment.pipeline
+        next_node = self._next_stage.node if self._next_stage else None
+        receivers = pipeline.head, next_node
         if peer in receivers and step is not None and step.pipeline == pipeline.id:
             name = self._host.cluster.name_of(peer)
             await self._nack(step, "frames-lost", f"the connection to {name} was lost")

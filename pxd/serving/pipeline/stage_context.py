@@ -36,10 +36,10 @@ log = logging.getLogger("pxd.serving.stage")
 WeightsKey = tuple[str, str, int, int]
 """A stage's model name and variant id, its first layer, and the layer after its last."""
 LoadedKey = tuple[int, int, WeightsKey, Shard | None, CollectiveKind]
-"""A stage's device, its `host_layers`, its weights and, in a group, its shard of them and what it
-is loaded for. Stages that agree in these differ only in their pipelines."""
+"""What an executor has loaded: device, `host_layers`, weights and, in a group, shard and
+collective. A stage can move to another pipeline without a reload if this stays the same."""
 OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExecutor]]
-"""Provides an executor for the model in a directory, on a device of this node, of a kind."""
+"""Opens an executor, given the model's directory, a device index and the kind of executor."""
 
 
 def weights_of(model: ModelPlan, stage: StagePlan) -> WeightsKey:
@@ -57,7 +57,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
     @property
     def leads(self) -> bool:
-        """Whether it takes steps and passes on their results."""
+        """Whether the stage receives and forwards steps. In a group, only rank 0 does."""
         return self.shard is None or self.shard.rank == 0
 
     @property
@@ -66,17 +66,20 @@ class Assignment(msgspec.Struct, frozen=True):
 
     @property
     def index(self) -> int:
-        """Of the stage in its pipeline."""
+        """The stage's index in its pipeline."""
         return self.pipeline.stage_on(self.stage.node, self.stage.device)
 
     @property
     def skipped(self) -> int:
-        """How many of its first layers the previous stage runs."""
-        return self.pipeline.stages[self.index - 1].end - self.stage.start if self.index else 0
+        """How many of its first layers the stage skips, because the previous stage runs them."""
+        if self.index == 0:
+            return 0
+        return self.pipeline.stages[self.index - 1].end - self.stage.start
 
     @property
     def loaded(self) -> LoadedKey:
-        stage, weights = self.stage, weights_of(self.model, self.stage)
+        stage = self.stage
+        weights = weights_of(self.model, self.stage)
         return stage.device, stage.host_layers, weights, self.shard, stage.collective
 
     def __str__(self) -> str:
@@ -97,7 +100,8 @@ class StageContext(ABC):
     ) -> None:
         self.network = network
         self.cluster = cluster
-        self.models, self.tokenizers = models, tokenizers
+        self.models = models
+        self.tokenizers = tokenizers
         self.open_executor = open_executor
         self.settings = settings
         self.requires_self_test = False
@@ -125,6 +129,7 @@ class StageContext(ABC):
     async def nack(
         self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
     ) -> None:
+        """Tell `head` that a step has failed. If the head cannot be reached, only log that."""
         frame = Nack(
             pipeline=step.pipeline,
             session=step.session,

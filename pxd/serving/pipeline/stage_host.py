@@ -1,12 +1,12 @@
 """Starts and stops the stages of this node as plans change, and routes steps to them."""
 
 import logging
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 
 import msgspec
 import trio
 
-from pxd.cluster.plans import Plan, spare_stages
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
@@ -25,10 +25,10 @@ log = logging.getLogger("pxd.serving.stage")
 SHRINK_TIMEOUT_S = 60.0
 """How long other stages wait for the memory of KV caches that shrink."""
 BUSY_S = 5.0
-"""A stage counts as busy for so long after a step; by then its head's record shows the request."""
+"""A stage counts as busy for this long after a step; by then its head's record shows the load."""
 OFFLOADS_PER_DAY = 8
-"""How many times a day a node's heads may fill its space for KV offloading, counted as at least the
-default. That is 64 GiB; a small SSD lasts for 150 TB."""
+"""How many times a day a node's heads may fill its space for KV offloading, or the default space if
+that is larger. By default that is 64 GiB a day; a small SSD endures 150 TB of writes."""
 
 
 class StageHost(StageContext):
@@ -90,7 +90,7 @@ class StageHost(StageContext):
             stage.reporter.set(offloading=is_pending)
 
     def _first_stage(self, pipeline: str) -> list[Stage]:
-        """Empty while it is not set up."""
+        """Return a list with the pipeline's first stage; empty if that is not set up here."""
         stages = (stage for (key, _), stage in self._stages.items() if key == pipeline)
         return [stage for stage in stages if stage.assignment.is_first]
 
@@ -115,9 +115,9 @@ class StageHost(StageContext):
         faults = self.cluster.faults.recent(now)
         # A group does not tell which of its ranks or links is slow.
         slowness: dict[Hashable, float] = {
-            each.assignment.loaded: each.reporter.report.slow
-            for each in self._stages.values()
-            if not each.assignment.shard
+            stage.assignment.loaded: stage.reporter.report.slow
+            for stage in self._stages.values()
+            if not stage.assignment.shard
         }
         slow = self._slowdown.update(slowness, now)
         self.cluster.update(quarantined=self.backoff.quarantined(now), faults=faults, slow=slow)
@@ -129,12 +129,15 @@ class StageHost(StageContext):
             if head is not None and head.live and head.record.running:
                 return True
         return any(
-            trio.current_time() - each.supervisor.used_at < BUSY_S for each in self._stages.values()
+            trio.current_time() - stage.supervisor.used_at < BUSY_S
+            for stage in self._stages.values()
         )
 
     def has_encoded_since(self, when: float) -> bool:
         executors = (stage.supervisor.executor for stage in self._stages.values())
-        return any(each is not None and each.encoding_until > when for each in executors)
+        return any(
+            executor is not None and executor.encoding_until > when for executor in executors
+        )
 
     def report_changed(self) -> None:
         stages = tuple(stage.reporter.report for stage in self._stages.values())
@@ -153,6 +156,7 @@ class StageHost(StageContext):
         self._slowdown = Slowdown()
 
     async def run(self) -> None:
+        """Reconcile the stages with each new plan, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._plan_changed.wait()
@@ -170,59 +174,75 @@ class StageHost(StageContext):
             await stage.supervisor.within_budget.wait()
 
     def _assignments(self, plan: Plan) -> dict[tuple[str, int], Assignment]:
-        """What this node is to run, by pipeline and device."""
+        """Return what the plan has this node run, by pipeline id and device."""
         if self.cluster.record.drain_forced:
             # This does not wait for a new plan: the leader may be busy or out of reach.
             return {}
-        assignments = [
-            Assignment(model, pipeline, stage.on_rank(number), stage.shard(number))
-            for model in plan.models
-            for pipeline in (*model.all_pipelines, *spare_stages(model))
-            for stage in pipeline.stages
-            for number, rank in enumerate(stage.ranks)
-            if rank.node == self.network.peer_id
-        ]
-        return {(each.pipeline.id, each.stage.device): each for each in assignments}
+        assignments = {}
+        for model in plan.models:
+            for pipeline in (*model.all_pipelines, *spare_stages(model)):
+                for assignment in self._assignments_in(model, pipeline):
+                    assignments[pipeline.id, assignment.stage.device] = assignment
+        return assignments
+
+    def _assignments_in(self, model: ModelPlan, pipeline: PipelinePlan) -> Iterator[Assignment]:
+        for stage in pipeline.stages:
+            for index, rank in enumerate(stage.ranks):
+                if rank.node == self.network.peer_id:
+                    yield Assignment(model, pipeline, stage.on_rank(index), stage.shard(index))
 
     async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
+        """Stop, resize and start stages until they match `plan`."""
         wanted = self._assignments(plan)
-        spare = [
-            self._stages.pop(key)
-            for key, stage in [*self._stages.items()]
-            if key not in wanted or stage.assignment.loaded != wanted[key].loaded
-        ]
-        missing = {}
-        for key, assignment in wanted.items():
-            if key in self._stages:
-                continue
-            reusable = next(
-                (each for each in spare if each.assignment.loaded == assignment.loaded), None
-            )
-            if reusable is None:
-                missing[key] = assignment
-            else:
-                spare.remove(reusable)
-                # `bind` publishes the reports of all stages.
-                self._stages[key] = reusable
-                reusable.bind(assignment.model, assignment.pipeline)
+        unused = self._reassign_stages(wanted)
+        missing = {key: assignment for key, assignment in wanted.items() if key not in self._stages}
         kept = {stage.supervisor: wanted[key].stage for key, stage in self._stages.items()}
-        # Free memory before others get it: the plan counts on that.
+
+        # First free memory, because the plan gives it to other stages.
         for supervisor, planned in kept.items():
             if planned.kv_bytes < supervisor.assignment.stage.kv_bytes:
                 supervisor.resize(planned)
-        for stage in spare:
+        for stage in unused:
             stage.cancel_scope.cancel()
-        for stage in spare:
+        for stage in unused:
             await stage.finished.wait()
-        if missing or any(each.assignment.stage != planned for each, planned in kept.items()):
+        may_grow = any(supervisor.assignment.stage != kept[supervisor] for supervisor in kept)
+        if missing or may_grow:
             await self._wait_for_shrinking()
+
+        # Then hand it out.
         for supervisor, planned in kept.items():
             supervisor.resize(planned)
         for key, assignment in missing.items():
-            kind = Stage if not assignment.shard else FirstRank if assignment.leads else OtherRank
-            stage = self._stages[key] = kind(self, assignment)
+            stage = self._create_stage(assignment)
+            self._stages[key] = stage
             nursery.start_soon(stage.run)
         self.report_changed()
+
+    def _reassign_stages(self, wanted: Mapping[tuple[str, int], Assignment]) -> list[Stage]:
+        """Move stages to new pipelines that need the same layers. Remove and return unused ones."""
+        unused = []
+        for key, stage in list(self._stages.items()):
+            if key not in wanted or stage.assignment.loaded != wanted[key].loaded:
+                unused.append(self._stages.pop(key))
+        for key, assignment in wanted.items():
+            if key in self._stages:
+                continue
+            matches = (stage for stage in unused if stage.assignment.loaded == assignment.loaded)
+            reusable = next(matches, None)
+            if reusable is not None:
+                unused.remove(reusable)
+                # Insert it first, because `bind` publishes the reports of all stages.
+                self._stages[key] = reusable
+                reusable.bind(assignment.model, assignment.pipeline)
+        return unused
+
+    def _create_stage(self, assignment: Assignment) -> Stage:
+        if not assignment.shard:
+            return Stage(self, assignment)
+        if assignment.leads:
+            return FirstRank(self, assignment)
+        return OtherRank(self, assignment)
 
     async def _wait_for_shrinking(self) -> None:
         with trio.move_on_after(SHRINK_TIMEOUT_S) as scope:
@@ -240,7 +260,7 @@ class StageHost(StageContext):
         return stage is not None and stage.sender == peer
 
     def executor(self, pipeline: str, device: int) -> WorkerExecutor | None:
-        """That of a stage of this node, if it is loaded."""
+        """Return the executor of a stage of this node; None unless its layers are loaded."""
         stage = self._stages.get((pipeline, device))
         return stage.supervisor.executor if stage is not None else None
 
@@ -259,8 +279,9 @@ class StageHost(StageContext):
         elif planned is None:
             log.info("dropped a step of an unknown pipeline from %s", peer)
         else:
-            # Or the stage was set up a moment ago, after the frame's body had been skipped.
-            await self.nack(planned[1].head, step, "not-ready", "the stage is not set up yet")
+            # The stage is missing, or was set up only after the frame's body had been skipped.
+            _, pipeline = planned
+            await self.nack(pipeline.head, step, "not-ready", "the stage is not set up yet")
 
     async def frames_lost(self, peer: str) -> None:
         """Notify the heads whose steps may have been lost on the way to `peer`."""

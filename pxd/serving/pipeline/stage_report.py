@@ -61,7 +61,7 @@ class StageReporter:
             self._changed()
 
     def bind(self, pipeline: str, *, untested: bool) -> None:
-        """Report for another pipeline, of which earlier metrics say nothing."""
+        """Switch to another pipeline, and clear the metrics of the old one."""
         self.set(
             pipeline=pipeline,
             untested=untested,
@@ -81,14 +81,15 @@ class StageReporter:
         self.set(decode_s=0.0, prefill_s=0.0)
 
     def load_progress(self, step: LoadStep, done: float, reason: str) -> None:
-        """`done` is the share of the whole load."""
+        """Report the progress of a load. `done` is the share of the whole load, from 0 to 1."""
         report = self.report
-        # Events and errors quote the reason, so it goes on naming the cause of a restart.
-        reason = report.reason if report.state == "restarting" else reason
+        if report.state == "restarting":
+            reason = report.reason  # Keep the cause of the restart, which events and errors quote.
         is_new = (step, reason) != (report.load_step, report.reason)
         # A record travels to every node, so small advances are worth a new version only rarely.
         is_due = trio.current_time() >= self._progress_at + PROGRESS_EVERY_S
-        if is_new or done - report.progress >= (0.001 if is_due else 0.05) or done >= 1.0:
+        min_advance = 0.001 if is_due else 0.05
+        if is_new or done - report.progress >= min_advance or done >= 1.0:
             self._progress_at = trio.current_time()
             self.set(load_step=step, progress=min(max(done, 0.0), 1.0), reason=reason)
 
@@ -96,8 +97,10 @@ class StageReporter:
         self._failed_steps[code] += 1
 
     def publish(self, head: HeadReport, *, retires: bool) -> None:
-        """Report the stage's measurements, and those of the `head` that it has if it is the first.
-        `retires` is only for a first stage. Call it about once a second."""
+        """Publish the measurements of the stage and its head. Call this about once a second.
+
+        For all stages but the first, `head` is empty and `retires` is false.
+        """
         self.set(
             slow=round(self.timings.slow, 1),
             out_of_memory=self._failed_steps["out-of-memory"],

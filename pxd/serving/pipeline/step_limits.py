@@ -15,7 +15,7 @@ PREFILL_S = 0.5
 FIRST_PREFILL = BLOCK_TOKENS
 """Prompt tokens per step until the prefill speed is known."""
 SHARED_S = 10.0
-"""Steps stay short for so long after another tenant's request, as its next one often follows."""
+"""Steps stay short for this long after another tenant's request, as its next one often follows."""
 
 
 class ActiveTenants:
@@ -47,12 +47,20 @@ def step_limits(
     shared: bool,
     stores: Stores,
 ) -> StepLimits:
-    """`speculate` is the value of that option. `shared` says that several tenants are active."""
-    config, (total, position) = scheduler.config, scheduler.prefill_progress
-    stages, alone = config.stages, scheduler.running <= 1
-    # Beside others, a request's draft tokens would take their time, and nothing would count that.
+    """Return the limits for the scheduler's next step.
+
+    Args:
+        speculate: The value of the option `--speculate`.
+        shared: Whether several tenants are active.
+        stores: Which KV blocks the step may offload.
+    """
+    config = scheduler.config
+    total, position = scheduler.prefill_progress
+    stages = config.stages
+    alone = scheduler.running <= 1
+    # In a batch, draft tokens would slow down the other requests, and nothing measures that cost.
     speculates = config.capabilities.can_rollback and speculate != "off" and alone
-    # Shared, prompts get as much time as a decode, so that they at most halve the others' speed.
+    # With several tenants, prefill gets as much time as a decode, and at most halves its speed.
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
     work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
     if total and not shared:
@@ -64,7 +72,7 @@ def step_limits(
     return StepLimits(
         work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
-        spare_steps=int(stages > 1 and total > 0),
+        spare_steps=1 if stages > 1 and total > 0 else 0,
         shared=shared,
         max_draft_tokens=MAX_DRAFT_TOKENS if speculates else 0,
         speculation=timings.speculation,

@@ -22,6 +22,7 @@ from pxd.wire import (
 )
 
 ONE_AT_A_TIME = "one-at-a-time"
+"""The error code with which a head refuses a second `Submission.suspect`."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +43,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Timeout = MAX_TIMEOUT_S
     """In seconds from now, since the nodes' clocks differ."""
     tenant: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """Whose share of the pipeline it uses: that of an API key, or if empty that of its ingress."""
+    """The API key whose share of the pipeline the request uses. If empty, the ingress's share."""
     client: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """Clients take turns within a share."""
     cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""

@@ -7,6 +7,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from statistics import median, median_low
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,16 +24,22 @@ CHUNK_SHARE = 0.8
 """A step measures prefill speed if its longest chunk has at least `CHUNK_POSITIONS` positions and
 this share of the step."""
 
-SLOW, RECOVERED = 3.0, 1.5
+SLOW = 3.0
+RECOVERED = 1.5
 """A stage becomes slow when its steps take `SLOW` times longer than usual, and recovers below
 `RECOVERED` times."""
-JUDGED_AFTER_S, JUDGED_STEPS = 20.0, 16
+JUDGED_AFTER_S = 20.0
+JUDGED_STEPS = 16
 """How much work a stage does between two comparisons with its usual speed."""
 
 PREFILL_POSITIONS = 32
+"""At the head, a step counts as prefill if one of its rows has this many tokens."""
 RATE_STEPS = 256
+"""Throughput is measured over this many latest steps."""
 
-STALLED_S, MAX_STALLED_S, STALLED_FACTOR = 3.0, 30.0, 5.0
+STALLED_S = 3.0
+MAX_STALLED_S = 30.0
+STALLED_FACTOR = 5.0
 """A step is stalled if it takes `STALLED_FACTOR` times longer than earlier ones, within these
 limits. Confirming that an executor is frozen takes half a minute or more; until then requests are
 better off elsewhere."""
@@ -78,7 +85,9 @@ def _is_lone_decode(rows: Sequence[Row]) -> bool:
 
 def _lone_draft_tokens(rows: Sequence[Row]) -> int:
     """How many draft tokens a step has besides the next token of its only request."""
-    return rows[0].num_samples - 1 if len(rows) == 1 and rows[0].num_samples == rows[0].count else 0
+    if len(rows) == 1 and rows[0].num_samples == rows[0].count:
+        return rows[0].num_samples - 1
+    return 0
 
 
 class StageTimings:
@@ -95,7 +104,7 @@ class StageTimings:
         # The keys are powers of two: a step's positions, and the positions that they attend to.
         self._usual: dict[tuple[int, int], RunningMedian] = {}
         self._ratios: list[float] = []
-        self._worked = 0.0
+        self._worked_s = 0.0
 
     @property
     def decode_s(self) -> float:
@@ -109,36 +118,39 @@ class StageTimings:
 
     def add(self, rows: Sequence[Row], seconds: float) -> None:
         """Note that a step took `seconds` from its arrival at the idle stage to its result."""
-        total = sum(row.count for row in rows)
-        if not total:
+        num_tokens = sum(row.count for row in rows)
+        if not num_tokens:
             return
-        size = total.bit_length(), sum(row.count * row.position for row in rows).bit_length()
-        median = self._usual.setdefault(size, RunningMedian(warm_up=1, needed=8, window=64))
-        usual = median.value
+        attended = sum(row.count * row.position for row in rows)
+        size = num_tokens.bit_length(), attended.bit_length()
+        similar = self._usual.setdefault(size, RunningMedian(warm_up=1, needed=8, window=64))
+        usual = similar.value
         ratio = seconds / usual if usual else 0.0
         if ratio:
             self._compare(ratio, seconds)
         if self.slow or ratio >= SLOW:
             # Keep the statistics of normal operation.
             return
-        median.add(seconds)
+        similar.add(seconds)
         longest = max(rows, key=lambda row: row.count)
         if _is_lone_decode(rows):
             self._decode.add(seconds)
             self.decode_depth.add(longest.position)
-        elif longest.count >= CHUNK_POSITIONS and longest.count >= CHUNK_SHARE * total:
-            self._prefill.add(seconds / total)
+        elif longest.count >= CHUNK_POSITIONS and longest.count >= CHUNK_SHARE * num_tokens:
+            self._prefill.add(seconds / num_tokens)
             self.prefill_depth.add(longest.position + longest.count / 2)
-            self.prefill_chunk.add(total)
+            self.prefill_chunk.add(num_tokens)
 
     def _compare(self, ratio: float, seconds: float) -> None:
         """Compare a step that took `ratio` times as long as steps of its size usually do."""
         self._ratios.append(ratio)
-        self._worked += seconds
-        if self._worked >= JUDGED_AFTER_S and len(self._ratios) >= JUDGED_STEPS:
-            now = median(self._ratios)
-            self.slow = now if now >= (RECOVERED if self.slow else SLOW) else 0.0
-            self._ratios, self._worked = [], 0.0
+        self._worked_s += seconds
+        if self._worked_s >= JUDGED_AFTER_S and len(self._ratios) >= JUDGED_STEPS:
+            slowdown = median(self._ratios)
+            threshold = RECOVERED if self.slow else SLOW
+            self.slow = slowdown if slowdown >= threshold else 0.0
+            self._ratios = []
+            self._worked_s = 0.0
 
 
 class HeadMetrics(msgspec.Struct, frozen=True):
@@ -154,30 +166,47 @@ class HeadMetrics(msgspec.Struct, frozen=True):
     tokens_per_step: float = 0.0
 
 
+class _SentStep(NamedTuple):
+    sent_at: float
+    work: int
+    """In the unit of `work_of`."""
+    prefill_tokens: int
+    """The step's tokens if it counts as prefill, and otherwise 0."""
+
+
+class _LonePrompt(NamedTuple):
+    request_id: int
+    num_tokens: int
+    submitted_at: float
+
+
 class PipelineTimings:
     """Measures one session of a pipeline at its head, and tracks the steps in flight.
 
-    Steps return in the order in which they were sent.
+    Steps return in the order in which they were sent. A *lone* step or prompt has the pipeline to
+    itself, so its duration includes no waiting.
     """
 
     def __init__(self, stages: int = 1) -> None:
-        # By step: when it was sent, its work, and its tokens if it has much of a prompt.
-        self._sent: dict[int, tuple[float, int, int]] = {}
+        self._sent: dict[int, _SentStep] = {}
+        """The steps in flight, by id."""
         self._returned_at = -math.inf
         self._watchdog = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step: int | None = None
         self._lone_draft_tokens = 0
-        self._lone_prompt: tuple[int, int, float] | None = None
+        self._lone_prompt: _LonePrompt | None = None
         self.token = _decode_median()
         """Seconds for a plain decode step of a single request."""
         self.speculation = SpeculationPolicy()
         self._speed = PipelineSpeed()
         # The steps in flight that only decode, each with the mean context of its requests.
         self._decoding: dict[int, int] = {}
-        self._running = 0  # how many requests all decoded when the last step came back
+        self._num_decoding = 0
+        """How many requests ran when the last step returned; 0 unless all steps only decoded."""
         self._prefill_s = RunningMedian(warm_up=1, needed=3, window=5)
         self.chunk_sizer = ChunkSizer(stages)
-        self._work: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
+        self._recent_steps: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
+        """The seconds and the output tokens of each of the latest steps."""
         self.encoding_until = -math.inf
         """When an image was last being encoded; infinity while one is. Steps beside the vision
         encoder are slower than usual, and are not measured."""
@@ -189,17 +218,19 @@ class PipelineTimings:
 
     def submitted(self, request: int, prompt: int, now: float, *, alone: bool) -> None:
         """Note a new request with `prompt` tokens; `alone` if the head had no other."""
-        self._lone_prompt = (request, prompt, now) if alone else None
+        self._lone_prompt = _LonePrompt(request, prompt, now) if alone else None
 
     def sent(self, step: int, rows: Sequence[Row], now: float, *, scores: bool = False) -> None:
-        """With `scores`, some samples are for tokens of a prompt."""
+        """Record that a step was sent. `scores` says that it computes prompt logprobs."""
         if rows and not scores and all(row.num_samples == row.count for row in rows):
             self._decoding[step] = sum(row.position for row in rows) // len(rows)
         self._lone_draft_tokens = 0 if scores else _lone_draft_tokens(rows)
-        alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens)
+        alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens != 0)
         self._lone_step = step if alone else None
-        prompts = step not in self._decoding and any(row.count >= PREFILL_POSITIONS for row in rows)
-        self._sent[step] = now, round(work_of(rows)), prompts * sum(row.count for row in rows)
+        prefill_tokens = 0
+        if step not in self._decoding and any(row.count >= PREFILL_POSITIONS for row in rows):
+            prefill_tokens = sum(row.count for row in rows)
+        self._sent[step] = _SentStep(now, round(work_of(rows)), prefill_tokens)
 
     def failed(self, step: int) -> None:
         self._sent.pop(step, None)
@@ -208,55 +239,73 @@ class PipelineTimings:
     def returned(
         self, step: int, results: Sequence[Generated], now: float, *, running: int = 1
     ) -> None:
-        """`running` is how many requests go on after these `results`."""
+        """Record that a step has returned. `running` is how many requests go on after it."""
         if step not in self._sent:
             return
-        tokens = sum(len(result.tokens) for result in results)
-        decoding = running if self._sent.keys() == self._decoding.keys() else 0
+        num_tokens = sum(len(result.tokens) for result in results)
+        only_decodes = self._sent.keys() == self._decoding.keys()
+        num_decoding = running if only_decodes else 0
         context = self._decoding.pop(step, 0)
-        if self._sent[step][0] < self.encoding_until:
-            del self._sent[step]
-            self._returned_at, self._running, self._lone_prompt = now, 0, None
+        sent = self._sent.pop(step)
+        if sent.sent_at < self.encoding_until:
+            # The vision encoder has slowed this step down.
+            self._returned_at = now
+            self._num_decoding = 0
+            self._lone_prompt = None
             return
-        if decoding and decoding == self._running:
-            self._speed.decoded(running, tokens, now - self._returned_at, context)
-        self._running = decoding
-        sent, work, prompt_tokens = self._sent.pop(step)
-        seconds, was_idle = now - max(sent, self._returned_at), sent >= self._returned_at
+
+        if num_decoding and num_decoding == self._num_decoding:
+            self._speed.decoded(running, num_tokens, now - self._returned_at, context)
+        self._num_decoding = num_decoding
+
+        # Steps overlap, so each counts only from the return of the one before.
+        seconds = now - max(sent.sent_at, self._returned_at)
+        was_idle = sent.sent_at >= self._returned_at
         self._returned_at = now
-        self._watchdog.record(work, seconds)
-        if work:
-            self._work.append((seconds, tokens))
+        self._watchdog.record(sent.work, seconds)
+        if sent.work:
+            self._recent_steps.append((seconds, num_tokens))
         if step == self._lone_step:
-            for result in results:
-                tokens = len(result.tokens) + (result.finish == "stop")
-                mtp = (
-                    (len(result.drafts.tokens), result.drafts.seconds) if result.drafts else (0, 0)
-                )
-                self.speculation.step_done(
-                    result.request, self._lone_draft_tokens, tokens, now - sent, mtp
-                )
-            if not self._lone_draft_tokens:
-                self.token.add(now - sent)
-        if prompt_tokens:
-            self._prefill_s.add(seconds / work)
-            self.chunk_sizer.add(prompt_tokens, work, seconds, was_idle=was_idle)
+            self._record_lone_step(results, now - sent.sent_at)
+        if sent.prefill_tokens:
+            self._prefill_s.add(seconds / sent.work)
+            self.chunk_sizer.add(sent.prefill_tokens, sent.work, seconds, was_idle=was_idle)
         if self._lone_prompt is not None:
-            request, prompt, submitted = self._lone_prompt
-            for result in (each for each in results if each.request == request):
-                self._speed.first_token(prompt, result.cached, now - submitted)
+            self._record_first_token(self._lone_prompt, results, now)
+
+    def _record_lone_step(self, results: Sequence[Generated], seconds: float) -> None:
+        """Time a lone decode step, from which the head learns whether speculation pays off."""
+        for result in results:
+            num_tokens = len(result.tokens)
+            if result.finish == "stop":
+                num_tokens += 1  # The EOS token was sampled too.
+            drafts = result.drafts
+            mtp = (len(drafts.tokens), drafts.seconds) if drafts else (0, 0)
+            self.speculation.step_done(
+                result.request, self._lone_draft_tokens, num_tokens, seconds, mtp
+            )
+        if not self._lone_draft_tokens:
+            self.token.add(seconds)
+
+    def _record_first_token(
+        self, prompt: _LonePrompt, results: Sequence[Generated], now: float
+    ) -> None:
+        for result in results:
+            if result.request == prompt.request_id:
+                self._speed.first_token(prompt.num_tokens, result.cached, now - prompt.submitted_at)
                 self._lone_prompt = None
 
     def longest(self, now: float) -> float:
-        """How many seconds the oldest step has been in flight."""
-        return now - min((sent for sent, *_ in self._sent.values()), default=now)
+        """Return how many seconds the oldest step has been in flight."""
+        return now - min((step.sent_at for step in self._sent.values()), default=now)
 
     def is_stalled(self, now: float) -> bool:
         """Whether a step takes far longer than earlier ones did."""
         if not self._sent:
             return False
-        sent, work, _ = min(self._sent.values())
-        return now - max(sent, self._returned_at, self.encoding_until) > self._watchdog.limit(work)
+        oldest = min(self._sent.values())
+        started = max(oldest.sent_at, self._returned_at, self.encoding_until)
+        return now - started > self._watchdog.limit(oldest.work)
 
     def work_within(self, seconds: float) -> float | None:
         """How much prefill a stage can do in `seconds`, in the unit of `work_of`; None if not known
@@ -265,15 +314,16 @@ class PipelineTimings:
 
     @property
     def metrics(self) -> HeadMetrics:
-        seconds = sum(seconds for seconds, _ in self._work)
-        tokens = sum(tokens for _, tokens in self._work)
-        alone, prefill = self._speed.decode(1), self._speed.prefill
-        many = self._speed.max_requests if self._speed.max_requests > 1 else 0
+        seconds = sum(seconds for seconds, _ in self._recent_steps)
+        tokens = sum(tokens for _, tokens in self._recent_steps)
+        alone = self._speed.decode(1)
+        prefill = self._speed.prefill
+        concurrency = self._speed.max_requests if self._speed.max_requests > 1 else 0
         return HeadMetrics(
             token_s=alone.seconds,
             token_context=alone.tokens,
-            concurrent_requests=many,
-            concurrent_token_s=self._speed.decode(many).seconds,
+            concurrent_requests=concurrency,
+            concurrent_token_s=self._speed.decode(concurrency).seconds,
             ttft_s=prefill.seconds * prefill.tokens,
             ttft_tokens=prefill.tokens,
             tokens_per_s=tokens / seconds if seconds else 0.0,

@@ -180,7 +180,7 @@ class Watched:
 
     def is_sound(self) -> None:
         now = trio.current_time()
-        assert set(self.alive) == set(self.head._numbers), "each is here or has ended"
+        assert set(self.alive) == set(self.head._request_ids), "each is here or has ended"
         assert len(self.head._clients) == len(self.alive)
         assert all(self.deadlines[key] > now for key in self.alive), "nobody is kept too long"
         self.head.heartbeat()
