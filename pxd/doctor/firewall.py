@@ -188,7 +188,8 @@ def _remedy(firewall: Firewall, ports: Sequence[Port]) -> str:
         protocol, number = port
         commands = _COMMANDS[firewall.name].format(protocol=protocol, port=number, chain=chain)
         lines += commands.splitlines()
-    return "\n".join(dict.fromkeys(lines))
+    # A repeated command, such as a reload, must follow all the others.
+    return "\n".join(reversed(dict.fromkeys(reversed(lines))))
 
 
 def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:

@@ -96,7 +96,6 @@ def _is_near(facts: Facts, peer: Peer) -> bool:
 
 
 def _check_other_clusters(facts: Facts) -> list[Finding]:
-    # A stranger may announce anything, even something that is not an address.
     hosts = {
         parse_address(address).host
         for announcement in facts.discovered.foreign

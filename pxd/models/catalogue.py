@@ -100,8 +100,6 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
     """An encoder's limit, if that is below the number of its positions."""
     gguf: Sequence[Repository] = ()
     """Q4_K_M or its like first, then smaller ones."""
-    splits_gguf: bool = True
-    """Whether llama.cpp can run its architecture in stages."""
 
     @property
     def default_repository(self) -> Repository:
@@ -112,8 +110,10 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
             cost = _gguf_cost(self.cost(self.repositories[0]), repository.size)
-            splits = cost.splits if self.splits_gguf else ()
-            return replace(cost, gguf=True, splits=splits, expansion=1.0, refusals=(), shardings=())
+            width = cost.hidden_size * self.config.get("hc_mult", 1)  # hyper-connections
+            return replace(
+                cost, gguf=True, hidden_size=width, expansion=1.0, refusals=(), shardings=()
+            )
         if repository.cost is None:
             context = self.max_tokens or max_positions(self.config)
             cost = encoder_cost(self.config, self.parameters, context)

@@ -32,7 +32,7 @@ class Node:
 
     def __init__(
         self, root: Path, name: str, options: Sequence[str], *, join: str = "",
-        host: Host | None = None, core: int | None = None,
+        launcher: Sequence[str] = PXD, host: Host | None = None, core: int | None = None,
     ) -> None:  # fmt: skip
         """On `host` instead of this machine's own loopback, where that is given, and on one `core`.
 
@@ -43,7 +43,7 @@ class Node:
         (self.data_dir / "daemon.json").unlink(missing_ok=True)
         if Node._hardware:
             (self.data_dir / "hardware.json").write_bytes(Node._hardware)
-        command = [*(host.prefix if host else ()), sys.executable, *PXD, "start"]
+        command = [*(host.prefix if host else ()), sys.executable, *launcher, "start"]
         command += ["--name", name, "--no-mdns", "--data-dir", str(self.data_dir)]
         # Like the baselines, unless `options` say otherwise.
         command += ["--executor", "mlx", *options]
@@ -165,7 +165,7 @@ def split_options(model: Path, layers: int, nodes: int) -> list[str]:
 @contextmanager
 def cluster(
     root: Path, model: Path, layers: int, count: int, *,
-    options: Sequence[str] = (), links: Switch | None = None,
+    options: Sequence[str] = (), launcher: Sequence[str] = PXD, links: Switch | None = None,
     cores: int | None = None,
 ) -> Iterator[Cluster]:  # fmt: skip
     """`count` daemons that serve `model` together, on loopback or joined by `links`.
@@ -174,14 +174,16 @@ def cluster(
     """
     with ExitStack() as stack:
         given = [*split_options(model, layers, count), *options]
-        found = Cluster(started_nodes(stack, root, count, given, links=links, cores=cores))
+        found = Cluster(
+            started_nodes(stack, root, count, given, launcher=launcher, links=links, cores=cores)
+        )
         found.wait()
         yield found
 
 
 def started_nodes(
     stack: ExitStack, root: Path, count: int, options: Sequence[str], *,
-    links: Switch | None = None, cores: int | None = None,
+    launcher: Sequence[str] = PXD, links: Switch | None = None, cores: int | None = None,
     first_core: int = 0,
 ) -> list[Node]:  # fmt: skip
     """Start the daemons of a `cluster`, which `stack` stops."""
@@ -190,7 +192,9 @@ def started_nodes(
     for index in range(count):
         host = Host(links) if links else None
         core = (first_core + index) % cores if cores else None
-        node = Node(root, f"node{index}", options, join=ticket, host=host, core=core)
+        node = Node(
+            root, f"node{index}", options, join=ticket, launcher=launcher, host=host, core=core
+        )
         stack.callback(node.program.stop)
         nodes.append(node)
         if index == 0:

@@ -75,7 +75,7 @@ class DiscoveryStatus(msgspec.Struct, frozen=True):
 
     mdns: str
     """Why multicast does not work; empty while it does."""
-    announcement: tuple[DiscoveredNode, ...]
+    heard: tuple[DiscoveredNode, ...]
     """Members of this cluster."""
     foreign: tuple[DiscoveredNode, ...]
     """Nodes with another cluster key."""

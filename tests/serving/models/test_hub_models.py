@@ -66,7 +66,6 @@ class Node:
             self,  # type: ignore[arg-type]
             peer.library,
             self.inventory,
-            converter.quantize,
             partial(set_revision, cluster),
         )
 
