@@ -63,8 +63,9 @@ class OutputText:
                 tokens = tokens[: index + 1]
                 break
         if finish is not None and not stopped:
-            certain, stopped = self._match_stops(self._detokenizer.finish())
+            certain, _ = self._match_stops(self._detokenizer.finish())
             text += certain + self._stops.finish()
+            stopped = bool(self._stops.found)
         self._emitted_chars += len(text)
         complete = finish is not None and self._emitted_chars == self._decoded_chars
         ended: Finish | None = "stop" if stopped else finish

@@ -40,7 +40,7 @@ class StopMatcher:
         matches = self._find_stops(held)
         if not matches:
             return held
-        end, _ = min(matches)
+        end, self.found = min(matches)
         return held[:end]
 
     def _find_stops(self, text: str) -> list[tuple[int, str]]:

@@ -116,3 +116,10 @@ def test_calls_come_apart_from_the_text() -> None:
     assert "".join(delta.text for delta in deltas) == "So."
     [call] = [call for delta in deltas for call in delta.calls]
     assert (call.index, call.name, call.arguments) == (0, "f", '{"a": 1}')
+
+
+def test_a_stop_string_inside_a_partial_match_counts_when_the_text_ends() -> None:
+    matcher = StopMatcher(["abcd", "bc"])
+    assert matcher.add("abc") == ("", False)
+    assert matcher.finish() == "a"
+    assert matcher.found == "bc"
