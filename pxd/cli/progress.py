@@ -24,27 +24,29 @@ from pxd.views.tables import BLUE, GREY, bar
 
 EVERY_S = 0.5
 QUIET_S = 1.0
-"""Show nothing for anything faster: nobody could read it."""
+"""Shorter waits show nothing, since nobody could read it."""
 
 GIVE_UP_AFTER_S = 5.0
 """The plan takes a moment to reflect a command, so `CannotProceed` is ignored for this long."""
 
 CONNECTS_S = 30.0
+"""How long a node that has just joined may take to connect to a member."""
 
 NoWait = Annotated[
     bool, typer.Option("--no-wait", help="Do not wait; `pxd status` shows the progress.")
 ]
 
 NUMBERS_EVERY_S = 30.0
-"""In a log, percentages and times alone are worth a line only now and then."""
+"""Without a terminal, a line in which only numbers changed is printed at most this often."""
 
 _NUMBERS = re.compile(r"[\d.]+")
 
-BAR_COLUMNS, NOTE_COLUMNS = 16, 26
+BAR_COLUMNS = 16
+NOTE_COLUMNS = 26
 
 Show = Callable[[str | Progress], None]
 Left = Callable[[ClusterStatus], str | Progress]
-"""Says what is still missing; empty when nothing is. Raises `CannotProceed`."""
+"""Returns what is still pending in a status, or "" if nothing is. May raise `CannotProceed`."""
 
 
 class CannotProceed(Exception):
@@ -52,12 +54,12 @@ class CannotProceed(Exception):
 
 
 def spinner_text(state: str | Progress, width: int) -> Text:
-    """What follows a spinner on a screen of `width` columns. A bar takes one line."""
+    """Return the text or one-line bar that follows a spinner on a screen of `width` columns."""
     if isinstance(state, str) or state.percent is None:
         return Text(clean(str(state)), GREY)
     text = Text(clean(state.label), GREY)
     text.truncate(max(12, width - BAR_COLUMNS - NOTE_COLUMNS - 4), overflow="ellipsis")
-    drawn = bar(0, state.percent, 100, BAR_COLUMNS, colour=BLUE)
+    drawn = bar(0, state.percent, 100, BAR_COLUMNS, color=BLUE)
     text = Text(" ").join((text, drawn, Text(clean(state.note), GREY)))
     text.truncate(width - 2, overflow="ellipsis")
     return text
@@ -75,18 +77,22 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
             # Given an empty text, rich keeps the last one.
             yield lambda state: spinner.update(spinner_text(state, console.width) or " ")
         return
-    last, last_topic, printed = "", "", -math.inf
+    last_text = ""
+    last_topic = ""
+    printed_at = -math.inf
 
     def show(state: str | Progress) -> None:
-        nonlocal last, last_topic, printed
+        nonlocal last_text, last_topic, printed_at
         text = clean(str(state))
         topic = _NUMBERS.sub("", state) if isinstance(state, str) else state.label
-        is_due = text != last and time.monotonic() - printed >= NUMBERS_EVERY_S
+        is_due = text != last_text and time.monotonic() - printed_at >= NUMBERS_EVERY_S
         if text and (topic != last_topic or is_due):
             # If both go to one file, earlier output must come first.
             sys.stdout.flush()
             print(f"  {text}", file=sys.stderr, flush=True)
-            last, last_topic, printed = text, topic, time.monotonic()
+            last_text = text
+            last_topic = topic
+            printed_at = time.monotonic()
 
     yield show
 
@@ -100,17 +106,19 @@ def exit_on_ctrl_c() -> Iterator[None]:
         raise typer.Exit(130) from None
 
 
-def wait(client: Client, left: Left, *, quiet: bool) -> ClusterStatus:
-    """Wait for a status of which nothing is `left`. Show what is, unless `quiet`.
+def wait(client: Client, pending: Left, *, quiet: bool) -> ClusterStatus:
+    """Poll the status until `pending` returns "", and return that status.
 
-    Ends the command if it stays blocked, if the daemon goes away, and at Ctrl-C.
+    Shows the progress unless `quiet`. Ends the command if the wait stays blocked, if the daemon
+    goes away, and at Ctrl-C.
     """
     blocked_since = None
     with exit_on_ctrl_c(), shown(quiet=quiet) as show:
         while True:
             try:
                 status = client.status()
-                text, blocked_since = left(status), None
+                text = pending(status)
+                blocked_since = None
             except CannotProceed as error:
                 blocked_since = blocked_since or time.monotonic()
                 if time.monotonic() - blocked_since > GIVE_UP_AFTER_S:
@@ -123,19 +131,19 @@ def wait(client: Client, left: Left, *, quiet: bool) -> ClusterStatus:
 
 
 def others(status: ClusterStatus) -> list[str]:
-    """The names of the other nodes that are alive."""
-    alive = (each for each in status.nodes if each.state == "alive")
-    return [clean(each.name) for each in alive if each.id != status.self_id]
+    """Return the names of the other nodes that are alive."""
+    alive = (node for node in status.nodes if node.state == "alive")
+    return [clean(node.name) for node in alive if node.id != status.self_id]
 
 
 def wait_for_peers(client: Client) -> None:
     """Wait until a node that has just joined is connected with a member, and say with whom."""
-    until = time.monotonic() + CONNECTS_S
+    deadline = time.monotonic() + CONNECTS_S
 
-    def left(status: ClusterStatus) -> str:
+    def pending(status: ClusterStatus) -> str:
         if others(status):
             return ""
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             why = "; ".join(map(clean, status.hints)) or "run `pxd doctor` to find out why"
             raise CannotProceed(
                 "this machine has the cluster key but cannot connect to any other node yet. It "
@@ -143,14 +151,15 @@ def wait_for_peers(client: Client) -> None:
             )
         return "connecting to the other nodes"
 
-    status = wait(client, left, quiet=False)
+    status = wait(client, pending, quiet=False)
     print(f"Joined the cluster with {listed(others(status))}.")
 
 
 @contextlib.contextmanager
-def while_waiting(client: Client, text: Left, *, quiet: bool) -> Iterator[None]:
-    """While the body waits for the daemon, show `text` of its status, unless `quiet`."""
-    began, done = time.monotonic(), threading.Event()
+def while_waiting(client: Client, describe: Left, *, quiet: bool) -> Iterator[None]:
+    """Show `describe(status)` from a thread while the `with` block waits for the daemon."""
+    began = time.monotonic()
+    done = threading.Event()
 
     def watch() -> None:
         if done.wait(QUIET_S):
@@ -158,19 +167,19 @@ def while_waiting(client: Client, text: Left, *, quiet: bool) -> Iterator[None]:
         with shown(quiet=quiet) as show:
             while not done.wait(EVERY_S):
                 # Off a terminal every change prints a line, so leave the time out.
-                passed = f" ({time.monotonic() - began:.0f} s)" if sys.stderr.isatty() else ""
+                elapsed = f" ({time.monotonic() - began:.0f} s)" if sys.stderr.isatty() else ""
                 with contextlib.suppress(CommandError):
-                    state = text(client.status())
-                    show(state + passed if isinstance(state, str) else state)
+                    state = describe(client.status())
+                    show(state + elapsed if isinstance(state, str) else state)
 
-    watching = threading.Thread(target=watch)
-    watching.start()
+    watcher = threading.Thread(target=watch)
+    watcher.start()
     try:
         with exit_on_ctrl_c():
             yield
     finally:
         done.set()
-        watching.join()
+        watcher.join()
 
 
 def loading(status: ClusterStatus) -> str:
@@ -179,11 +188,13 @@ def loading(status: ClusterStatus) -> str:
     for node in status.nodes:
         for stage in node.stages:
             if stage.state == "loading":
-                by_model.setdefault(clean(stage.model), []).append(_loads(node, stage))
+                by_model.setdefault(clean(stage.model), []).append(
+                    _format_loading_stage(node, stage)
+                )
     return "; ".join(f"{model}: {', '.join(parts)}" for model, parts in by_model.items())
 
 
-def _loads(node: NodeView, stage: StageReport) -> str:
+def _format_loading_stage(node: NodeView, stage: StageReport) -> str:
     name = f"{node.name} {node.label(stage.device)}".strip()
     who = f"{clean(name)} {layer_range(stage.start, stage.end)}"
     why = f" ({clean(stage.reason)})" if stage.reason else ""

@@ -15,14 +15,14 @@ from pxd.views.shortage import in_gib
 from pxd.views.status_types import ClusterStatus, ModelView
 
 NO_KEY = "none"
-"""For a node that asks for none: agents insist on one."""
+"""A placeholder for nodes that need no API key, since agents insist on having one."""
 _NO_PROXY = ("NO_PROXY", "no_proxy")
 """Programs differ in which of the two they read."""
 
 
 class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
     url: str
-    """The node's, without `/v1`."""
+    """The node's base URL, without `/v1`."""
     key: str
     model: str
     context: int = 0
@@ -36,34 +36,34 @@ class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def max_output(self) -> int:
-        """Agents keep this much of the context free. Their own default can exceed all of it."""
+        """The max output tokens. An agent's own default can exceed the whole context."""
         return min(32_000, self.context // 4)
 
 
 class Recipe(msgspec.Struct, frozen=True):
-    """Keys are in `env` only, since other users can read a program's arguments."""
+    """How to start an agent. API keys go in `env` only, since other users can read arguments."""
 
     host: str
-    """The node's. It is added to the hosts that the user reaches without a proxy."""
+    """The node's host, which is added to NO_PROXY."""
     env: dict[str, str]
     command: list[str]
     files: dict[str, str] = {}
-    """Settings that the agent reads from files only: each text by the variable for its path."""
+    """The contents of settings files, by the environment variable that takes the file's path."""
 
     def variables(self, shell: Mapping[str, str]) -> dict[str, str]:
-        """What to set on top of the variables of the user's shell."""
-        own = dict.fromkeys(filter(None, map(shell.get, _NO_PROXY)))
-        direct = dict.fromkeys(_NO_PROXY, ",".join([*own, self.host]))
-        if "*" in own:
+        """Return the environment variables to set on top of those in `shell`."""
+        user_no_proxy = dict.fromkeys(filter(None, map(shell.get, _NO_PROXY)))
+        proxy_env = dict.fromkeys(_NO_PROXY, ",".join([*user_no_proxy, self.host]))
+        if "*" in user_no_proxy:
             # Codex does not apply the wildcard to addresses, and curl knows it only by itself.
             proxies = ("http_proxy", "https_proxy", "all_proxy")
-            direct |= {name: "" for name in shell if name.lower() in proxies}
-        return direct | self.env
+            proxy_env |= {name: "" for name in shell if name.lower() in proxies}
+        return proxy_env | self.env
 
     def for_shell(self) -> str:
-        """One command, with each variable and each option on a line of its own."""
-        own = "".join(f"${{{name}:+${name},}}" for name in _NO_PROXY)
-        lines = [f'{name}="{own}"{shlex.quote(self.host)}' for name in _NO_PROXY]
+        """Format the recipe as one shell command, with a line for each variable and option."""
+        user_no_proxy = "".join(f"${{{name}:+${name},}}" for name in _NO_PROXY)
+        lines = [f'{name}="{user_no_proxy}"{shlex.quote(self.host)}' for name in _NO_PROXY]
         lines += [f"{name}={shlex.quote(value)}" for name, value in self.env.items()]
         lines += [
             f'{name}="$(f=$(mktemp) && printf %s {shlex.quote(text)} >"$f" && echo "$f")"'
@@ -83,7 +83,7 @@ class Agent(msgspec.Struct, frozen=True):
     recipe: Callable[[AgentTarget], Recipe]
 
 
-def _claude(target: AgentTarget) -> Recipe:
+def _claude_recipe(target: AgentTarget) -> Recipe:
     tiers = ("FABLE", "OPUS", "SONNET", "HAIKU")
     clouds = ("BEDROCK", "MANTLE", "VERTEX", "FOUNDRY", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD")
     env = {
@@ -110,7 +110,7 @@ def _claude(target: AgentTarget) -> Recipe:
     return Recipe(target.host, env, ["claude", "--model", target.model])
 
 
-def _codex(target: AgentTarget) -> Recipe:
+def _codex_recipe(target: AgentTarget) -> Recipe:
     settings = {
         "model": target.model,
         "model_provider": "pxd",
@@ -127,7 +127,7 @@ def _codex(target: AgentTarget) -> Recipe:
     return Recipe(target.host, {"PXD_API_KEY": target.key}, command)
 
 
-def _opencode(target: AgentTarget) -> Recipe:
+def _opencode_recipe(target: AgentTarget) -> Recipe:
     limit = {"context": target.context, "output": target.max_output}
     entry: dict[str, object] = {"limit": limit} if target.context else {}
     if target.vision:
@@ -154,18 +154,18 @@ def _opencode(target: AgentTarget) -> Recipe:
     return Recipe(target.host, env, ["opencode"])
 
 
-def _qwen(target: AgentTarget) -> Recipe:
+def _qwen_recipe(target: AgentTarget) -> Recipe:
     options = ["--auth-type", "openai", "--openai-base-url", f"{target.url}/v1"]
     settings = {"model": {"generationConfig": {"modalities": {"image": True}}}}
     files = {"QWEN_CODE_SYSTEM_DEFAULTS_PATH": json.dumps(settings)} if target.vision else {}
     # Some releases ignore NO_PROXY. They take a space for no proxy, and an empty text for unset.
     command = ["qwen", *options, "--model", target.model, "--proxy", " "]
-    # Else it gives up on an answer after 15 minutes.
+    # By default, Qwen Code gives up on a completion after 15 minutes.
     env = {"OPENAI_API_KEY": target.key, "QWEN_STREAM_MAX_LIFETIME_MS": "0"}
     return Recipe(target.host, env, command, files)
 
 
-def _aider(target: AgentTarget) -> Recipe:
+def _aider_recipe(target: AgentTarget) -> Recipe:
     # Options win over its .env files, which win over the shell.
     options = ["--set-env", f"OPENAI_BASE_URL={target.url}/v1"]
     options += ["--set-env", "USE_LITELLM_PROXY=False", "--openai-api-base", f"{target.url}/v1"]
@@ -174,47 +174,51 @@ def _aider(target: AgentTarget) -> Recipe:
     options += ["--no-show-model-warnings"]
     # This replaces the user's own entry for the model, which would have its context.
     entry = {"supports_vision": True, "litellm_provider": "openai", "mode": "chat"}
-    entry |= {"max_input_tokens": target.context} if target.context else {}
+    if target.context:
+        entry["max_input_tokens"] = target.context
     metadata = json.dumps({f"openai/{target.model}": entry}, ensure_ascii=False)
     files = {"AIDER_MODEL_METADATA_FILE": metadata} if target.vision else {}
     return Recipe(target.host, {"AIDER_OPENAI_API_KEY": target.key}, ["aider", *options], files)
 
 
 AGENTS = {
-    "claude": Agent("Claude Code", "npm install -g @anthropic-ai/claude-code", _claude),
-    "codex": Agent("Codex", "npm install -g @openai/codex", _codex),
-    "opencode": Agent("opencode", "npm install -g opencode-ai", _opencode),
-    "qwen": Agent("Qwen Code", "npm install -g @qwen-code/qwen-code", _qwen),
-    "aider": Agent("aider", "uv tool install --python 3.12 aider-chat", _aider),
+    "claude": Agent("Claude Code", "npm install -g @anthropic-ai/claude-code", _claude_recipe),
+    "codex": Agent("Codex", "npm install -g @openai/codex", _codex_recipe),
+    "opencode": Agent("opencode", "npm install -g opencode-ai", _opencode_recipe),
+    "qwen": Agent("Qwen Code", "npm install -g @qwen-code/qwen-code", _qwen_recipe),
+    "aider": Agent("aider", "uv tool install --python 3.12 aider-chat", _aider_recipe),
 }
-"""By the name of their command."""
+"""The supported agents, by the name of their command."""
 
 
 def loaded_for_agents(status: ClusterStatus, usable: Collection[str]) -> list[ModelView]:
-    """The `usable` models that can chat and have a pipeline, the default one first."""
-    able = [
+    """Return the `usable` models that can chat and have a pipeline, the default one first."""
+    candidates = [
         model
         for model in status.models
         if model.name in usable and model.context and "completion" in model.capabilities
     ]
-    return sorted(able, key=lambda model: (model.name != status.default_model, model.on_demand))
+    return sorted(
+        candidates, key=lambda model: (model.name != status.default_model, model.on_demand)
+    )
 
 
 def context_warning(agent: Agent, model: ModelView) -> str:
-    """How to get the context that agents need, and at what price; empty if the model has it."""
+    """Warn that the context is too short for the agent, with a remedy; empty if it suffices."""
     if model.context >= AGENT_CONTEXT:
         return ""
-    more = f"`pxd set {shlex.quote(model.name)} --context {AGENT_CONTEXT >> 10}k`"
-    price, is_set = model.agent_context_price, 0 < model.options.context < AGENT_CONTEXT
+    command = f"`pxd set {shlex.quote(model.name)} --context {AGENT_CONTEXT >> 10}k`"
+    price = model.agent_context_price
+    is_set = 0 < model.options.context < AGENT_CONTEXT
     if model.max_context < AGENT_CONTEXT and not is_set:
         remedy = (
             f"The model's maximum is {model.max_context:,}; `pxd search` recommends others. If "
-            f"the model supports RoPE scaling, {more} extends it"
+            f"the model supports RoPE scaling, {command} extends it"
         )
+    elif is_set:
+        remedy = f"That is its current setting; {command} raises it"
     else:
-        remedy = (
-            f"That is its current setting; {more} raises it" if is_set else f"{more} requests that"
-        )
+        remedy = f"{command} requests that"
     if price is None:
         remedy += "."
     elif price.missing_bytes:
@@ -227,9 +231,10 @@ def context_warning(agent: Agent, model: ModelView) -> str:
     else:
         remedy += ", at about the same speed."
     if price and (price.missing_bytes or price.costs_speed):
-        halves = " With `--kv-bits 8`, the KV cache takes about half as much memory."
-        remedy += halves * (model.options.kv_bits != 8)
-        remedy += " `--no-vision` frees memory, too." * bool(model.vision_memory)
+        if model.options.kv_bits != 8:
+            remedy += " With `--kv-bits 8`, the KV cache takes about half as much memory."
+        if model.vision_memory:
+            remedy += " `--no-vision` frees memory, too."
     return (
         f"{model.name} has a context of {model.context:,} tokens, and {agent.title} needs "
         f"{AGENT_CONTEXT:,} to work well. {remedy}"

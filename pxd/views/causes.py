@@ -19,7 +19,7 @@ NO_EXECUTOR = (
 
 
 def explain(cause: Cause | None, model: str, members: Members) -> str:
-    """A clause in which "it" is the `model`; empty without a cause."""
+    """Explain a cause in a clause in which "it" is the `model`; empty without a cause."""
     if cause is None:
         return ""
     others = ", ".join(cause.models)
@@ -37,21 +37,21 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
         case "stages":
             return " | ".join(map(explain_stages, cause.pipelines))
         case "no-executor":
-            return "; ".join(_left_out(model, members)) or NO_EXECUTOR
+            return "; ".join(_explain_excluded_nodes(model, members)) or NO_EXECUTOR
         case "no-memory":
-            return _shortage(cause, model, members)
+            return _explain_no_memory(cause, model, members)
         case "crowded":
-            one = cause.models[0] if len(cause.models) == 1 else "NAME"
+            to_unpin = cause.models[0] if len(cause.models) == 1 else "NAME"
             pinned = f", which {'is' if len(cause.models) == 1 else 'are'} pinned"
-            why = f": {_shortage(cause, model, members)}" if cause.shortage else pinned
+            why = f": {_explain_no_memory(cause, model, members)}" if cause.shortage else pinned
             return (
                 f"there is no room for it alongside {others}{why}. Add a machine, or make room "
-                f"with `pxd unpin {one}`"
+                f"with `pxd unpin {to_unpin}`"
             )
         case "unsupported":
-            reasons = {_problem(each) for each in cause.support}
-            several = "; ".join(unsupported(cause.support, members)) if len(reasons) > 1 else ""
-            return several or "; ".join(sorted(reasons))
+            reasons = {_unsupported_reason(support) for support in cause.support}
+            per_node = "; ".join(unsupported(cause.support, members)) if len(reasons) > 1 else ""
+            return per_node or "; ".join(sorted(reasons))
         case "bad-plan":
             return f"its plan is invalid, which is a bug in pxd: {cause.detail}"
         case "text-model":
@@ -77,7 +77,7 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
 
 def explain_stages(stages: Iterable[StageStatus]) -> str:
     """Say what keeps these stages of a pipeline from being ready."""
-    return "; ".join(map(_stage, stages))
+    return "; ".join(map(_explain_stage, stages))
 
 
 def explain_offline(machines: Sequence[FormerMember]) -> str:
@@ -91,22 +91,24 @@ def explain_offline(machines: Sequence[FormerMember]) -> str:
 def unsupported(support: Iterable[Support], members: Members) -> list[str]:
     """Say which present nodes cannot run a model, and why."""
     present = nodes_by_software(members)
-    return [
-        f"{', '.join(node.name for node in present[each.software])} cannot run it: {_problem(each)}"
-        for each in support
-        if not each.runs and each.software in present
-    ]
+    clauses = []
+    for entry in support:
+        if not entry.runs and entry.software in present:
+            names = ", ".join(node.name for node in present[entry.software])
+            clauses.append(f"{names} cannot run it: {_unsupported_reason(entry)}")
+    return clauses
 
 
-def _problem(support: Support) -> str:
+def _unsupported_reason(support: Support) -> str:
     if support.problem == "other-cuts" and not support.detail:
         return "its engine cannot split the model at the same layers as the other nodes"
     return support.detail or "its engine does not support the model"
 
 
-def _stage(stage: StageStatus) -> str:
+def _explain_stage(stage: StageStatus) -> str:
     name = stage.machine
-    layers = f"layer{'s' * (stage.end - stage.start > 1)} {layer_range(stage.start, stage.end)}"
+    noun = "layers" if stage.end - stage.start > 1 else "layer"
+    layers = f"{noun} {layer_range(stage.start, stage.end)}"
     match stage.state:
         case "dead":
             return f"{name or 'one of its machines'} is offline"
@@ -128,7 +130,7 @@ def _stage(stage: StageStatus) -> str:
 
 
 def missing_memory(cause: Cause | None, members: Members) -> str:
-    """Empty unless the cause is a shortage."""
+    """Say how much memory is missing; empty unless the cause is a shortage."""
     names = {node: member.record.name for node, member in members.items()}
     if cause is None or cause.shortage is None:
         return ""
@@ -137,25 +139,25 @@ def missing_memory(cause: Cause | None, members: Members) -> str:
     return explain_shortage(cause.shortage, names, layer_limit)
 
 
-def _shortage(cause: Cause, model: str, members: Members) -> str:
+def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
     shortage = missing_memory(cause, members)
-    return "; ".join(filter(None, (cause.detail, shortage, *_left_out(model, members))))
+    return "; ".join(
+        filter(None, (cause.detail, shortage, *_explain_excluded_nodes(model, members)))
+    )
 
 
-def _left_out(model: str, members: Members) -> list[str]:
+def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
     """Say which online nodes take no part in a model's plan, and why."""
-    quarantined = [
-        f"{record.name} is left out: {each.reason} (`pxd resume {record.name}` retries now)"
-        for record in present_nodes(members)
-        for each in record.quarantined
-        if each.model == model
-    ]
-    lost_gpus = [
-        f"{record.name} has lost its GPU {device.name}"
-        for record in present_nodes(members)
-        for device in record.devices
-        if device.lost
-    ]
+    quarantined = []
+    lost_gpus = []
+    for record in present_nodes(members):
+        for quarantine in record.quarantined:
+            if quarantine.model == model:
+                retry = f"`pxd resume {record.name}` retries now"
+                quarantined.append(f"{record.name} is left out: {quarantine.reason} ({retry})")
+        for device in record.devices:
+            if device.lost:
+                lost_gpus.append(f"{record.name} has lost its GPU {device.name}")
     drained = [
         f"{member.record.name} is drained (undo with `pxd resume {member.record.name}`)"
         for _, member in sorted(members.items())

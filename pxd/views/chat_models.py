@@ -5,19 +5,24 @@ from pxd.views.status_types import ClusterStatus
 
 
 def chat_models(status: ClusterStatus) -> dict[str, str]:
-    """Their states by name: the default model first, then pinned ones, and those on disk last."""
-    found = {
+    """Return each chat model's state by name.
+
+    The default model comes first, then the pinned ones. Those that are only on disk come last.
+    """
+    states = {
         model.name: condition(model)
         for model in sorted(status.models, key=lambda model: model.on_demand)
         if model.state != "stopping" and not model.encoder
     }
-    on_disk = [each for each in status.stored if each.complete and each.name not in found]
-    found |= {each.name: "on disk" for each in on_disk if "completion" in each.capabilities}
-    return dict(sorted(found.items(), key=lambda item: item[0] != status.default_model))
+    on_disk = [model for model in status.stored if model.complete and model.name not in states]
+    states |= {model.name: "on disk" for model in on_disk if "completion" in model.capabilities}
+    return dict(sorted(states.items(), key=lambda item: item[0] != status.default_model))
 
 
 def vision_models(status: ClusterStatus) -> list[str]:
-    """Those of the `chat_models` that see images, in the same order."""
-    capabilities = {each.name: each.capabilities for each in status.stored}
-    capabilities |= {each.name: each.capabilities for each in status.models if each.capabilities}
+    """Return the `chat_models` that support images, in the same order."""
+    capabilities = {model.name: model.capabilities for model in status.stored}
+    capabilities |= {
+        model.name: model.capabilities for model in status.models if model.capabilities
+    }
     return [name for name in chat_models(status) if "vision" in capabilities.get(name, ())]

@@ -8,8 +8,10 @@ from pxd.views.status_types import ClusterStatus, NodeView
 
 
 def until(end: float | None) -> str:
-    """Words such as " until 14:30" in local time, with a date unless that is today; empty for
-    None."""
+    """Format a timestamp as " until 14:30" in local time; empty for None.
+
+    The date is included unless it is today.
+    """
     if end is None:
         return ""
     time = datetime.fromtimestamp(end)
@@ -18,17 +20,18 @@ def until(end: float | None) -> str:
 
 
 def node_argument(name: str, peer: str, status: ClusterStatus) -> str:
-    """What `pxd drain` and `pxd resume` need after them to mean this node, with its space."""
+    """Return the NODE argument, with a leading space: the name if unique, else the peer id."""
     is_unique = sum(node.name == name for node in status.nodes) <= 1
     return f" {shlex.quote(clean(name))}" if is_unique else f" {clean(peer)}"
 
 
 def why_blocked(node: NodeView, status: ClusterStatus) -> str:
-    """Sentences on a node with `drain_blocked_by`, and what to do."""
-    name, who = clean(node.name), node_argument(node.name, node.id, status)
+    """Explain why a node's drain cannot finish, and what to do."""
+    name = clean(node.name)
+    who = node_argument(node.name, node.id, status)
     models = [model for model in status.models if model.name in node.drain_blocked_by]
     names = listed(clean(model.name) for model in models)
-    why = next((f" ({clean(each.shortage)})" for each in models if each.shortage), "")
+    why = next((f" ({clean(model.shortage)})" for model in models if model.shortage), "")
     return (
         f"{name} cannot finish draining: {names} cannot stay loaded without it{why}. `pxd drain "
         f"--force{who}` frees its memory anyway; `pxd resume{who}` cancels the drain."

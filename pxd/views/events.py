@@ -22,21 +22,26 @@ MAX_OF_ONE = 100
 
 
 def event_sentence(event: Event, names: Mapping[str, str]) -> str:
-    """`names` are those of the status, by peer id. Other machines keep the names that they had."""
+    """Describe an event in one sentence.
+
+    `names` maps peer ids to current names. Other machines keep the name recorded in the event.
+    """
     who = listed(
         sorted(names.get(peer) or name or f"~{peer[-5:]}" for peer, name in event.nodes.items())
     )
-    return clean(_words(event, who) + (f": {event.reason}" if event.reason else ""))
+    return clean(_describe_event(event, who) + (f": {event.reason}" if event.reason else ""))
 
 
-def _words(event: Event, who: str) -> str:
+def _describe_event(event: Event, who: str) -> str:
     span = "" if event.since is None else seconds(max(1, round(event.at - event.since)))
-    after, on, model = span and f" after {span}", who and f" on {who}", event.model
-    answers = "a request" if event.count == 1 else f"{event.count} requests"
+    after = f" after {span}" if span else ""
+    on = f" on {who}" if who else ""
+    model = event.model
+    requests = "a request" if event.count == 1 else f"{event.count} requests"
     were = "was" if event.count == 1 else "were"
     match event.kind:
         case "started":
-            return f"{who} started" + (span and f"; it was down for {span}")
+            return f"{who} started; it was down for {span}" if span else f"{who} started"
         case "stopped" | "left":
             return f"{who} was stopped"
         case "crashed":
@@ -76,16 +81,17 @@ def _words(event: Event, who: str) -> str:
         case "failed":
             return f"{model} cannot be loaded"
         case "recovered":
-            return f"{model} is loaded{on}" + (span and f", after {span} of downtime")
+            downtime = f", after {span} of downtime" if span else ""
+            return f"{model} is loaded{on}{downtime}"
         case "resumed":
-            return f"{answers} sent to {who} {were} interrupted and resumed"
+            return f"{requests} sent to {who} {were} interrupted and resumed"
         case "lost":
-            return f"{answers} sent to {who} {were} lost"
+            return f"{requests} sent to {who} {were} lost"
     assert_never(event.kind)
 
 
 class EventLine(msgspec.Struct, frozen=True):
-    """`time` is in this machine's time zone, such as `Nov 21 10:00:30`."""
+    """An event formatted for display. `time` is local, such as `Nov 21 10:00:30`."""
 
     time: str
     iso_time: str
@@ -116,14 +122,23 @@ def event_table(lines: Iterable[EventLine]) -> Table:
 
 
 def latest(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
-    """The last events, up to so many of each class. A machine or model that keeps coming and going
-    has at most `MAX_OF_ONE`."""
-    left, about, kept = {False: notable, True: routine}, Counter[str](), []
+    """Return the latest events: up to `routine` routine ones, and up to `notable` others.
+
+    A machine or model that keeps coming and going gets at most `MAX_OF_ONE` of the notable ones.
+    """
+    routine_left = routine
+    notable_left = notable
+    num_by_subject = Counter[str]()
+    kept = []
     for event in reversed(events):
-        is_routine = event.kind in ROUTINE
+        if event.kind in ROUTINE:
+            if routine_left:
+                routine_left -= 1
+                kept.append(event)
+            continue
         subject = event.model or "".join(event.nodes)
-        about[subject] += not is_routine
-        if left[is_routine] and (is_routine or about[subject] <= MAX_OF_ONE):
-            left[is_routine] -= 1
+        num_by_subject[subject] += 1
+        if notable_left and num_by_subject[subject] <= MAX_OF_ONE:
+            notable_left -= 1
             kept.append(event)
     return tuple(reversed(kept))

@@ -1,4 +1,4 @@
-"""Puts into words what a stage does without."""
+"""Explains which fast paths a stage has disabled, and why."""
 
 from pxd.cluster.records import FailureCause, FastPath
 from pxd.views.formats import clean
@@ -14,13 +14,15 @@ _CAUSES: dict[FailureCause, str] = {
 
 
 def left_out(paths: tuple[FastPath, ...], resume: str) -> list[str]:
-    """A clause for each reason why a stage does without some `paths`. `resume` is a command."""
-    names: dict[tuple[FailureCause | None, str], list[str]] = {}
+    """Describe the disabled `paths`, one clause per reason. `resume` is the command to retry."""
+    names_by_reason: dict[tuple[FailureCause | None, str], list[str]] = {}
     for path in paths:
         if path.reason:
-            names.setdefault((path.cause, clean(path.reason)), []).append(clean(path.name))
-    return [
-        f"runs without {' and '.join(some)}: "
-        + (f"{_CAUSES[cause]} ({reason}). `{resume}` tries again" if cause else reason)
-        for (cause, reason), some in names.items()
-    ]
+            names_by_reason.setdefault((path.cause, clean(path.reason)), []).append(
+                clean(path.name)
+            )
+    clauses = []
+    for (cause, reason), names in names_by_reason.items():
+        explanation = f"{_CAUSES[cause]} ({reason}). `{resume}` tries again" if cause else reason
+        clauses.append(f"runs without {' and '.join(names)}: {explanation}")
+    return clauses

@@ -22,7 +22,7 @@ def listed(items: Iterable[str], limit: int = SHOWN) -> str:
 
 
 def unique_names(names: Mapping[str, str]) -> dict[str, str]:
-    """The nodes' names by peer id. Equal names get the end of the node's id."""
+    """Make the nodes' names unique, by appending the end of the peer id to duplicates."""
     count = Counter(names.values())
     return {
         peer: name if count[name] == 1 else f"{name}~{peer[-5:]}" for peer, name in names.items()
@@ -75,7 +75,7 @@ def seconds(span: float) -> str:
 
 
 def clean(text: str) -> str:
-    """Make one line without control characters, as names come from other machines."""
+    """Replace line breaks and control characters, so that untrusted text is safe to print."""
     return "".join(c if c.isprintable() and c not in _BIDIRECTIONAL else "\ufffd" for c in text)
 
 
@@ -87,13 +87,15 @@ def clean_output(text: str) -> str:
 
 
 def device(name: str) -> str:
-    """A device's name without the words that its maker adds to every name."""
+    """Shorten a device's name by dropping filler such as "(R)" and "Processor"."""
     return _DEVICE_NOISE.sub("", clean(name))
 
 
 def rate(value: float) -> str:
     """Format tokens per second, or seconds, with a sensible number of digits."""
-    return f"{value:.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"
+    if value >= 10:
+        return f"{value:.0f}"
+    return f"{value:.1f}" if value >= 1 else f"{value:.2g}"
 
 
 def rough(value: float) -> str:
@@ -111,10 +113,13 @@ def rough_time(span: float) -> str:
 
 
 def short_time(seconds: float) -> str:
+    """Format a measured latency, in ms below one second."""
     ms = seconds * 1000
     if ms >= 1000:
         return f"{ms / 1000:.2f} s" if ms < 10_000 else f"{ms / 1000:.0f} s"
-    return f"{ms:.0f} ms" if ms >= 100 else f"{ms:.1f} ms" if ms >= 1 else f"{ms:.2f} ms"
+    if ms >= 100:
+        return f"{ms:.0f} ms"
+    return f"{ms:.1f} ms" if ms >= 1 else f"{ms:.2f} ms"
 
 
 def format_code(code: str) -> str:

@@ -1,4 +1,4 @@
-"""Puts a model's groups into words, for the CLI and the page."""
+"""Describes a model's tensor-parallel groups, for the CLI and the page."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import assert_never
@@ -10,26 +10,30 @@ from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES
 
 Place = Callable[[str, int], str]
-"""Names a device of a node."""
+"""Returns a display name for a peer id and a device index."""
 
 
 def stage_name(stage: PipelineStageView, place: Place) -> str:
-    """Such as `studio`, or `studio + mini` for a group."""
+    """Return a stage's display name: `studio`, or `studio + mini` for a group."""
     ranks = [place(rank.node, rank.device) for rank in stage.ranks]
     return " + ".join(ranks) or place(stage.node, stage.device)
 
 
 def slowest_name(speed: SpeedMetrics, placement: Sequence[PipelineStageView], place: Place) -> str:
-    """Of the slowest of several stages; empty if that is not known."""
-    slowest = (
-        s for s in placement if (s.node, s.device) == (speed.bottleneck, speed.bottleneck_device)
-    )
-    stage = next(slowest, None) if len(placement) > 1 else None
-    return stage_name(stage, place) if stage else ""
+    """Return the name of the slowest stage; empty if it is unknown or the only stage."""
+    if len(placement) <= 1:
+        return ""
+    for stage in placement:
+        if stage.node == speed.bottleneck and stage.device == speed.bottleneck_device:
+            return stage_name(stage, place)
+    return ""
 
 
 def report_key(node: str, model: str, stage: PipelineStageView | StageReport) -> tuple[object, ...]:
-    """Equal for a stage and its node's report. The node may hold the same layers whole, too."""
+    """Return a key that matches a planned stage with its node's report.
+
+    The key includes the shares, because the node may also hold the same layers unsharded.
+    """
     if isinstance(stage, StageReport):
         shares = stage.shard.shares if stage.shard else ()
     else:
@@ -38,17 +42,20 @@ def report_key(node: str, model: str, stage: PipelineStageView | StageReport) ->
 
 
 def format_shard(report: StageReport) -> str:
-    """Such as `rank 1`; empty unless it is in a group."""
+    """Format a stage's rank as `rank 1`; empty unless the stage is in a group."""
     return f"rank {report.shard.rank}" if report.shard else ""
 
 
 def format_group(ranks: Sequence[tuple[str, int]], collective: str, all_reduce_s: float) -> str:
-    """`ranks` are names and shares. Only all-reduces over TLS are ever timed."""
-    units = sum(share for _, share in ranks)
-    shares = listed([f"{name} {share / units:.0%}" for name, share in ranks], len(ranks))
+    """Describe a group's shares and all-reduce time. `ranks` are (name, share) pairs.
+
+    Only all-reduces over TLS are measured, so other times are marked as estimates.
+    """
+    total_shares = sum(share for _, share in ranks)
+    shares = listed([f"{name} {share / total_shares:.0%}" for name, share in ranks], len(ranks))
     takes = f"take {format_all_reduce(all_reduce_s)}" if all_reduce_s else "go"
-    how = " (estimated)" if all_reduce_s and collective != "tls" else ""
-    return f"group of {shares}; all-reduces {takes} over {COLLECTIVE_NAMES[collective]}{how}"
+    qualifier = " (estimated)" if all_reduce_s and collective != "tls" else ""
+    return f"group of {shares}; all-reduces {takes} over {COLLECTIVE_NAMES[collective]}{qualifier}"
 
 
 def format_all_reduce(seconds: float) -> str:
@@ -56,7 +63,7 @@ def format_all_reduce(seconds: float) -> str:
 
 
 def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
-    """A clause in which "it" is the model or its group. `names` are those of nodes, by id."""
+    """Explain why no group forms. "It" is the model or its group; `names` is by peer id."""
     if why is None:
         return ""
     nodes = " and ".join(sorted(names.get(node, node) for node in why.nodes))
@@ -95,17 +102,14 @@ def no_group_note(why: str, *, has_group: bool) -> str:
 
 
 def group_notes(model: ModelView, place: Place) -> list[str]:
-    """Lines on its groups, or on why it has none though people want one."""
-    notes = [
-        format_group(
-            [(place(rank.node, rank.device), rank.share) for rank in stage.ranks],
-            stage.collective or "tls",
-            (stage.all_reduce_ms or 0.0) / 1000,
-        )
-        for placement in model.pipelines
-        for stage in placement
-        if stage.ranks
-    ]
+    """Describe each of a model's groups, and why a requested group is missing."""
+    notes = []
+    for placement in model.pipelines:
+        for stage in placement:
+            if stage.ranks:
+                ranks = [(place(rank.node, rank.device), rank.share) for rank in stage.ranks]
+                all_reduce_s = (stage.all_reduce_ms or 0.0) / 1000
+                notes.append(format_group(ranks, stage.collective or "tls", all_reduce_s))
     if model.why_no_group and model.pipelines:
         notes.append(no_group_note(model.why_no_group, has_group=bool(notes)))
     return notes

@@ -24,9 +24,9 @@ class WhatIfCandidate(msgspec.Struct, frozen=True):
     """The effect of one more machine."""
 
     machine: str
-    """Empty if `like` says more than a name."""
+    """The kind of machine; empty if that is unknown or ambiguous, so that `like` identifies it."""
     like: str | None
-    """An existing node that it equals, if there is one."""
+    """The existing node that the machine is a copy of, if any."""
     fits: bool
     helps: bool
     """Whether it makes the model fit, adds to an agent's context, or shortens the session."""
@@ -52,28 +52,27 @@ def one_more(
 ) -> WhatIfResult:
     """Plan again with one more machine of each existing kind, and of each kind in `wanted`.
 
-    A machine of an existing kind gets the links of the node it equals. Others have no measured
-    links.
+    A copy of an existing node gets that node's links. Other machines have no measured links.
     `machines` names the kind of each node.
     """
     if len({offer.node for offer in inputs.offers}) > MAX_NODES:
         return WhatIfResult([], f"only computed for up to {MAX_NODES} nodes")
     candidates = []
-    for label, like, larger in _larger(inputs, machines, wanted):
-        then = planner(larger)
-        shortage = then.shortage
+    for label, like, larger in _larger_clusters(inputs, machines, wanted):
+        new_plan = planner(larger)
+        shortage = new_plan.shortage
         candidates.append(
             WhatIfCandidate(
                 machine=label,
                 like=like,
                 fits=shortage is None,
-                helps=_helps(plan, then),
-                context=then.context,
-                session_s=then.fastest.session_s if then.fastest else None,
+                helps=_helps(plan, new_plan),
+                context=new_plan.context,
+                session_s=new_plan.fastest.session_s if new_plan.fastest else None,
                 missing_gib=None if shortage is None else shortage.missing_bytes / GIB,
             )
         )
-    return WhatIfResult(sorted(candidates, key=_rank))
+    return WhatIfResult(sorted(candidates, key=_sort_key))
 
 
 def adds_context(before: int, after: int) -> bool:
@@ -81,51 +80,57 @@ def adds_context(before: int, after: int) -> bool:
     return before < min(after, AGENT_CONTEXT)
 
 
-def _helps(now: ClusterPlan, then: ClusterPlan) -> bool:
-    if now.fastest is None or then.fastest is None:
-        return then.fastest is not None
-    is_faster = then.fastest.session_s * MACHINE_GAIN < now.fastest.session_s
-    return is_faster or adds_context(now.context, then.context)
+def _helps(old_plan: ClusterPlan, new_plan: ClusterPlan) -> bool:
+    if old_plan.fastest is None or new_plan.fastest is None:
+        return new_plan.fastest is not None
+    is_faster = new_plan.fastest.session_s * MACHINE_GAIN < old_plan.fastest.session_s
+    return is_faster or adds_context(old_plan.context, new_plan.context)
 
 
-def _rank(candidate: WhatIfCandidate) -> tuple[float, int, float, str]:
+def _sort_key(candidate: WhatIfCandidate) -> tuple[float, int, float, str]:
     context = min(candidate.context, AGENT_CONTEXT)
     return candidate.missing_gib or 0, -context, candidate.session_s or 0, candidate.machine
 
 
-def _larger(
+def _larger_clusters(
     inputs: PlanInputs, machines: Mapping[str, str], wanted: Sequence[MachineSpec]
 ) -> Iterator[tuple[str, str | None, PlanInputs]]:
-    """Yield (name of the addition, the node it equals, the inputs with it)."""
-    kinds = {offers[0].node: offers for offers in _kinds(inputs.offers)}
-    labels = Counter(machines.get(node, "") for node in kinds)
+    """Yield (the added machine's name, the node it is a copy of, the inputs that include it)."""
+    kinds = {offers[0].node: offers for offers in _distinct_nodes(inputs.offers)}
+    label_counts = Counter(machines.get(node, "") for node in kinds)
     for node, offers in kinds.items():
-        label, added = machines.get(node, ""), _fresh_id(inputs, node)
-        larger = _with(inputs, _renamed(offers, added), _links_like(inputs.links, node, added))
-        yield label if labels[label] == 1 else "", node, larger
+        label = machines.get(node, "")
+        new_id = _fresh_id(inputs, node)
+        larger = _extend_inputs(
+            inputs, _copy_offers(offers, new_id), _copy_links(inputs.links, node, new_id)
+        )
+        yield label if label_counts[label] == 1 else "", node, larger
     for machine in wanted:
-        added = _fresh_id(inputs, machine.name)
+        new_id = _fresh_id(inputs, machine.name)
         if inputs.settings.has_ratios:
-            offers = [machine.offer(added)]
+            offers = [machine.offer(new_id)]
         else:
-            offers = [*inputs_for("", inputs.model, [imagined_node(added, machine)]).offers]
-        yield machine.name, None, _with(inputs, offers)
+            offers = [*inputs_for("", inputs.model, [imagined_node(new_id, machine)]).offers]
+        yield machine.name, None, _extend_inputs(inputs, offers)
 
 
-def _kinds(offers: Sequence[NodeOffer]) -> list[list[NodeOffer]]:
-    """The offers of one node of each kind, those with the most memory first."""
+def _distinct_nodes(offers: Sequence[NodeOffer]) -> list[list[NodeOffer]]:
+    """Return the offers of one node of each kind, those with the most memory first."""
     nodes: dict[str, list[NodeOffer]] = {}
     for offer in sorted(offers, key=lambda offer: (-offer.memory, offer.id)):
         nodes.setdefault(offer.node, []).append(offer)
     kinds: dict[frozenset[NodeOffer], list[NodeOffer]] = {}
-    for own in nodes.values():
-        alike = (msgspec.structs.replace(offer, measured=None) for offer in _renamed(own, "any"))
-        kinds.setdefault(frozenset(alike), own)
+    for node_offers in nodes.values():
+        anonymous = (
+            msgspec.structs.replace(offer, measured=None)
+            for offer in _copy_offers(node_offers, "any")
+        )
+        kinds.setdefault(frozenset(anonymous), node_offers)
     return list(kinds.values())[:MAX_KINDS]
 
 
-def _renamed(offers: Sequence[NodeOffer], node: str) -> list[NodeOffer]:
-    """The same offers from another node."""
+def _copy_offers(offers: Sequence[NodeOffer], node: str) -> list[NodeOffer]:
+    """Copy `offers` as if `node` had made them."""
     ids = {offer.id: offer_id(node, offer.device) for offer in offers}
     return [
         msgspec.structs.replace(offer, id=ids[offer.id], host=ids.get(offer.host or ""))
@@ -133,7 +138,7 @@ def _renamed(offers: Sequence[NodeOffer], node: str) -> list[NodeOffer]:
     ]
 
 
-def _with(
+def _extend_inputs(
     inputs: PlanInputs, offers: Sequence[NodeOffer], links: Sequence[Link] = ()
 ) -> PlanInputs:
     return msgspec.structs.replace(
@@ -149,17 +154,17 @@ def _fresh_id(inputs: PlanInputs, base: str) -> str:
     return name
 
 
-def _links_like(links: Sequence[Link], node: str, added: str) -> list[Link]:
+def _copy_links(links: Sequence[Link], node: str, added: str) -> list[Link]:
     """Copy the links of `node` for `added`, and join the two by the best link that `node` has."""
-    own = [link for link in links if node in (link.a, link.b)]
-    found = [
+    originals = [link for link in links if node in (link.a, link.b)]
+    copies = [
         msgspec.structs.replace(
             link, a=added if link.a == node else link.a, b=added if link.b == node else link.b
         )
-        for link in own
+        for link in originals
     ]
-    if own:
-        rtt = min((link.rtt for link in own if link.rtt > 0), default=0.0)
-        path = min((link.group for link in own), key=lambda path: (not path.p90, path.p90))
-        found.append(Link(node, added, rtt, max(link.bandwidth for link in own), path))
-    return found
+    if originals:
+        rtt = min((link.rtt for link in originals if link.rtt > 0), default=0.0)
+        path = min((link.group for link in originals), key=lambda path: (not path.p90, path.p90))
+        copies.append(Link(node, added, rtt, max(link.bandwidth for link in originals), path))
+    return copies

@@ -20,14 +20,15 @@ class NodeRef(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Restarting(msgspec.Struct, frozen=True, kw_only=True):
-    """A node has begun to restart, and waits for others for at most `within` seconds. `started`
-    is that of the process that ends, as in `NodeView`. Its command line overrides the saved options
-    in `overridden`."""
+    """The response of a node that has begun to restart."""
 
     node: NodeRef
     started: float
+    """The old process's `NodeView.started`. A different value means that the node is back."""
     within: Annotated[float, msgspec.Meta(ge=0, le=3600)]
+    """The max time that the node waits for others to take over, in seconds."""
     overridden: Annotated[list[Identifier], msgspec.Meta(max_length=256)] = []
+    """The saved options that the node's command line overrides."""
 
 
 class Confirmations(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +69,7 @@ class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):
     link: str = ""
     """Opens the page's chat, signed in with the key."""
     warning: str = ""
-    """Why those two do not work yet."""
+    """Why `address` and `link` do not work yet."""
 
 
 class SharingStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,12 +77,12 @@ class SharingStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     shared: bool
     network: bool
-    """Whether the node itself listens for them, and not only a proxy."""
+    """Whether the node itself listens on the network, rather than behind a proxy."""
     needs_key: bool
     urls: list[str]
-    """Where they reach it, or would once it is shared; the likeliest first."""
+    """The URLs for other machines, the likeliest first. Listed even before the API is shared."""
     http: str = ""
-    """The value of `--http`, if that is what opens it."""
+    """The value of `--http`, if that option is what shares the API."""
 
 
 class RevokedApiKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,16 +122,17 @@ class DrainResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelChoiceResult(msgspec.Struct, frozen=True):
-    """The models to serve after a choice. `model` is the full name of the model chosen or stopped.
-    `changed` is false if nothing had to change. `outgoing` end once the others are served.
-    `left_out` are settings in the model's files that pxd does not apply. `options` are those of
-    `model`."""
+    """The result of pinning, unpinning or stopping a model."""
 
     model: str
+    """The model's full name."""
     names: list[str]
+    """All models that are pinned now."""
     outgoing: list[str]
+    """The replaced models, which are unloaded once the others are served."""
     changed: bool
     left_out: tuple[str, ...] = ()
+    """The settings in the model's files that pxd ignores."""
     options: ModelOptions = ModelOptions()
     on_demand: bool = False
     """Whether `model` was stopped without having been pinned."""
@@ -139,14 +141,15 @@ class ModelChoiceResult(msgspec.Struct, frozen=True):
 
 
 class SettingsView(msgspec.Struct, frozen=True):
-    """What people have set for a model, and what its `files` say. `unread` is why those cannot be
-    read now."""
+    """A model's settings, as `pxd show` prints them."""
 
     model: str
     settings: ModelSettings
     aliases: list[str]
     files: dict[str, Any] = {}
+    """The defaults from the model's files."""
     unread: str = ""
+    """Why the model's files cannot be read now; empty if they can."""
     tool_calls: str = ""
     """The syntax of the model's tool calls, or why it has none; empty if not yet tested."""
     split_note: str = ""

@@ -28,7 +28,7 @@ _INDENT = 2
 
 
 class PlanView:
-    """Draws the report in the width it is given. No meaning depends on colour alone."""
+    """Draws the report in the width it is given. No meaning depends on color alone."""
 
     def __init__(self, report: PlanReport) -> None:
         self._report = report
@@ -38,21 +38,31 @@ class PlanView:
         self._memory = {offer.id: offer.memory for offer in self._inputs.offers}
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        plan, width = self._plan, options.max_width - _INDENT
-        model, shares = self._inputs.model, self._inputs.settings
+        width = options.max_width - _INDENT
+        yield from self._render_header()
+        yield Text()
+        yield from self._render_plan(width)
+        yield from self._render_what_if()
+        yield Text()
+        yield from self._render_footnotes()
+
+    def _render_header(self) -> RenderResult:
+        model = self._inputs.model
+        settings = self._inputs.settings
         yield Text.assemble(
             ("pxd plan ", f"bold {BLUE}"),
             (clean(self._query.model), "bold"),
             f"  {plural(model.layers, 'layer')}, {gib(model.total_bytes)} of weights",
         )
-        if shares.has_ratios:
-            ratios = f"weights {shares.weight_share:.0%} and KV {shares.kv_share:.0%} of memory"
+        if settings.has_ratios:
+            ratios = f"weights {settings.weight_share:.0%} and KV {settings.kv_share:.0%} of memory"
             yield Text(f"strategy {self._report.strategy}, {ratios}", GREY)
         if self._query.files:
             kv = ", with an 8-bit KV cache" if self._query.kv_bits == 8 else ""
             yield Text(f"files: {clean(self._query.files)}{kv}", GREY)
         if model.vision:
-            weights, working = gib(model.vision.weight_bytes), gib(model.vision.working_bytes)
+            weights = gib(model.vision.weight_bytes)
+            working = gib(model.vision.working_bytes)
             yield Text(
                 f"vision encoder on the first stage: {weights} of weights, {working} for images",
                 GREY,
@@ -65,40 +75,50 @@ class PlanView:
                 "that pxd supports",
                 AMBER,
             )
-        yield Text()
+
+    def _render_plan(self, width: int) -> RenderResult:
+        plan = self._plan
         if plan.shortage is None:
-            context = (
-                "" if shares.has_ratios else f", context of {context_of(self._report):,} tokens"
-            )
-            yield Text(f"{plural(len(plan.pipelines), 'pipeline')}{context}", GREEN)
+            summary = plural(len(plan.pipelines), "pipeline")
+            if not self._inputs.settings.has_ratios:
+                summary += f", context of {context_of(self._report):,} tokens"
+            yield Text(summary, GREEN)
             for number, pipeline in enumerate(plan.pipelines):
-                yield from self._pipeline(number, pipeline, plan.estimates[number], width)
+                yield from self._render_pipeline(number, pipeline, plan.estimates[number], width)
             if plan.spares:
-                rows = [(self._name(each.node), _standby(each)) for each in plan.spares]
-                yield from _section("spare", rows)
-            yield from self._unused()
-            yield from self._running()
-            yield from self._grouping()
+                rows = [(self._name(spare.node), _describe_spare(spare)) for spare in plan.spares]
+                yield from _render_section("spare", rows)
+            yield from self._render_unused()
+            yield from self._render_running()
+            yield from self._render_grouping()
         else:
             reason = explain_shortage(plan.shortage, self._query.names)
             yield Text(f"✗ no pipeline: {clean(reason)}", RED)
             yield Text()
-            yield Padding.indent(self._holdings(width), _INDENT)
-        more = self._report.one_more
-        rows = [(self._added(each), self._change(each)) for each in more.candidates]
-        yield from _section("one more machine", rows or [(more.skipped or "", "")])
-        yield Text()
+            yield Padding.indent(self._capacity_table(width), _INDENT)
+
+    def _render_what_if(self) -> RenderResult:
+        what_if = self._report.one_more
+        rows = [
+            (self._candidate_name(candidate), self._describe_effect(candidate))
+            for candidate in what_if.candidates
+        ]
+        yield from _render_section("one more machine", rows or [(what_if.skipped or "", "")])
+
+    def _render_footnotes(self) -> RenderResult:
+        plan = self._plan
+        settings = self._inputs.settings
         offers = self._inputs.offers
         has_cards = any(offer.kind in ("cuda", "rocm") and not offer.reserved for offer in offers)
         lacks_ram = has_cards and not any(offer.fallback for offer in offers)
-        if lacks_ram and self._query.measured is None and not shares.has_ratios:
+        if lacks_ram and self._query.measured is None and not settings.has_ratios:
             yield Text('A PC\'s RAM counts only if its node has "ram_gib".', AMBER)
         if plan.fastest:
             prompt = f"a prompt of {plan.fastest.prompt_tokens:,} tokens"
             yield Text(f"A session is a coding agent's: {prompt}, then {TURNS} turns.", GREY)
         yield Text(ESTIMATED, GREY)
 
-    def _unused(self) -> RenderResult:
+    def _render_unused(self) -> RenderResult:
         used = {spare.node for spare in self._plan.spares}
         used.update(*(devices_of(pipeline.placement) for pipeline in self._plan.pipelines))
         machines = {offer.node for offer in self._inputs.offers}
@@ -106,23 +126,26 @@ class PlanView:
         if names := sorted(clean(self._query.names.get(node, node)) for node in machines):
             yield Text(f"\nnot needed for one conversation: {listed(names, 8)}")
 
-    def _running(self) -> RenderResult:
-        """The cluster's pipelines that the plan lacks: they move only for a clear gain."""
+    def _render_running(self) -> RenderResult:
+        """Show the running pipelines that differ from the plan: they move only for a clear gain."""
         planned = {pipeline.placement for pipeline in self._plan.pipelines}
         for placement, speed in (self._query.measured or {}).items():
             if placement not in planned:
-                stages = (f"{self._name(node)} {layer_range(a, b)}" for node, a, b in placement)
+                stages = (
+                    f"{self._name(node)} {layer_range(start, end)}"
+                    for node, start, end in placement
+                )
                 lines = [" → ".join(stages), *(format_speed(speed) if speed else ())]
-                yield from _section("running now", [(line, "") for line in lines])
+                yield from _render_section("running now", [(line, "") for line in lines])
 
-    def _grouping(self) -> RenderResult:
-        """Why `--tp` forms no group."""
+    def _render_grouping(self) -> RenderResult:
+        """Say why `--tp` forms no group."""
         choice = self._report.grouping
         if choice and (why := explain_no_group(choice.why_no_group, self._query.names)):
             yield Text("\n" + no_group_note(why, has_group=bool(choice.basis.inputs.groups)))
 
-    def _speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
-        """Words for the pipeline's heading, and lines to follow it."""
+    def _format_speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
+        """Return the pipeline's heading, followed by the lines below it."""
         reads = rough(estimate.prompt_tokens / estimate.ttft_s)
         writes = rough(1 / estimate.token_s)
         lines = [
@@ -137,42 +160,46 @@ class PlanView:
             lines.append("differs from what is running")
         return lines
 
-    def _pipeline(
+    def _render_pipeline(
         self, number: int, pipeline: Allocation, estimate: PipelineEstimate, width: int
     ) -> RenderResult:
-        # A group has a row for each rank.
-        rows = [
-            (rank, each, number == estimate.bottleneck and not index)
-            for number, (stage, each) in enumerate(
-                zip(pipeline.stages, estimate.stages, strict=True)
-            )
-            for index, rank in enumerate(stage.ranks or (stage,))
-        ]
-        stages, times, slowest = zip(*rows, strict=True)
-        total = self._inputs.model.layers
-        nodes = (self._query.place(stage.node)["node"] for stage in stages)
-        machines = [clean(self._query.machines.get(node, "")) for node in nodes]
-        heading, *lines = self._speeds(pipeline, estimate)
+        heading, *lines = self._format_speeds(pipeline, estimate)
         yield Text()
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(heading)
         yield from (Padding.indent(Text(line), _INDENT) for line in lines)
+        yield Padding.indent(self._stage_table(pipeline, estimate, width), _INDENT)
+        yield from self._render_stage_notes(pipeline)
+
+    def _stage_table(self, pipeline: Allocation, estimate: PipelineEstimate, width: int) -> Table:
+        """Build a table with a row for each stage, or for each rank of a tensor-parallel group."""
+        stages = []
+        times = []
+        notes = []
+        for index, (stage, timing) in enumerate(zip(pipeline.stages, estimate.stages, strict=True)):
+            is_bottleneck = index == estimate.bottleneck and len(pipeline.stages) > 1
+            for rank, shard in enumerate(stage.ranks or (stage,)):
+                stages.append(shard)
+                times.append(timing)
+                notes.append("◀ bottleneck" if is_bottleneck and rank == 0 else "")
+        total = self._inputs.model.layers
+        nodes = (self._query.place(stage.node)["node"] for stage in stages)
+        machines = [clean(self._query.machines.get(node, "")) for node in nodes]
         bars = [
             bar(stage.start, stage.end, total, _bar_width(width)).append(
                 f" {layer_range(stage.start, stage.end)}"
             )
             for stage in stages
         ]
-        taken = [
+        memory_used = [
             gib_of(stage.weight_bytes + stage.kv_bytes, self._memory[stage.node])
             for stage in stages
         ]
-        notes = ["◀ bottleneck" * (each and len(pipeline.stages) > 1) for each in slowest]
         columns = [
             Column(
                 "node", [self._name(stage.node) for stage in stages], min_width=12, style="bold"
             ),
             Column("layers", bars),
-            Column("memory", taken, rank=2, right=True),
+            Column("memory", memory_used, rank=2, right=True),
             Column("token", [rough_time(time.decode_s) for time in times], right=True),
             Column("prompt", [rough_time(time.prefill_s) for time in times], rank=4, right=True),
             Column("hop", [rough_time(time.hop_s) for time in times], rank=6, right=True),
@@ -180,7 +207,9 @@ class PlanView:
         ]
         if any(machines):
             columns.insert(1, Column("machine", machines, rank=5, style=GREY))
-        yield Padding.indent(table(*columns, width=width), _INDENT)
+        return table(*columns, width=width)
+
+    def _render_stage_notes(self, pipeline: Allocation) -> RenderResult:
         for stage in pipeline.stages:
             if group := group_called(self._report, stage.node):
                 ranks = [(self._name(offer), share) for offer, share in group.ranks]
@@ -191,13 +220,14 @@ class PlanView:
                 note = f"{self._name(stage.node)} keeps {experts} in RAM"
                 yield Padding.indent(Text(note, GREY), _INDENT)
 
-    def _holdings(self, width: int) -> Table:
+    def _capacity_table(self, width: int) -> Table:
         """Show how many layers each node could hold."""
-        total, offers = self._inputs.model.layers, self._inputs.offers
-        held = [min(capacity(offer, self._inputs), total) for offer in offers]
+        total = self._inputs.model.layers
+        offers = self._inputs.offers
+        layer_counts = [min(capacity(offer, self._inputs), total) for offer in offers]
         bars = [
             bar(0, count, total, _bar_width(width)).append(f" {count} of {total} layers")
-            for count in held
+            for count in layer_counts
         ]
         return table(
             Column("node", [self._name(offer.id) for offer in offers], min_width=12, style="bold"),
@@ -210,11 +240,11 @@ class PlanView:
         node, *device = self._query.place(offer).values()
         return clean(" ".join((self._query.names.get(node, node), *device)))
 
-    def _added(self, candidate: WhatIfCandidate) -> str:
+    def _candidate_name(self, candidate: WhatIfCandidate) -> str:
         like = self._query.names.get(candidate.like or "", candidate.like)
         return clean(candidate.machine or f"another like {like}")
 
-    def _change(self, candidate: WhatIfCandidate) -> str:
+    def _describe_effect(self, candidate: WhatIfCandidate) -> str:
         """Say what one more machine would change."""
         if candidate.session_s is None:
             return f"not enough: still {gib((candidate.missing_gib or 0) * GIB)} missing"
@@ -233,13 +263,13 @@ def _bar_width(width: int) -> int:
     return min(16, max(6, width // 8))
 
 
-def _standby(spare: Spare) -> str:
+def _describe_spare(spare: Spare) -> str:
     if spare.end == spare.start:
         return "holds nothing useful"
     return f"can stand in for {layer_range(spare.start, spare.end)}"
 
 
-def _section(title: str, rows: list[tuple[str, str]]) -> RenderResult:
+def _render_section(title: str, rows: list[tuple[str, str]]) -> RenderResult:
     grid = Table.grid(padding=(0, 2, 0, 0))
     for name, text in rows:
         grid.add_row(Text(name), Text(text))

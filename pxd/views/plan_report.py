@@ -29,6 +29,8 @@ from pxd.views.status_types import SpeedMetrics
 
 
 class PlanQuery(msgspec.Struct, frozen=True):
+    """The model and the machines to plan for, with the names to show in the report."""
+
     model: str
     inputs: PlanInputs
     names: Mapping[str, str] = {}
@@ -40,19 +42,23 @@ class PlanQuery(msgspec.Struct, frozen=True):
     labels: Mapping[str, str] = {}
     """The labels of the devices of nodes that have several, by their offers' ids."""
     files: str = ""
+    """For a catalog name, the repository that `pxd pull` would choose."""
     kv_bits: int = 16
-    """For a short name, the files and the KV cache that it has or that `pxd pull` would choose."""
     measured: Mapping[Placement, SpeedMetrics | None] | None = None
     """The running pipelines, with their speeds if known. None for the machines of a file."""
     other_cost: ModelCost | None = None
+    """The model's cost with its vision encoder if `inputs` lack it, and the other way round."""
     why_no_images: str = ""
+    """Why a model that has a vision encoder is planned without it."""
     vision: str = "auto"
-    """The cost with the vision encoder, or without if `inputs` have it; why a model that has one
-    is planned without; and the model's setting."""
+    """The model's `vision` setting."""
     replicas: int = 1
 
     def place(self, offer: str) -> dict[str, str]:
-        """The offer's `node` and, if that has several, its `device`. For a group, of rank 0."""
+        """Return an offer's `node`, and its `device` if the node has several.
+
+        For a tensor-parallel group, these are the node and device of rank 0.
+        """
         offer = ranks_of(offer)[0][0]
         if offer not in self.labels:
             return {"node": offer}
@@ -72,9 +78,9 @@ class PlanReport(msgspec.Struct, frozen=True):
 def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
     """Plan as asked, and again with one more machine."""
     if query.order:
-        more = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
-        chosen = _in_order(query.inputs, query.order)
-        return PlanReport(query, chosen, more, "water_fill_only")
+        what_if = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
+        chosen = _plan_in_order(query.inputs, query.order)
+        return PlanReport(query, chosen, what_if, "water_fill_only")
     grouping = None
     if query.inputs.settings.has_ratios:
         plan = plan_cluster(query.inputs, strategy)
@@ -87,66 +93,77 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
     if plan.shortage and query.other_cost:
         shortage = with_vision_saving(plan.shortage, query.inputs, query.other_cost)
         plan = msgspec.structs.replace(plan, shortage=shortage)
-    more = one_more(query.inputs, query.machines, plan, planner, wanted)
-    return PlanReport(query, plan, more, strategy, grouping)
+    what_if = one_more(query.inputs, query.machines, plan, planner, wanted)
+    return PlanReport(query, plan, what_if, strategy, grouping)
 
 
-def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
-    """The one pipeline asked for, or a plan without one whose reason is about these nodes alone."""
-    found = plan_placement(inputs, order)
-    if found.pipelines:
-        return found
+def _plan_in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
+    """Plan one pipeline in `order`. If it does not fit, the shortage counts only those nodes."""
+    plan = plan_placement(inputs, order)
+    if plan.pipelines:
+        return plan
     offers = tuple(offer for offer in inputs.offers if offer.id in order)
     shortage = plan_placement(msgspec.structs.replace(inputs, offers=offers), order).shortage
     if shortage is not None and not shortage.missing_layers:
         shortage = msgspec.structs.replace(shortage, code="order", missing_bytes=0)
-    return msgspec.structs.replace(found, shortage=shortage)
+    return msgspec.structs.replace(plan, shortage=shortage)
 
 
 def capacity(
     offer: NodeOffer, inputs: PlanInputs, *, embedding: bool = False, lm_head: bool = False
 ) -> int:
-    """How many layers a node can hold beside the embedding and `lm_head`, if it has them."""
+    """Return how many layers an offer can hold, optionally beside the embedding and `lm_head`."""
     weights = budget_of(offer, inputs.model, inputs.settings).weights
     fitting = layer_capacity(weights, inputs.model, embedding=embedding, lm_head=lm_head)
     return fitting if offer.max_layers is None else min(fitting, offer.max_layers)
 
 
 def context_of(report: PlanReport) -> int:
-    """The tokens that every pipeline holds for one request."""
-    inputs, held = report.query.inputs, report.plan.context
+    """Return the plan's context length: the tokens that every pipeline holds for one request."""
+    inputs = report.query.inputs
+    planned = report.plan.context
     limit = inputs.settings.min_kv_tokens if exceeds_own_context(inputs) else inputs.model.context
-    return min(held, limit or held)
+    return min(planned, limit or planned)
 
 
 def exceeds_own_context(inputs: PlanInputs) -> bool:
     """Whether more than the model's own context is asked for."""
-    own, settings = inputs.model.context, inputs.settings
-    return not settings.has_ratios and 0 < blocks_for(own) < blocks_for(settings.min_kv_tokens)
+    native_context = inputs.model.context
+    settings = inputs.settings
+    return not settings.has_ratios and 0 < blocks_for(native_context) < blocks_for(
+        settings.min_kv_tokens
+    )
 
 
 def to_json(report: PlanReport) -> dict[str, Any]:
     """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
-    inputs, plan, place = report.query.inputs, report.plan, report.query.place
-    by_ratios, vision = inputs.settings.has_ratios, inputs.model.vision
-    grouping, names = report.grouping, report.query.names
-    used = {
-        rank.node: rank.weight_bytes + rank.kv_bytes
-        for pipeline in plan.pipelines
-        for stage in pipeline.stages
-        for rank in stage.ranks or (stage,)
-    }
+    inputs = report.query.inputs
+    plan = report.plan
+    place = report.query.place
+    by_ratios = inputs.settings.has_ratios
+    vision = inputs.model.vision
+    grouping = report.grouping
+    names = report.query.names
+    shortage = plan.shortage
+    measured = report.query.measured or {}
+    used_bytes = {}
+    for pipeline in plan.pipelines:
+        for stage in pipeline.stages:
+            for rank in stage.ranks or (stage,):
+                used_bytes[rank.node] = rank.weight_bytes + rank.kv_bytes
+    vision_json = None
+    if vision:
+        vision_json = {
+            "weight_gib": vision.weight_bytes / GIB,
+            "working_gib": vision.working_bytes / GIB,
+        }
     return {
         "model": {
             "name": report.query.model,
             "files": report.query.files or None,
             "layers": inputs.model.layers,
             "weight_gib": inputs.model.total_bytes / GIB,
-            "vision": vision
-            and {
-                "weight_gib": vision.weight_bytes / GIB,
-                "working_gib": vision.working_bytes / GIB,
-            },
+            "vision": vision_json,
             "why_no_images": "" if vision else report.query.why_no_images or NO_ENCODER,
         },
         "settings": {
@@ -160,7 +177,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "context": None if by_ratios else context_of(report),
         "pipelines": [
             [
-                {**place(node), "start": start, "end": end, **_group(report, node)}
+                {**place(node), "start": start, "end": end, **_group_json(report, node)}
                 for node, start, end in pipeline.placement
             ]
             for pipeline in plan.pipelines
@@ -172,19 +189,23 @@ def to_json(report: PlanReport) -> dict[str, Any]:
             else {**place(spare.node), "start": None, "end": None}
             for spare in plan.spares
         ],
-        "measured": [(report.query.measured or {}).get(each.placement) for each in plan.pipelines],
+        "measured": [measured.get(pipeline.placement) for pipeline in plan.pipelines],
         "note": f"About `predicted` and `one_more`: {ESTIMATED}",
         "predicted": {
-            "session_s": plan.fastest and plan.fastest.session_s,
+            "session_s": plan.fastest.session_s if plan.fastest else None,
             "tokens_per_s": sum(estimate.tokens_per_s for estimate in plan.estimates),
             "objective": plan.objective,
-            "pipelines": list(map(partial(_metrics, report.query), plan.pipelines, plan.estimates)),
+            "pipelines": list(
+                map(partial(_metrics_json, report.query), plan.pipelines, plan.estimates)
+            ),
         },
-        "nodes": [_node(offer, report.query, used.get(offer.id, 0)) for offer in inputs.offers],
+        "nodes": [
+            _node_json(offer, report.query, used_bytes.get(offer.id, 0)) for offer in inputs.offers
+        ],
         "one_more": report.one_more,
         "why_no_group": explain_no_group(grouping.why_no_group if grouping else None, names),
-        "missing_gib": plan.shortage and plan.shortage.missing_bytes / GIB,
-        "reason": plan.shortage and explain_shortage(plan.shortage, names),
+        "missing_gib": shortage.missing_bytes / GIB if shortage else None,
+        "reason": explain_shortage(shortage, names) if shortage else None,
     }
 
 
@@ -193,8 +214,8 @@ def group_called(report: PlanReport, name: str) -> Group | None:
     return next((group for group in groups if group.id == name), None)
 
 
-def _group(report: PlanReport, name: str) -> dict[str, Any]:
-    """The further fields of a stage that is a group."""
+def _group_json(report: PlanReport, name: str) -> dict[str, Any]:
+    """Return the extra fields of a stage that is a tensor-parallel group."""
     if (group := group_called(report, name)) is None:
         return {}
     return {
@@ -204,8 +225,10 @@ def _group(report: PlanReport, name: str) -> dict[str, Any]:
     }
 
 
-def _metrics(query: PlanQuery, pipeline: Allocation, estimate: PipelineEstimate) -> dict[str, Any]:
-    """Times are those of one session. `tokens_per_s` is the rate with `requests` at once."""
+def _metrics_json(
+    query: PlanQuery, pipeline: Allocation, estimate: PipelineEstimate
+) -> dict[str, Any]:
+    """Convert an estimate to JSON. `tokens_per_s` is the rate with `requests` running at once."""
     return {
         "session_s": estimate.session_s,
         "prompt_tokens": estimate.prompt_tokens,
@@ -227,9 +250,10 @@ def _metrics(query: PlanQuery, pipeline: Allocation, estimate: PipelineEstimate)
     }
 
 
-def _node(offer: NodeOffer, query: PlanQuery, used: int) -> dict[str, Any]:
-    """`capacity` is in layers, given the ends of the model that the node holds."""
-    inputs, place = query.inputs, query.place(offer.id)
+def _node_json(offer: NodeOffer, query: PlanQuery, used_bytes: int) -> dict[str, Any]:
+    """Convert an offer to JSON. `capacity` is in layers, by what else the node holds."""
+    inputs = query.inputs
+    place = query.place(offer.id)
     budget = budget_of(offer, inputs.model, inputs.settings)
     return {
         "id": place.pop("node"),
@@ -237,7 +261,7 @@ def _node(offer: NodeOffer, query: PlanQuery, used: int) -> dict[str, Any]:
         "memory_gib": offer.memory / GIB,
         "weight_gib": budget.weights / GIB,
         "kv_gib": budget.kv / GIB,
-        "used_gib": used / GIB,
+        "used_gib": used_bytes / GIB,
         "capacity": {
             "plain": capacity(offer, inputs),
             "embed": capacity(offer, inputs, embedding=True),

@@ -1,7 +1,8 @@
-"""Turns the share of a wait that is done into what the terminal and the page show: one bar."""
+"""Turns the completed fraction of a task into a progress bar with an estimated time left."""
 
 import math
 from collections import deque
+from typing import NamedTuple
 
 import msgspec
 
@@ -12,13 +13,19 @@ QUIET_S = 2.0
 WINDOW_S = 30.0
 """The speed is the average over about this time."""
 MIN_ADVANCES = 2
-STALLED_S, STALLED_FACTOR = 5.0, 3.0
-"""There is no estimate after so long without an advance, and so many times longer than usual."""
+STALLED_S = 5.0
+STALLED_FACTOR = 3.0
+"""A task has stalled, and gets no estimate, if it has not advanced for `STALLED_S` and for
+`STALLED_FACTOR` times its average interval.
+"""
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """Such as "Loading Qwen3-8B", 42 and "42%, 20 s left". `percent` is None while it is unknown.
-    Without a `label`, the wait has only just begun, and nothing is shown."""
+    """A progress bar, such as `Progress("Loading Qwen3-8B", 42, "42%, 20 s left")`.
+
+    `percent` is None while it is unknown. Without a `label`, the wait has only just begun, and
+    nothing is shown.
+    """
 
     label: str = ""
     percent: int | None = None
@@ -26,6 +33,11 @@ class Progress(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.label}: {self.note}" if self.note else self.label
+
+
+class _Sample(NamedTuple):
+    time: float
+    done: float
 
 
 class ProgressEstimator:
@@ -37,43 +49,49 @@ class ProgressEstimator:
     def __init__(self, began: float) -> None:
         self._began = began
         self._phase = ""
-        self._samples: deque[tuple[float, float]] = deque()
-        """When the share that is done has advanced, and to what."""
+        self._samples: deque[_Sample] = deque()
+        """One sample for each recent advance, oldest first."""
 
     def update(
         self, now: float, label: str, done: float, *, amount: str = "", step: str = ""
     ) -> Progress:
-        """`done` is from 0 to 1, and `amount` replaces the percentage in the note. Another `label`
-        or `step` begins a new phase."""
+        """Record that the fraction `done`, from 0 to 1, is complete, and return the bar.
+
+        `amount` replaces the percentage in the note. A new `label` or `step` begins a new phase.
+        """
         samples = self._samples
         if label + step != self._phase:
             self._phase = label + step
             samples.clear()
         # Time without any advance is left out: it is spent on other work, or in a queue.
-        if done > (samples[-1][1] if samples else 0.0):
-            samples.append((now, min(done, 1.0)))
-        while len(samples) > MIN_ADVANCES + 1 and samples[1][0] < now - WINDOW_S:
+        previous_done = samples[-1].done if samples else 0.0
+        if done > previous_done:
+            samples.append(_Sample(now, min(done, 1.0)))
+        while len(samples) > MIN_ADVANCES + 1 and samples[1].time < now - WINDOW_S:
             samples.popleft()
         if now < self._began + QUIET_S:
             return Progress()
         if not samples:
             return Progress(label)
-        percent = min(99, int(samples[-1][1] * 100))
+        percent = min(99, int(samples[-1].done * 100))
         note = ", ".join(filter(None, (amount or f"{percent}%", self._time_left(now))))
         return Progress(label, percent, note)
 
     def _time_left(self, now: float) -> str:
-        (began, first), (at, done) = self._samples[0], self._samples[-1]
-        advances = len(self._samples) - 1
-        if advances < MIN_ADVANCES or at - began < QUIET_S:
+        first = self._samples[0]
+        last = self._samples[-1]
+        window_s = last.time - first.time
+        idle_s = now - last.time
+        num_advances = len(self._samples) - 1
+        if num_advances < MIN_ADVANCES or window_s < QUIET_S:
             return ""
-        if now - at > max(STALLED_S, STALLED_FACTOR * (at - began) / advances):
+        if idle_s > max(STALLED_S, STALLED_FACTOR * window_s / num_advances):
             return ""
-        left = (1 - done) * (at - began) / (done - first) - (now - at)
-        return f"{_roughly(left)} left" if 1 <= left < 48 * 3600 else ""
+        left_s = (1 - last.done) * window_s / (last.done - first.done) - idle_s
+        return f"{_format_time_left(left_s)} left" if 1 <= left_s < 48 * 3600 else ""
 
 
-def _roughly(seconds: float) -> str:
+def _format_time_left(seconds: float) -> str:
     if seconds <= 90:
         step = 1 if seconds <= 10 else 5
         return f"{math.ceil(seconds / step) * step} s"

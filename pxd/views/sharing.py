@@ -11,7 +11,7 @@ NOT_YET = "The API is not shared yet: the address and the link work after `pxd s
 
 
 def sharing_sentences(status: SharingStatus) -> list[str]:
-    """The first says whether it is shared, and where. Commands are in backticks."""
+    """Describe who can reach the API. The first sentence says whether it is shared, and where."""
     if not status.shared:
         return [
             "The API is not shared: only programs on this machine can reach it.",
@@ -38,15 +38,17 @@ def sharing_sentences(status: SharingStatus) -> list[str]:
     return sentences
 
 
-def with_address(made: NewApiKey, status: SharingStatus) -> NewApiKey:
-    """Add where the key is used. Browsers do not send what follows the `#` of its link, so the key
-    gets into no log."""
+def with_address(new_key: NewApiKey, status: SharingStatus) -> NewApiKey:
+    """Add the API address and the chat link to a new key.
+
+    The link has the key after a `#`. Browsers do not send that part, so the key is never logged.
+    """
     if not status.urls:
-        return msgspec.structs.replace(made, warning=NO_NETWORK)
+        return msgspec.structs.replace(new_key, warning=NO_NETWORK)
     url = status.urls[0]
     return msgspec.structs.replace(
-        made,
+        new_key,
         address=f"{url}/v1",
-        link=f"{url}/#key={made.key}",
+        link=f"{url}/#key={new_key.key}",
         warning="" if status.shared else NOT_YET,
     )

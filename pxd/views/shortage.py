@@ -4,62 +4,66 @@ from collections.abc import Mapping
 from typing import assert_never
 
 from pxd.planning.model import Shortage
-from pxd.units import layer_range
+from pxd.units import cdiv, layer_range
 from pxd.views.formats import GIB, listed
 
 
 def explain_shortage(
     shortage: Shortage, names: Mapping[str, str], layer_limit: str = "`--max-layers`"
 ) -> str:
-    """What is missing, and which options would help. `names` are those of nodes, by id."""
-    clauses = [_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)]
+    """Say what is missing, and which options would help. `names` maps node ids to names."""
+    clauses = [_explain_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)]
     if shortage.fitting_context:
         clauses.append(f"`--context {shortage.fitting_context}` would fit")
     if shortage.fits_without_vision:
         clauses.append("it would fit with `--no-vision`")
     elif shortage.vision_bytes:
         clauses.append(f"`--no-vision` saves {in_gib(shortage.vision_bytes)[0]} of that")
-    return "it must fit on one node; on the largest, " * shortage.one_node + "; ".join(clauses)
+    prefix = "it must fit on one node; on the largest, " if shortage.one_node else ""
+    return prefix + "; ".join(clauses)
 
 
-def _missing(shortage: Shortage, node: str, layer_limit: str) -> str:
-    layers, several = shortage.layers, shortage.nodes > 1
+def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
+    num_layers = shortage.layers
+    several = shortage.nodes > 1
     nodes = f"the {shortage.nodes} nodes" if several else "the node"
-    offer = f"{nodes} offer{'s' * (not several)}"
-    left = f"{shortage.missing_layers} of {layers} layer{'s' * (layers > 1)}"
-    needs, has, lacks = _format_sizes(shortage)
-    needs += " of memory"
-    needs += f" for a context of {shortage.context:,} tokens" if shortage.context else ""
-    ranges = listed([layer_range(*each) for each in shortage.ranges], 4)
-    given = f"{node} has `--layers` {ranges}"
+    nodes_offer = f"{nodes} offer" if several else f"{nodes} offers"
+    noun = "layers" if num_layers > 1 else "layer"
+    missing_layers = f"{shortage.missing_layers} of {num_layers} {noun}"
+    needed, offered, missing = _format_sizes(shortage)
+    needed += " of memory"
+    if shortage.context:
+        needed += f" for a context of {shortage.context:,} tokens"
+    ranges = listed([layer_range(start, end) for start, end in shortage.ranges], 4)
+    fixed_layers = f"{node} has `--layers` {ranges}"
     match shortage.code:
         case "memory" if not shortage.nodes:
-            return f"the model needs {needs} and no node offers any"
+            return f"the model needs {needed} and no node offers any"
         case "memory":
-            return f"the model needs {needs}, {offer} {has}: {lacks} short"
+            return f"the model needs {needed}, {nodes_offer} {offered}: {missing} short"
         case "max-layers":
             limited = f"{nodes} {'are' if several else 'is'} limited to {shortage.allowed_layers}"
-            return f"{left} do not fit: {limited} by {layer_limit}"
+            return f"{missing_layers} do not fit: {limited} by {layer_limit}"
         case "division":
             return (
-                f"the model needs {needs} and {offer} {has}, but {left} ({lacks}) do not fit, "
-                "however it is split"
+                f"the model needs {needed} and {nodes_offer} {offered}, "
+                f"but {missing_layers} ({missing}) do not fit, however it is split"
             )
         case "order":
             return "the nodes of water_fill_only cannot hold the model in this order"
         case "layers-missing":
             return (
-                f"the machines' `--layers` leave out {ranges} of its {layers} layers; assign "
+                f"the machines' `--layers` leave out {ranges} of its {num_layers} layers; assign "
                 "those to a machine with `--layers`, or start all nodes without that option"
             )
         case "layers-beyond":
-            return f"{given}, but the model's last layer is {layers}"
+            return f"{fixed_layers}, but the model's last layer is {num_layers}"
         case "layers-cut":
-            return f"{given}, but the model cannot be split there"
+            return f"{fixed_layers}, but the model cannot be split there"
         case "layers-limit":
-            return f"{given}, but its {layer_limit} allows only {shortage.allowed_layers}"
+            return f"{fixed_layers}, but its {layer_limit} allows only {shortage.allowed_layers}"
         case "layers-memory":
-            return f"{given}, which need {needs}; it offers {has}: {lacks} short"
+            return f"{fixed_layers}, which need {needed}; it offers {offered}: {missing} short"
         case "layers-overlap":
             return (
                 "the machines' `--layers` overlap; each range must start where the previous one "
@@ -70,24 +74,28 @@ def _missing(shortage: Shortage, node: str, layer_limit: str) -> str:
 
 
 def _format_sizes(shortage: Shortage) -> tuple[str, str, str]:
-    """What is needed, offered and missing. The offer is the one that the table of nodes shows."""
-    total, free = shortage.offered_bytes, shortage.free_bytes
-    needs, _, lacks = in_gib(shortage.needed_bytes, free, shortage.missing_bytes)
-    has, left = (rounded_like(size, lacks) for size in (total, free))
-    return needs, has if has == left else f"{has}, of which other models leave {left}", lacks
+    """Format the needed, offered and missing memory. The offer matches the table of nodes."""
+    needed, _, missing = in_gib(shortage.needed_bytes, shortage.free_bytes, shortage.missing_bytes)
+    offered = rounded_like(shortage.offered_bytes, missing)
+    free = rounded_like(shortage.free_bytes, missing)
+    if free != offered:
+        offered += f", of which other models leave {free}"
+    return needed, offered, missing
 
 
 def rounded_like(size: int, other: str) -> str:
-    """A size in GiB, rounded to the nearest number with as many decimals as `other` has."""
+    """Format bytes in GiB, with as many decimals as the formatted size `other`."""
     decimals = len(other.removesuffix(" GiB").partition(".")[2])
     return f"{size / GIB:.{decimals}f} GiB"
 
 
 def in_gib(*sizes: int) -> list[str]:
-    """Sizes in GiB, all with as many decimals as the smallest needs for two significant digits.
-    They are rounded up, so that adding what is said to be missing is enough."""
+    """Format bytes in GiB, with enough decimals for two significant digits of the smallest size.
+
+    Sizes are rounded up, so that adding the memory reported as missing is always enough.
+    """
     smallest = min((size for size in sizes if size), default=GIB) / GIB
     exponent = int(f"{smallest:.1e}".partition("e")[2])
     decimals = min(9, max(1, 1 - exponent))
     scale = 10**decimals
-    return [f"{-(-size * scale // GIB) / scale:.{decimals}f} GiB" for size in sizes]
+    return [f"{cdiv(size * scale, GIB) / scale:.{decimals}f} GiB" for size in sizes]

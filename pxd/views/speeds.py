@@ -1,4 +1,4 @@
-"""Puts the speed of a pipeline into words, each figure with the load that it was measured under."""
+"""Formats the speed of a pipeline, each metric with the load that it was measured under."""
 
 from pxd.views.formats import rate, short_time, three_digits
 from pxd.views.status_types import SpeedMetrics
@@ -8,13 +8,13 @@ ESTIMATED = "Estimates are often a quarter off, and sometimes by a factor of two
 
 
 def device_speed(tflops: float, bandwidth_gbs: float) -> str:
-    """A CPU's speed is in GFLOP/s, so that it is not rounded to nothing."""
+    """Format a device's compute and bandwidth. Below 1 TFLOP/s, the unit is GFLOP/s."""
     unit, value = ("TFLOP/s", tflops) if tflops >= 1 else ("GFLOP/s", tflops * 1000)
     return f"{three_digits(value)} {unit}, {three_digits(bandwidth_gbs)} GB/s"
 
 
 def format_speed(speed: SpeedMetrics) -> list[str]:
-    """Phrases such as "12 tokens/s at a context of 300"."""
+    """Return a phrase for each measured speed, such as "12 tokens/s at a context of 300"."""
     parts = []
     if speed.token_ms:
         context = f"at a context of {speed.context_tokens:,}"

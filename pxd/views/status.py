@@ -26,7 +26,7 @@ from pxd.views.status_types import (
 from pxd.views.stored import download_lines
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
-_COLOURS = {
+_COLORS = {
     **dict.fromkeys(("alive", "ready", "serving"), GREEN),
     **dict.fromkeys(("dead", "failed", "no_memory", "interrupted"), RED),
     "left": GREY,
@@ -36,24 +36,25 @@ _HEALTH = {"ok": GREEN, "busy": AMBER, "error": RED}
 _SIGNS = {
     **dict.fromkeys(("alive", "serving"), "●"),
     **dict.fromkeys(("suspect", "loading"), "◐"),
-    **{state: "✗" for state, colour in _COLOURS.items() if colour == RED},
+    **{state: "✗" for state, color in _COLORS.items() if color == RED},
 }
 
 
 class Overview:
-    """Draws the status in the width it is given. No meaning depends on colour alone."""
+    """Draws the status in the width it is given. No meaning depends on color alone."""
 
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
         self._rows = StatusRows(status)
-        self.name, self.place = self._rows.name, self._rows.place
+        self.name = self._rows.name
+        self.place = self._rows.place
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         yield self._heading()
         yield Text()
         yield self.models()
         yield Text()
-        yield self._nodes(options.max_width)
+        yield self._node_table(options.max_width)
         for line in download_lines(self._status):
             yield Text(line, BLUE)
         if problems := self._rows.problems():
@@ -71,12 +72,13 @@ class Overview:
         """List the models with their pipelines, and why those that are waited for have none."""
         if not (models := (*self._status.models, *self._status.pending)):
             if self._status.epoch is None:
-                return _state("waiting", "no plan yet")
+                return _draw_state("waiting", "no plan yet")
             return Text("no model is loaded; a request or `pxd pin NAME` loads one")
-        return Group(*(part for model in models for part in self._model(model)))
+        return Group(*(part for model in models for part in self._draw_model(model)))
 
     def _heading(self) -> Text:
-        status, headline = self._status, self._rows.headline()
+        status = self._status
+        headline = self._rows.headline()
         return Text.assemble(
             ("pxd ", f"bold {BLUE}"),
             (self.name(status.self_id), "bold"),
@@ -86,135 +88,144 @@ class Overview:
             (f"\n{self._rows.count()} · leader {self.name(status.leader)}", GREY),
         )
 
-    def _model(self, model: ModelView) -> list[RenderableType]:
+    def _draw_model(self, model: ModelView) -> list[RenderableType]:
         state = model.state
-        head = _state(state, condition(model)).append(f"  {clean(model.name)}", "bold")
-        head.no_wrap = False
+        heading = _draw_state(state, condition(model)).append(f"  {clean(model.name)}", "bold")
+        heading.no_wrap = False
         if model.layers:
-            head.append(f"  {model.layers} layers", GREY)
+            heading.append(f"  {model.layers} layers", GREY)
         if model.context:
-            head.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
-        if (parts := split_adapter(model.source))[1]:
-            head.append(f"  {clean(with_adapter(*parts))}", GREY)
+            heading.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
+        base, adapter = split_adapter(model.source)
+        if adapter:
+            heading.append(f"  {clean(with_adapter(base, adapter))}", GREY)
         below: list[RenderableType] = []
         for row in self._rows.pipelines(model):
-            below.append(Text("retiring: " * row.retires, GREY).append(_pipeline(row)))
-            is_new = model.metrics and not row.speed and not row.retires
-            is_new = is_new and all(stage.state == "ready" for stage in row.stages)
-            facts = [NOT_MEASURED] if is_new else []
-            facts += row.facts + [f"{row.slowest} is the slowest"] * bool(row.slowest)
+            below.append(
+                Text("retiring: " if row.retires else "", GREY).append(_draw_pipeline(row))
+            )
+            is_ready = all(stage.state == "ready" for stage in row.stages)
+            facts = []
+            if model.metrics and is_ready and not row.speed and not row.retires:
+                facts.append(NOT_MEASURED)
+            facts += row.facts
+            if row.slowest:
+                facts.append(f"{row.slowest} is the slowest")
             if facts:
                 below.append(Padding.indent(Text("; ".join(facts), GREY), 2))
-        styles = {"info": GREY, "warning": AMBER, "reason": _colour(state)}
+        styles = {"info": GREY, "warning": AMBER, "reason": _color(state)}
         for note in self._rows.notes(model, model.reason):
-            below.append(Text("! " * (note.kind == "warning") + note.text, styles[note.kind]))
-        return [head, *(Padding.indent(each, 2) for each in below)]
+            prefix = "! " if note.kind == "warning" else ""
+            below.append(Text(prefix + note.text, styles[note.kind]))
+        return [heading, *(Padding.indent(line, 2) for line in below)]
 
-    def _nodes(self, width: int) -> Table:
+    def _node_table(self, width: int) -> Table:
+        """Build a table with a row for each device. A node's own cells are in its first row."""
         nodes = self._rows.nodes()
         models = {stage.model for node in nodes for stage in node.stages}
         bar_width = min(16, max(5, width // 8))
 
-        rows = [(node, *each) for node in nodes for each in enumerate(_devices(node))]
-        devices = [each for *_, each in rows]
+        rows = [(node, index, view) for node in nodes for index, view in enumerate(_devices(node))]
+        devices = [view for _, _, view in rows]
 
-        def once(cell: Callable[[NodeView], Text | str]) -> list[Text | str]:
+        def per_node(cell: Callable[[NodeView], Text | str]) -> list[Text | str]:
             return ["" if index else cell(node) for node, index, _ in rows]
 
         def roles(node: NodeView) -> str:
             # A drain is noted beside the layers, as a narrow screen has no room for this column.
-            return ", ".join(each for each in self._rows.roles(node) if each != "drained") or "-"
+            return ", ".join(role for role in self._rows.roles(node) if role != "drained") or "-"
 
         def stages(node: NodeView, index: int) -> Text:
             held = (stage for stage in node.stages if stage.device == index)
-            lines = [self._stage(stage, bar_width, named=len(models) > 1) for stage in held]
-            notes = [f"drained{until(node.drained_until)}"] * node.drained
-            if not index and (notes := notes + self._rows.limits(node)):
+            lines = [self._draw_stage(stage, bar_width, named=len(models) > 1) for stage in held]
+            notes = [f"drained{until(node.drained_until)}"] if node.drained else []
+            notes += self._rows.limits(node)
+            if index == 0 and notes:
                 lines.append(Text(", ".join(notes), GREY))
             return Text("\n").join(lines) if lines else Text("-", GREY)
 
-        names = [device(f"{each.label} {each.name}".strip()) for each in devices]
+        names = [device(f"{view.label} {view.name}".strip()) for view in devices]
         return table(
-            Column("node", once(lambda node: self.name(node.id)), min_width=12, style="bold"),
-            Column("state", once(lambda node: _state(node.state, node_state(node)))),
+            Column("node", per_node(lambda node: self.name(node.id)), min_width=12, style="bold"),
+            Column("state", per_node(lambda node: _draw_state(node.state, node_state(node)))),
             Column(
                 "role",
-                once(roles),
+                per_node(roles),
                 rank=1,
                 style=GREY,
             ),
             Column("device", names, rank=0 if len(rows) > len(nodes) else 3, min_width=12),
             Column(
                 "memory",
-                [gib(each.memory_gib * GIB) if each.memory_gib else "-" for each in devices],
+                [gib(view.memory_gib * GIB) if view.memory_gib else "-" for view in devices],
                 rank=2,
                 right=True,
             ),
             Column("layers", [stages(node, index) for node, index, _ in rows], min_width=30),
-            Column("requests", once(self._requests), rank=4),
-            Column("rtt", once(_rtt), rank=5, right=True),
-            Column("speed", [_compute(each) for each in devices], rank=6),
+            Column("requests", per_node(self._format_requests), rank=4),
+            Column("rtt", per_node(_format_rtt), rank=5, right=True),
+            Column("speed", [_format_device_speed(view) for view in devices], rank=6),
             width=width,
         )
 
-    def _requests(self, node: NodeView) -> str:
-        """Only heads count requests, but their other stages and ranks compute for them, too."""
+    def _format_requests(self, node: NodeView) -> str:
+        """Describe a node's load. Only heads count requests, so other nodes refer to theirs."""
         if not node.live:
             return "-"
         if node.running or node.waiting:
-            return f"{node.running} running" + f", {node.waiting} waiting" * bool(node.waiting)
-        busy = {each.id for each in self._status.nodes if each.running}
-        heads = (
-            placement[0].node
-            for model in self._status.models
-            for placement in (*model.pipelines, *model.retiring)
-            if any(node.id in stage.nodes for stage in placement) and placement[0].node in busy
-        )
-        return next((f"see {self.name(head)}" for head in heads), "idle")
+            waiting = f", {node.waiting} waiting" if node.waiting else ""
+            return f"{node.running} running{waiting}"
+        busy_ids = {member.id for member in self._status.nodes if member.running}
+        for model in self._status.models:
+            for placement in (*model.pipelines, *model.retiring):
+                takes_part = any(node.id in stage.nodes for stage in placement)
+                if takes_part and placement[0].node in busy_ids:
+                    return f"see {self.name(placement[0].node)}"
+        return "idle"
 
-    def _stage(self, stage: StageReport, width: int, *, named: bool) -> Text:
+    def _draw_stage(self, stage: StageReport, width: int, *, named: bool) -> Text:
         """Draw the stage's position among all layers, and its state."""
-        colour = _colour(stage.state)
+        color = _color(stage.state)
         total = self._rows.total_layers(stage)
         done = stage.progress if stage.state == "loading" else 1.0
-        text = bar(stage.start, stage.end, total, width, colour=colour, done=done)
+        text = bar(stage.start, stage.end, total, width, color=color, done=done)
         text.append(f" {layer_range(stage.start, stage.end)} ")
         text.append(f"{format_shard(stage)} " if stage.shard else "")
         # A narrow screen cuts the end, so what matters least comes last.
         text.append(f"{clean(stage.model)} " if named else "")
-        text.append(stage_state(stage.state, stage, brief=False), colour)
+        text.append(stage_state(stage.state, stage, brief=False), color)
         return text.append(f" {clean(stage.executor)}" if stage.executor else "", GREY)
 
 
-def _pipeline(row: PipelineRow) -> Text:
+def _draw_pipeline(row: PipelineRow) -> Text:
     text = Text(style="default")
     for number, stage in enumerate(row.stages):
         text.append(" → " if number else "", GREY)
         text.append(stage.name, "bold").append(f" {stage.layers}")
         if stage.state != "ready":
-            text.append(f" {stage.label}", _colour(stage.state))
+            text.append(f" {stage.label}", _color(stage.state))
     return text
 
 
-def _colour(state: str) -> str:
-    return _COLOURS.get(state, AMBER)
+def _color(state: str) -> str:
+    return _COLORS.get(state, AMBER)
 
 
-def _state(state: str, text: str) -> Text:
-    return Text(no_wrap=True).append(f"{_SIGNS.get(state, '○')} {text}", _colour(state))
+def _draw_state(state: str, text: str) -> Text:
+    return Text(no_wrap=True).append(f"{_SIGNS.get(state, '○')} {text}", _color(state))
 
 
-def _rtt(node: NodeView) -> str:
+def _format_rtt(node: NodeView) -> str:
     return "-" if node.rtt_ms is None else f"{node.rtt_ms:.1f} ms"
 
 
 def _devices(node: NodeView) -> list[DeviceView]:
-    """What the node's rows show. Only several devices have labels."""
+    """Return a device for each of the node's rows. A single device gets no label."""
     if len(node.devices) > 1:
         return node.devices
     speeds = {"tflops": node.tflops, "bandwidth_gbs": node.bandwidth_gbs}
     return [DeviceView(label="", name=node.device, memory_gib=node.memory_gib, **speeds)]
 
 
-def _compute(each: DeviceView) -> str:
-    return device_speed(each.tflops, each.bandwidth_gbs) if each.tflops else "-"
+def _format_device_speed(view: DeviceView) -> str:
+    return device_speed(view.tflops, view.bandwidth_gbs) if view.tflops else "-"

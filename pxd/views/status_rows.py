@@ -38,7 +38,7 @@ class StageRow(msgspec.Struct, frozen=True):
     name: str
     layers: str
     state: str
-    """Its own if it reports trouble, and otherwise its node's."""
+    """The state in `report` unless that is "ready", and otherwise the state in `view`."""
     label: str
     """The state, with its progress."""
 
@@ -64,37 +64,37 @@ class StatusRows(StatusText):
         }
 
     def nodes(self) -> list[NodeView]:
-        """Those that are online first."""
+        """Return the nodes sorted by state and name, the online ones first."""
         return sorted(self._status.nodes, key=lambda node: (_ORDER[node.state], node.name, node.id))
 
     def total_layers(self, stage: StageReport) -> int:
-        """The layers of a stage's model, as far as they are known."""
+        """Return the number of layers of a stage's model, or `stage.end` if that is unknown."""
         layers = (model.layers for model in self._status.models if model.name == stage.model)
         return max((stage.end, *layers))
 
     def pipelines(self, model: ModelView) -> list[PipelineRow]:
         rows = [
-            self._pipeline(model, stages, metrics.measured if metrics else None, kv)
+            self._pipeline_row(model, stages, metrics.measured if metrics else None, kv)
             for stages, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv)
             if stages
         ]
-        return rows + [self._pipeline(model, stages, retires=True) for stages in model.retiring]
+        return rows + [self._pipeline_row(model, stages, retires=True) for stages in model.retiring]
 
     def notes(self, model: ModelView, reason: str) -> list[Note]:
-        """`reason` is the model's own, or `brief_reason`."""
+        """Return the lines to show below a model. Pass `model.reason` or `brief_reason(...)`."""
         notes = [
             *map(Note, group_notes(model, self.place)),
             Note(self.spares(model)),
             *map(Note, self.resilience(model)),
-            Note(_speculation(model.speculation) if model.speculation else ""),
+            Note(_format_speculation(model.speculation) if model.speculation else ""),
             Note(clean(reason), "reason"),
             Note(clean(model.context_note), "warning" if model.context_warning else "info"),
-            *(Note(clean(each)) for each in model.lacks),
+            *(Note(clean(lack)) for lack in model.lacks),
             Note(clean(model.warning), "warning"),
         ]
         return [note for note in notes if note.text]
 
-    def _pipeline(
+    def _pipeline_row(
         self,
         model: ModelView,
         stages: Sequence[PipelineStageView],
@@ -108,13 +108,14 @@ class StatusRows(StatusText):
         if kv and kv.free < kv.total:
             facts.append(f"KV cache {max(1 - kv.free / kv.total, 0.01):.0%} in use")
         slowest = slowest_name(speed, stages, self.place) if speed else ""
-        rows = [self._stage(model, stage) for stage in stages]
+        rows = [self._stage_row(model, stage) for stage in stages]
         return PipelineRow(rows, retires, speed, slowest, facts)
 
-    def _stage(self, model: ModelView, stage: PipelineStageView) -> StageRow:
+    def _stage_row(self, model: ModelView, stage: PipelineStageView) -> StageRow:
         report = self._reports.get(report_key(stage.node, model.name, stage))
         state = report.state if report and report.state != "ready" else stage.state
-        name, layers = stage_name(stage, self.place), layer_range(stage.start, stage.end)
+        name = stage_name(stage, self.place)
+        layers = layer_range(stage.start, stage.end)
         return StageRow(stage, report, name, layers, state, stage_state(state, report))
 
 
@@ -123,14 +124,14 @@ def stage_reports(status: ClusterStatus, model: str) -> list[StageReport]:
 
 
 def brief_reason(status: ClusterStatus, model: ModelView) -> str:
-    """Why a model is in its state, beside bars that show how far it is loaded."""
+    """Explain a model's state without its loading progress, for use beside progress bars."""
     if model.state != "loading":
         return model.reason
     reasons = (stage.reason for stage in stage_reports(status, model.name))
     return "; ".join(dict.fromkeys(filter(None, reasons)))
 
 
-def _speculation(view: SpeculationView) -> str:
+def _format_speculation(view: SpeculationView) -> str:
     method = "MTP and prompt lookup" if view.mtp else "prompt lookup"
     gain = f": {view.tokens_per_step:.1f} tokens per step" if view.tokens_per_step else ""
     return f"speculative decoding with {method}{gain}"

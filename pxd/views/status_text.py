@@ -54,7 +54,7 @@ class Headline(msgspec.Struct, frozen=True):
 
 
 class StatusText:
-    """What to say about one status. All that it returns is safe for a terminal."""
+    """Describes one `ClusterStatus`. All returned text is safe to print on a terminal."""
 
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
@@ -62,34 +62,39 @@ class StatusText:
         self._by_id = {node.id: node for node in status.nodes}
 
     def name(self, peer: str | None) -> str:
-        """A node's name, with the end of its id if others have the same name."""
+        """Return a node's name, with the end of its id if others have the same name."""
         return "none yet" if peer is None else clean(self._names.get(peer, f"~{peer[-5:]}"))
 
     def place(self, peer: str, device: int) -> str:
-        """A node's name, with the device's label if it has several."""
+        """Return a node's name, with the device's label if the node has several."""
         node = self._by_id.get(peer)
         return f"{self.name(peer)} {clean(node.label(device)) if node else ''}".strip()
 
     def headline(self) -> Headline:
-        """The worst that is true, in up to `MAX_CLAUSES` clauses. It says "Healthy" only if there
-        is nothing else to say."""
-        errors = [*self._models("failed", "no_memory", "interrupted")]
-        others = [*self._machine_clauses(), *self._models("loading", "waiting", "stopping")]
+        """Summarize the cluster in up to `MAX_CLAUSES` clauses, the most serious first.
+
+        The headline says "Healthy" only if there is nothing else to report.
+        """
+        errors = [*self._model_clauses("failed", "no_memory", "interrupted")]
+        others = [*self._machine_clauses(), *self._model_clauses("loading", "waiting", "stopping")]
         if self._status.epoch is None:
             others.append("the cluster is forming")
-        if not errors and not others and (count := len(self._warnings())):
-            others.append(f"there {'is' if count == 1 else 'are'} {plural(count, 'warning')}")
-        loaded = [*self._models("serving")]
+        if not errors and not others:
+            num_warnings = len(self._warnings())
+            if num_warnings:
+                verb = "is" if num_warnings == 1 else "are"
+                others.append(f"there {verb} {plural(num_warnings, 'warning')}")
+        loaded = [*self._model_clauses("serving")]
         if not errors and not others:
             return Headline("ok", f"Healthy: {loaded[0] if loaded else 'no model is loaded'}")
         clauses = [*errors, *others, *loaded][:MAX_CLAUSES]
         return Headline("error" if errors else "busy", "; ".join(clauses))
 
-    def _models(self, *states: ModelState) -> Iterator[str]:
+    def _model_clauses(self, *states: ModelState) -> Iterator[str]:
         models = (*self._status.models, *self._status.pending)
-        for wanted in states:
-            names = [short_name(each.name) for each in models if each.state == wanted]
-            yield from _clause(names, *_PREDICATES[wanted])
+        for state in states:
+            names = [short_name(model.name) for model in models if model.state == state]
+            yield from _clause(names, *_PREDICATES[state])
 
     def _machine_clauses(self) -> Iterator[str]:
         status = self._status
@@ -99,22 +104,26 @@ class StatusText:
         silent = [self.name(node.id) for node in live if node.state == "suspect"]
         yield from _clause(silent, "is not responding", "are not responding")
         if lost := sum(node.lost_answers.count for node in live if node.lost_answers):
-            yield f"{_answers(lost)} lost recently"
+            yield f"{_requests_were(lost)} lost recently"
         draining = [node for node in live if node.drained and node.stages]
-        stuck = [self.name(node.id) for node in draining if node.drain_blocked_by]
-        yield from _clause(stuck, "cannot finish draining", "cannot finish draining")
-        going = [self.name(node.id) for node in draining if not node.drain_blocked_by]
-        yield from _clause(going, "is being drained", "are being drained")
+        blocked = [self.name(node.id) for node in draining if node.drain_blocked_by]
+        yield from _clause(blocked, "cannot finish draining", "cannot finish draining")
+        progressing = [self.name(node.id) for node in draining if not node.drain_blocked_by]
+        yield from _clause(progressing, "is being drained", "are being drained")
         leaving = [self.name(node.id) for node in live if node.leaving]
         yield from _clause(leaving, "is stopping", "are stopping")
         versions = {"", *(node.version for node in live if node.id == status.self_id)}
-        other = [self.name(node.id) for node in live if node.version not in versions]
-        yield from _clause(other, "runs a different pxd version", "run a different pxd version")
+        mismatched = [self.name(node.id) for node in live if node.version not in versions]
+        yield from _clause(
+            mismatched, "runs a different pxd version", "run a different pxd version"
+        )
 
     def count(self) -> str:
+        """Say how many machines are online."""
         nodes = self._status.nodes
-        online, total = sum(node.state == "alive" for node in nodes), plural(len(nodes), "machine")
-        return f"{online} of {total} online" if online < len(nodes) else f"{total} online"
+        num_online = sum(node.state == "alive" for node in nodes)
+        total = plural(len(nodes), "machine")
+        return f"{num_online} of {total} online" if num_online < len(nodes) else f"{total} online"
 
     def roles(self, node: NodeView) -> list[str]:
         roles = {
@@ -124,10 +133,10 @@ class StatusText:
             "drained": node.drained,
             "leaving": node.leaving,
         }
-        return [role for role, has in roles.items() if has]
+        return [role for role, applies in roles.items() if applies]
 
     def limits(self, node: NodeView) -> list[str]:
-        """What its options keep a node to."""
+        """List the limits that a node's options impose on it."""
         start, end = node.fixed_layers or (0, 0)
         fixed = layer_range(start, end) if end else f"{start + 1}–last"
         limits = {
@@ -135,18 +144,18 @@ class StatusText:
             f"{fixed} of pinned models": node.fixed_layers,
             f"{plural(node.max_requests or 0, 'request')} at once": node.max_requests,
         }
-        return [text for text, has in limits.items() if has]
+        return [text for text, applies in limits.items() if applies]
 
     def spares(self, model: ModelView) -> str:
-        """Which machines keep layers loaded that no pipeline uses; empty if none does."""
+        """Say which machines keep layers loaded that no pipeline uses; empty if none does."""
         held = [
-            f"{self.place(each.node, each.device)} {layer_range(each.start, each.end)}"
-            for each in model.spares
+            f"{self.place(spare.node, spare.device)} {layer_range(spare.start, spare.end)}"
+            for spare in model.spares
         ]
         return f"spare: {listed(held, 8)}" if held else ""
 
     def resilience(self, model: ModelView) -> list[str]:
-        """Lines on the machines that stand by for a model, and on those that it could not lose."""
+        """Describe a model's standby machines, and the machines that it cannot afford to lose."""
         lines = []
         for standby in model.standby:
             state = "on disk" if standby.on_disk else "not on disk yet"
@@ -163,32 +172,39 @@ class StatusText:
     def problems(self) -> list[tuple[str, str]]:
         """List (node, what is wrong with it), the more serious first."""
         status = self._status
-        own = self.name(status.self_id)
+        local_name = self.name(status.self_id)
         hints = (*status.hints, *status.better_files)
-        found = self._node_warnings() + [(own, clean(hint)) for hint in hints]
+        entries = self._node_warnings() + [(local_name, clean(hint)) for hint in hints]
         if status.waits_for:
-            found.append((own, f"is stopping and waiting for {clean(status.waits_for)}"))
+            entries.append((local_name, f"is stopping and waiting for {clean(status.waits_for)}"))
         for node in status.nodes:
             if node.path == "relayed" and node.state == "alive":
-                way = f"is only reachable through {self.name(node.through)}, which is slower"
-                found.append((self.name(node.id), way))
+                text = f"is only reachable through {self.name(node.through)}, which is slower"
+                entries.append((self.name(node.id), text))
             for stage in node.stages:
-                remarks = _remarks(stage, f"pxd resume{node_argument(node.name, node.id, status)}")
-                found += [(self.place(node.id, stage.device), each) for each in remarks]
-        return found
+                remarks = _stage_remarks(
+                    stage, f"pxd resume{node_argument(node.name, node.id, status)}"
+                )
+                entries += [(self.place(node.id, stage.device), remark) for remark in remarks]
+        return entries
 
     def _warnings(self) -> list[object]:
-        """What rules out "Healthy". A slower way of doing the same, or a past restart, does not."""
+        """List what rules out "Healthy". A slower fallback or a past restart does not."""
         models = self._status.models
-        return [*self._node_warnings(), *(m for m in models if m.warning or m.is_blocked)]
+        return [
+            *self._node_warnings(),
+            *(model for model in models if model.warning or model.is_blocked),
+        ]
 
     def _node_warnings(self) -> list[tuple[str, str]]:
-        found = []
+        warnings = []
         for node in self._status.nodes:
-            found += [(self.name(node.id), text) for text in self._machine_warnings(node)]
+            warnings += [(self.name(node.id), text) for text in self._machine_warnings(node)]
             for stage in node.stages:
-                found += [(self.place(node.id, stage.device), each) for each in _faults(stage)]
-        return found
+                warnings += [
+                    (self.place(node.id, stage.device), fault) for fault in _stage_faults(stage)
+                ]
+        return warnings
 
     def _machine_warnings(self, node: NodeView) -> Iterator[str]:
         who = node_argument(node.name, node.id, self._status)
@@ -214,12 +230,12 @@ class StatusText:
 
 
 def condition(model: ModelView) -> str:
-    """A model's state in a word or three."""
+    """Return the short label of a model's state."""
     return MODEL_STATES[model.state]
 
 
 def model_sentence(model: ModelView) -> str:
-    """Such as "demo is loaded"."""
+    """Describe a model's state, such as "demo is loaded"."""
     return f"{short_name(model.name)} {_PREDICATES[model.state][0]}"
 
 
@@ -228,8 +244,9 @@ def model_sentence_with_reason(model: ModelView) -> str:
 
 
 def node_state(node: NodeView) -> str:
-    """Such as "online", or "offline for 3 h"."""
-    word, span = NODE_STATES[node.state], seconds(max(node.since, 1.0))
+    """Format a node's state, such as "online" or "offline for 3 h"."""
+    word = NODE_STATES[node.state]
+    span = seconds(max(node.since, 1.0))
     if node.state == "alive":
         return word
     if node.state == "left":
@@ -238,7 +255,7 @@ def node_state(node: NodeView) -> str:
 
 
 def stage_state(state: str, report: StageReport | None, *, brief: bool = True) -> str:
-    """A stage's state. While it loads, also its progress and, unless `brief`, its current step."""
+    """Format a stage's state. While it loads, add its progress and, unless `brief`, its step."""
     if report and state == "loading":
         what = f" ({clean(report.reason)})" if report.reason and not brief else ""
         return f"loading {report.progress:.0%}{what}"
@@ -250,50 +267,54 @@ def format_context(model: ModelView) -> str:
     if model.encoder:
         return f"{model.context:,} tokens of context, for {_USES[model.encoder]}"
     bits = f", KV in {model.options.kv_bits} bits" if model.options.kv_bits != 16 else ""
-    sees = ", vision" if "vision" in model.capabilities else ""
-    return f"{model.context:,} tokens of context{bits}{sees}"
+    vision = ", vision" if "vision" in model.capabilities else ""
+    return f"{model.context:,} tokens of context{bits}{vision}"
 
 
 def short_name(model: str) -> str:
-    """What a sentence calls a model: its name without who published it, or its folder."""
+    """Return a model's name without its publisher or parent directory."""
     return clean(model.rpartition("/")[2])
 
 
-def _clause(subjects: Sequence[str], one: str, several: str) -> list[str]:
-    """The subjects with their predicate; nothing if there are none."""
-    return [f"{listed(subjects)} {one if len(subjects) == 1 else several}"] if subjects else []
+def _clause(subjects: Sequence[str], singular_form: str, plural_form: str) -> list[str]:
+    """Return one clause such as "a and b are offline", or none if there are no subjects."""
+    if not subjects:
+        return []
+    predicate = singular_form if len(subjects) == 1 else plural_form
+    return [f"{listed(subjects)} {predicate}"]
 
 
-def _answers(count: int) -> str:
+def _requests_were(count: int) -> str:
     return "a request was" if count == 1 else f"{count} requests were"
 
 
-def _where(stage: StageReport) -> str:
+def _stage_label(stage: StageReport) -> str:
     return f"{clean(stage.model)} {layer_range(stage.start, stage.end)}"
 
 
-def _restarted(stage: StageReport) -> str:
+def _label_with_restarts(stage: StageReport) -> str:
+    if not stage.restarts:
+        return _stage_label(stage)
     hung = f" ({_times(stage.hangs)} because it stopped responding)" if stage.hangs else ""
-    return _where(stage) + (
-        f", restarted {_times(stage.restarts)}{hung}," if stage.restarts else ""
-    )
+    return f"{_stage_label(stage)}, restarted {_times(stage.restarts)}{hung},"
 
 
-def _faults(stage: StageReport) -> Iterator[str]:
-    """What is wrong with a stage now."""
+def _stage_faults(stage: StageReport) -> Iterator[str]:
+    """Yield a stage's current problems."""
     if stage.slow:
         text = (
             f"takes {stage.slow:g} times longer than usual; is it overheating, or busy with other "
             "work?"
         )
-        yield f"{_where(stage)} {text}"
+        yield f"{_stage_label(stage)} {text}"
     if stage.state in ("failed", "relinking", "restarting"):
-        yield f"{_restarted(stage)} {stage.state}" + (stage.reason and f": {clean(stage.reason)}")
+        reason = f": {clean(stage.reason)}" if stage.reason else ""
+        yield f"{_label_with_restarts(stage)} {stage.state}{reason}"
 
 
-def _remarks(stage: StageReport, resume: str) -> Iterator[str]:
-    """What a stage does without, and what it has got over."""
-    where = _where(stage)
+def _stage_remarks(stage: StageReport, resume: str) -> Iterator[str]:
+    """Yield notes on a stage's fallbacks, and on failures that it has recovered from."""
+    where = _stage_label(stage)
     yield from (f"{where} {clause}" for clause in left_out(stage.fast_paths, resume))
     if stage.compiling:
         yield f"{where} is compiling kernels; that happens once, and can take an hour"
@@ -304,9 +325,9 @@ def _remarks(stage: StageReport, resume: str) -> Iterator[str]:
     if stage.not_finite:
         yield f"{where} {_times(stage.not_finite)} computed NaN or infinity"
     if stage.state == "ready" and stage.reason:
-        yield f"{_restarted(stage)} ready: {clean(stage.reason)}"
+        yield f"{_label_with_restarts(stage)} ready: {clean(stage.reason)}"
     elif stage.state in ("ready", "loading") and stage.restarts:
-        yield f"{_restarted(stage)} {stage.state} again"
+        yield f"{_label_with_restarts(stage)} {stage.state} again"
 
 
 def _times(count: int) -> str:

@@ -26,19 +26,10 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
-    """`since` is how many seconds the node has been in `state`. `rtt_ms` and `link_gbs`, the GB/s
-    from this node to that one, are None if not measured.
+    """A member of the cluster, as the reporting node sees it.
 
-    `path` is how this node is connected with it, empty if it is not: "punched" goes through the NAT
-    of both, "relayed" through the node `through` (peer id). `relay` nodes relay traffic for others.
-    `drained` nodes take no part in plans. Neither do `leaving` ones, which stop once others serve
-    in their place. `quarantined` lists the models that keep crashing on it, which plans assign to
-    others. `slow` is how many times slower than usual plans assume it to be, 0 if it is normal.
-    `files` lists the models of which it has files, perhaps not all. `faults` says what it has found
-    damaged in its memory or on its disk within the last hour; `problem` includes that.
-
-    The `device` of a stage is an index into `devices`. The node's own `device` and speeds are those
-    of the first, and `memory_gib` is that of all.
+    `device`, `tflops` and `bandwidth_gbs` describe the member's first device, and `memory_gib` is
+    the total of all. The `device` of a stage is an index into `devices`.
     """
 
     id: str
@@ -49,6 +40,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     stages: list[StageReport]
     problem: str = ""
     since: float = 0.0
+    """How many seconds the node has been in `state`."""
     unseen: bool = False
     """Nobody saw this dead node go, so it may have been gone for longer than `since`."""
     started: float = 0.0
@@ -56,15 +48,20 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     rtt_ms: float | None = None
     connected: bool = False
     path: Path = ""
+    """How it is connected; empty if it is not. "punched" means by NAT hole punching."""
     through: str = ""
+    """The peer id of the relay, if `path` is "relayed"."""
     relay: bool = False
+    """Whether it relays traffic for others."""
     version: str = ""
     tflops: float = 0.0
     bandwidth_gbs: float = 0.0
     running: int = 0
     waiting: int = 0
     link_gbs: float | None = None
+    """The bandwidth from the reporting node in GB/s. Like `rtt_ms`, None until measured."""
     drained: bool = False
+    """Whether `pxd drain` has excluded it from plans."""
     drain_forced: bool = False
     """Whether it was drained with `--force`, and so holds nothing even if a model then stops."""
     drained_until: float | None = None
@@ -78,14 +75,19 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     endpoint: bool = False
     """Whether it offers nothing, and only answers clients."""
     leaving: bool = False
+    """Whether it is excluded from plans, and will stop once others have taken over."""
     quarantined: list[str] = []
+    """The models that keep crashing on it, which plans assign to other nodes."""
     slow: float = 0.0
+    """How many times slower than usual plans assume it to be; 0 at normal speed."""
     files: list[str] = []
+    """The models of which it has some or all files."""
     free_disk: list[int] = []
     """Free bytes for its data directory, and for the hub's cache if that is on another disk."""
     faults: list[str] = []
+    """Corruption found in its memory or on its disk in the last hour. Also part of `problem`."""
     resumed_answers: int = 0
-    """How often an answer for its clients has gone on after a failure, since it started."""
+    """How often its clients' requests were resumed after a failure, since it started."""
     devices: list[DeviceView] = []
     lost_answers: LostAnswers | None = None
 
@@ -95,7 +97,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in ("alive", "suspect")
 
     def label(self, device: int) -> str:
-        """The label of a device; empty if the node has no other."""
+        """Return the label of a device; empty if it is the node's only one."""
         several = len(self.devices) > 1 and device < len(self.devices)
         return self.devices[device].label if several else ""
 
@@ -117,9 +119,9 @@ class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     device: int = 0
     host_layers: int = 0
-    """How many of them have their routed experts in the host's memory."""
+    """How many of the layers keep their routed experts in host memory."""
     ranks: list[RankView] = []
-    """Empty unless it is a group."""
+    """Empty unless the stage is a tensor-parallel group."""
     collective: CollectiveKind | None = None
     all_reduce_ms: float | None = None
     """The 90th percentile over TLS on the slowest link between its nodes, if that was timed."""
@@ -191,8 +193,7 @@ class EssentialNode(msgspec.Struct, frozen=True):
 
 
 class ContextPrice(msgspec.Struct, frozen=True):
-    """How many times longer a token and a prompt would take with a longer context, by estimate; or
-    the memory that is missing for it."""
+    """The estimated slowdown factors of a longer context, or the memory that it lacks."""
 
     token_slowdown: float = 1.0
     prompt_slowdown: float = 1.0
@@ -213,10 +214,10 @@ class SpeculationView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelView(msgspec.Struct, frozen=True, kw_only=True):
-    """`metrics` and `kv` have one entry for each of `pipelines`, but none for an encoder.
-    `retiring` pipelines serve until others replace them.
-    A model that is stopping takes no new requests. `warning` says what seems
-    wrong with a served model's output."""
+    """A model's state and placement. A model that is stopping takes no new requests.
+
+    `metrics` and `kv` have one entry for each of `pipelines`, but none for an encoder.
+    """
 
     name: str
     state: ModelState
@@ -224,7 +225,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     layers: int
     pipelines: list[list[PipelineStageView]]
     cause: CauseCode | None = None
-    """The code of `reason`. It may be serving on retiring pipelines meanwhile."""
+    """The code of `reason`. The model may still be serving on retiring pipelines."""
     shortage: str = ""
     """The part of `reason` that says which memory is missing."""
     metrics: list[PipelineMetrics] = []
@@ -233,20 +234,22 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     standby: list[StandbyView] = []
     cannot_lose: list[EssentialNode] = []
     retiring: list[list[PipelineStageView]] = []
+    """Old pipelines, which serve until their replacements are ready."""
     warning: str = ""
+    """What seems wrong with the model's output."""
     speculation: SpeculationView | None = None
     """None unless the model has an MTP head, or prompt lookup has saved steps."""
     context: int = 0
     """The context length: max tokens of prompt and completion together. 0 while it has no
     pipeline."""
     max_context: int = 0
-    """What it would be with any amount of memory."""
+    """The context length that unlimited memory would allow."""
     context_note: str = ""
     """Sentences on why `context` is not the model's own, and what to do."""
     context_warning: bool = False
-    """Whether the machines make it too short for coding agents."""
+    """Whether the machines make the context too short for coding agents."""
     agent_context_price: ContextPrice | None = None
-    """Of the context that coding agents need; None if it has that, or has no pipeline."""
+    """The cost of a context long enough for coding agents; None if it has one or no pipeline."""
     options: ModelOptions = ModelOptions()
     """What people asked for; defaults are left out."""
     source: str = ""
@@ -256,15 +259,15 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     capabilities: list[str] = []
     """As Ollama names them."""
     why_no_images: str = ""
-    """Why `vision` is not among them."""
+    """Why `vision` is not among the `capabilities`."""
     vision_memory: int = 0
     """Bytes that its vision encoder takes on each first stage, with its working memory."""
     lacks: list[str] = []
     """Sentences on which nodes cannot run it and why, and on what it is served without."""
     why_no_group: str = ""
-    """Empty if nobody wants a group. If it has one, why some devices with `--tp` are in none."""
+    """Why devices with `--tp` are in no tensor-parallel group; empty if none is wanted."""
     on_demand: bool = False
-    """Whether requests have had it loaded, so that it is unloaded when idle. Else it is pinned."""
+    """Whether it was loaded by a request and is unloaded when idle, rather than pinned."""
     keep_alive: float | None = None
     """For how many seconds it stays loaded after its last request, unless another model needs the
     memory. None if it is pinned, or if there is no limit."""
@@ -281,7 +284,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_blocked(self) -> bool:
-        """Whether waiting will not get it what was asked for."""
+        """Whether the model has failed or lacks memory, so that waiting will not help."""
         return self.state == "failed" or self.cause in NO_MEMORY
 
 
@@ -307,7 +310,7 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
     max_context: int = 0
     complete: bool = False
     is_outdated: bool = False
-    """Whether all of them have other files than were last pulled or chosen."""
+    """Whether all copies differ from the files that were last pulled or chosen."""
     copies: list[StoredCopy] = []
     files_digest: str = ""
     """Changes whenever its files do."""
@@ -315,15 +318,16 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AddedView(msgspec.Struct, frozen=True, kw_only=True):
-    """A model that was added to this node with `pxd pull`. `progress` is from 0 to 1;
-    `reason` says where it comes from, or why it cannot. `notes` are sentences for the user who
-    has just added it. A `quantized` one is made from another model."""
+    """A model that was added to this node with `pxd pull`."""
 
     name: str
     state: Literal["fetching", "here", "failed"]
     progress: float = 0.0
+    """From 0 to 1."""
     reason: str = ""
+    """Where the files are coming from, or why they cannot be fetched."""
     notes: tuple[str, ...] = ()
+    """Sentences for the user who has just added the model."""
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):
@@ -383,36 +387,29 @@ EventKind = Literal[
     "interrupted",
     "failed",
     "recovered",
-    # Answers.
+    # Requests.
     "resumed",
     "lost",
 ]
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that this node has seen happen `at` so many seconds since the epoch, by its clock.
-
-    `nodes` has the names that the machines had then, by peer id: the one that it is about, or those
-    that run `model`. `since` is the beginning of the absence that ends with this event, if it is
-    known. `count` is a number of answers.
-    """
+    """Something that this node has observed. Times are seconds since the epoch, by its clock."""
 
     at: Timestamp
     kind: EventKind
     nodes: dict[str, str] = {}
+    """The affected machines, or those that run `model`: their names at the time, by peer id."""
     model: str = ""
     since: Timestamp | None = None
+    """When the downtime that this event ends began, if known."""
     count: int = 0
+    """The number of affected requests."""
     reason: str = ""
 
 
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as `self` (peer id) sees it. `leader` is None until one is known.
-
-    `hints` are sentences on why it sees no other node, and `added` the models added to it.
-    `describing` names the model that it is describing, and the current step. `waits_for` is what it
-    waits for before it leaves.
-    """
+    """The cluster as the node `self_id` sees it. `leader` is None until one is known."""
 
     self_id: str = msgspec.field(name="self")
     leader: str | None
@@ -424,6 +421,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""
     uptime: float = 0.0
     hints: list[str] = []
+    """Sentences on why this node sees no other."""
     better_files: list[str] = []
     """Sentences that offer pulls of files which suit the machines better than those on disk."""
     stored: list[StoredModel] = []
@@ -432,7 +430,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     downloads: list[DownloadView] = []
     added: list[AddedView] = []
     progress: dict[str, Progress] = {}
-    """Of the models that are being downloaded or loaded."""
+    """The progress of the models that are being downloaded or loaded, by name."""
     offline_models: dict[str, str] = {}
     """The sources, by name, of the models whose files are on offline machines."""
     pending: list[ModelView] = []
@@ -442,7 +440,9 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     events: list[Event] = []
     """The latest ones, oldest first; `/cluster/events` has all."""
     describing: str = ""
+    """The model that this node is describing, and the current step."""
     waits_for: str = ""
+    """What this node is waiting for before it leaves."""
 
 
 class Leaving(msgspec.Struct, frozen=True):
@@ -462,14 +462,15 @@ class Recommendation(msgspec.Struct, frozen=True):
     memory: int
     """How many bytes its weights and the KV cache for an agent's context take."""
     tokens_per_s: float
-    """The estimated speed of writing in an agent's session; 0 if it does not fit."""
+    """The estimated decode speed in an agent's session; 0 if the model does not fit."""
     missing: int
     """How many bytes of memory are missing; 0 if it fits."""
     context: int = 0
     """The tokens that a request could have; 0 if it does not fit."""
     prompt_tokens_per_s: float = 0.0
+    """The estimated prefill speed for the first prompt of an agent's session."""
     session_s: float = 0.0
-    """Estimates for the first prompt of that session, and for all of it."""
+    """The estimated duration of an agent's session."""
     quantization: str = ""
     kv_bits: int = 16
     needs_cpu: bool = False
@@ -479,9 +480,9 @@ class Recommendation(msgspec.Struct, frozen=True):
     measured_tokens_per_s: float = 0.0
     """For one request alone, if the cluster serves it now; else 0."""
     encoder: EncoderTask = ""
-    """What it is for, if it is no chat model."""
+    """The encoder's task; empty for a chat model."""
     vision: bool = False
-    """Whether it sees images. Not if it would fit only without its vision encoder."""
+    """Whether it supports images. False if it fits only without its vision encoder."""
     is_dequantized: bool = False
     """Whether an executor would dequantize its weights, so that they take more than `size`."""
 
@@ -502,14 +503,14 @@ class FoundModel(msgspec.Struct, frozen=True, kw_only=True):
     context: int = 0
     """The tokens that a request could have; 0 if unknown."""
     downloads: int | None = None
-    """In the last month, by the hub's count; None for a model of the catalogue."""
+    """In the last month, by the hub's count; None for a model of the catalog."""
     gated: bool = False
     vision: bool = False
-    """Whether it sees images."""
+    """Whether it supports images."""
 
 
 class SearchResult(msgspec.Struct, frozen=True):
-    """`error` says why the hub's models are missing."""
+    """The models that a search found. `error` says why the hub's results are missing."""
 
     models: list[FoundModel]
     error: str = ""
@@ -520,7 +521,7 @@ class Started(msgspec.Struct, frozen=True):
 
     http: str
     serves: tuple[str, ...] = ()
-    """Empty if other nodes decide that, and this one has not heard of it yet."""
+    """The models being served; empty until this node hears what the others have chosen."""
     better: str = ""
     """A well-known model that fits this node, if it serves only the demo."""
     warning: str = ""

@@ -1,4 +1,4 @@
-"""Words for the models on the machines' disks, their downloads and their removal."""
+"""Describes the models on the machines' disks, their downloads and their removal."""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -34,7 +34,7 @@ class ListedModel(msgspec.Struct, frozen=True):
 
     @property
     def state(self) -> ListedState:
-        if self.planned and not (self.downloads and self.planned.state != "serving"):
+        if self.planned and (self.planned.state == "serving" or not self.downloads):
             return self.planned.state
         if self.downloads:
             return "downloading"
@@ -44,7 +44,7 @@ class ListedModel(msgspec.Struct, frozen=True):
 
     @property
     def label(self) -> str:
-        """Its state in a word or three."""
+        """The state as it is shown to users."""
         return _LABELS.get(self.state, self.state)
 
     @property
@@ -64,9 +64,10 @@ class ListedModel(msgspec.Struct, frozen=True):
             return ""
         if self.planned and self.planned.state in ("failed", "waiting", "no_memory", "interrupted"):
             return self.planned.reason
-        if (added := self.added) and added.state != "here":
-            here = f"{added.progress:.0%} downloaded" if added.state == "fetching" else ""
-            return ", ".join(filter(None, (here, added.reason)))
+        added = self.added
+        if added and added.state != "here":
+            progress = f"{added.progress:.0%} downloaded" if added.state == "fetching" else ""
+            return ", ".join(filter(None, (progress, added.reason)))
         if self.state == "incomplete":
             return "files are missing; `pxd pull` downloads the rest, `pxd rm` frees the space"
         return ""
@@ -78,41 +79,41 @@ class ListedModel(msgspec.Struct, frozen=True):
 
 
 def listed_models(status: ClusterStatus) -> list[ListedModel]:
-    """Those in the plan first."""
+    """Return all models that the status mentions, the planned ones first."""
     planned = {model.name: model for model in status.models}
     stored = {model.name: model for model in status.stored}
-    added = {each.name: each for each in status.added}
-    coming = [each.model for each in status.downloads]
+    added = {model.name: model for model in status.added}
+    downloading = [download.model for download in status.downloads]
     return [
         ListedModel(
             name,
             planned.get(name),
             stored.get(name, StoredModel(name=name)),
             added.get(name),
-            [each for each in status.downloads if each.model == name],
+            [download for download in status.downloads if download.model == name],
         )
-        for name in dict.fromkeys([*planned, *stored, *added, *coming])
+        for name in dict.fromkeys([*planned, *stored, *added, *downloading])
     ]
 
 
 def machine_names(status: ClusterStatus) -> dict[str, str]:
-    """By peer id."""
+    """Return the machines' display names, by peer id."""
     name = StatusText(status).name
     return {node.id: name(node.id) for node in status.nodes}
 
 
 def online(status: ClusterStatus) -> list[NodeView]:
-    """The machines whose models are listed."""
+    """Return the online machines. Only their models are listed."""
     return [node for node in status.nodes if node.live]
 
 
 def disk_size(size: float) -> str:
-    """Like `gib`, but small files do not count as 0 MiB."""
+    """Format bytes as `gib` does, but use KiB below one MiB."""
     return f"{size / 1024:.0f} KiB" if 0 < size < 1 << 20 else gib(size)
 
 
 def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
-    """Such as "ben 7.1 GiB (part)". Files that pxd did not put there are "external"."""
+    """Format a copy as "ben 7.1 GiB (part)". Files that pxd did not put there are "external"."""
     machine = names.get(copy.node, "a machine")
     if not copy.size:
         return f"{machine} (built in)" if copy.whole else f"{machine} (no files yet)"
@@ -125,16 +126,17 @@ def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
 
 
 def stored_on(status: ClusterStatus, node: NodeView) -> int:
-    """The bytes that all models take on a machine's disks."""
-    return sum(
-        each.size for model in status.stored for each in model.copies if each.node == node.id
-    )
+    """Return the bytes that all models take on a machine's disks."""
+    copies = (copy for model in status.stored for copy in model.copies)
+    return sum(copy.size for copy in copies if copy.node == node.id)
 
 
 def disk_notes(status: ClusterStatus) -> list[str]:
-    """What to say below the table of disks."""
-    names, live, notes = machine_names(status), online(status), []
-    if offline := [names[each.id] for each in status.nodes if each not in live]:
+    """Return the notes to show below the table of disks."""
+    names = machine_names(status)
+    live = online(status)
+    notes = []
+    if offline := [names[node.id] for node in status.nodes if node not in live]:
         notes.append(f"Offline, so not counted: {', '.join(offline)}.")
     if any(copy.external for model in status.stored for copy in model.copies):
         notes.append("External files are yours or another program's. pxd never deletes them.")
@@ -148,52 +150,60 @@ def format_free(node: NodeView) -> str:
 
 
 def format_download(download: DownloadView) -> str:
-    """Such as "1.2 of 4.0 GiB, 102 MiB/s, 28 s left"."""
-    text, speed = gib_of(download.done, download.total), download.bytes_per_s
+    """Format a download as "1.2 of 4.0 GiB, 102 MiB/s, 28 s left"."""
+    text = gib_of(download.done, download.total)
+    speed = download.bytes_per_s
     if not speed:
         return text if speed is None else f"{text}, stalled"
     return f"{text}, {disk_size(speed)}/s, {seconds((download.total - download.done) / speed)} left"
 
 
 def download_lines(status: ClusterStatus) -> list[str]:
-    """One line for each running download."""
+    """Return one line for each running download."""
     names = machine_names(status)
     return [
-        f"{names.get(each.node, 'a machine')} is downloading {clean(each.model)}: "
-        + format_download(each)
-        for each in status.downloads
+        f"{names.get(download.node, 'a machine')} is downloading {clean(download.model)}: "
+        + format_download(download)
+        for download in status.downloads
     ]
 
 
 def removal_question(status: ClusterStatus, model: StoredModel) -> str:
     names = machine_names(status)
-    own = [
-        f"{disk_size(each.size - each.external)} on {names.get(each.node, 'a machine')}"
-        for each in model.copies
-        if each.size > each.external
+    deletable = [
+        f"{disk_size(copy.size - copy.external)} on {names.get(copy.node, 'a machine')}"
+        for copy in model.copies
+        if copy.size > copy.external
     ]
-    frees = f"This frees {listed(own, len(own))}." if own else "No files will be deleted."
-    if any(each.model == model.name for each in status.downloads):
+    frees = (
+        f"This frees {listed(deletable, len(deletable))}."
+        if deletable
+        else "No files will be deleted."
+    )
+    if any(download.model == model.name for download in status.downloads):
         frees = "This cancels its download and deletes the partial files."
-    stays = " External files are kept." if any(each.external for each in model.copies) else ""
+    stays = " External files are kept." if any(copy.external for copy in model.copies) else ""
     return f"Remove {clean(model.name)} from all machines? {frees}{stays}"
 
 
 def removal_sentences(removed: Removed) -> list[str]:
-    name, copies = clean(removed.model), removed.copies
-    freed = [f"{disk_size(each.freed)} on {clean(each.name)}" for each in copies if each.freed]
-    whole = not removed.offline and not any(each.error for each in copies)
-    found = [f"{name} is removed." if whole else f"{name} has not been removed everywhere yet."]
-    found.append(f"Freed {listed(freed, len(freed))}." if freed else "No space was freed.")
-    for each in copies:
-        found += [
-            f"On {clean(each.name)}, {clean(path)} was kept: pxd did not put it there."
-            for path in each.left
+    name = clean(removed.model)
+    copies = removed.copies
+    freed = [f"{disk_size(copy.freed)} on {clean(copy.name)}" for copy in copies if copy.freed]
+    is_complete = not removed.offline and not any(copy.error for copy in copies)
+    sentences = [
+        f"{name} is removed." if is_complete else f"{name} has not been removed everywhere yet."
+    ]
+    sentences.append(f"Freed {listed(freed, len(freed))}." if freed else "No space was freed.")
+    for copy in copies:
+        sentences += [
+            f"On {clean(copy.name)}, {clean(path)} was kept: pxd did not put it there."
+            for path in copy.left
         ]
-        if each.error:
-            found.append(f"{clean(each.name)} failed: {clean(each.error)}. Try again.")
-    found += [
+        if copy.error:
+            sentences.append(f"{clean(copy.name)} failed: {clean(copy.error)}. Try again.")
+    sentences += [
         f"{clean(machine)} is offline and will delete its copy when it returns."
         for machine in removed.offline
     ]
-    return found
+    return sentences

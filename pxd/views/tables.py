@@ -7,9 +7,14 @@ from rich.cells import cell_len
 from rich.table import Table
 from rich.text import Text
 
-GREEN, RED, AMBER, BLUE, GREY = "#009600", "#e03c3c", "#c06800", "#008cb4", "#7a7a7a"
-"""These are readable on white and on black. Of the colours that terminals call green, yellow, cyan
-and grey, each vanishes on one of them somewhere."""
+# These are readable on white and on black. The terminal's own green, yellow, cyan and gray are
+# not: each vanishes on some background.
+GREEN = "#009600"
+RED = "#e03c3c"
+AMBER = "#c06800"
+BLUE = "#008cb4"
+GREY = "#7a7a7a"
+
 PIPE_WIDTH = 10_000
 _GAP = 2
 
@@ -34,22 +39,30 @@ class Column(msgspec.Struct):
         return max(cell_len(self.header), *map(cell_len, lines)) if lines else len(self.header)
 
 
-def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
-    """Build a table from the columns that fit into `width`."""
+def _fit_columns(columns: Sequence[Column], width: int) -> dict[str, int]:
+    """Return the widths of the columns to show in `width`, by header."""
     widths = {column.header: column.width for column in columns}
-    free = width - sum(widths[each.header] + _GAP for each in columns if not each.rank)
-    for column in sorted(columns, key=lambda each: -each.width):
-        if not column.rank and column.min_width and free < 0:
+    required = [column for column in columns if column.rank == 0]
+    optional = [column for column in columns if column.rank != 0]
+    free = width - sum(widths[column.header] + _GAP for column in required)
+    for column in sorted(required, key=lambda column: -column.width):
+        if column.min_width and free < 0:
             narrowed = max(column.min_width, widths[column.header] + free)
             free += widths[column.header] - narrowed
             widths[column.header] = min(widths[column.header], narrowed)
-    for column in sorted((each for each in columns if each.rank), key=lambda each: each.rank):
+    for column in sorted(optional, key=lambda column: column.rank):
         if column.min_width and column.min_width <= free - _GAP < widths[column.header]:
             widths[column.header] = free - _GAP
         if widths[column.header] + _GAP <= free:
             free -= widths[column.header] + _GAP
         else:
             del widths[column.header]
+    return widths
+
+
+def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
+    """Build a table from the columns that fit into `width`."""
+    widths = _fit_columns(columns, width)
     shown = [column for column in columns if column.header in widths]
     drawn = Table(
         box=None,
@@ -73,13 +86,14 @@ def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
 
 
 def bar(
-    start: int, end: int, total: int, width: int, *, colour: str = GREEN, done: float = 1.0
+    start: int, end: int, total: int, width: int, *, color: str = GREEN, done: float = 1.0
 ) -> Text:
     """Draw where layers [start, end) lie among all. The part not `done`, from 0 to 1, is thin."""
     total = max(total, 1)
     first = min(start * width // total, width - 1)
-    last = max(first + (end > start), end * width // total)
+    min_cells = 1 if end > start else 0
+    last = max(first + min_cells, end * width // total)
     solid = round((last - first) * done)
     text = Text(no_wrap=True).append("─" * first, GREY)
-    text.append("━" * solid, colour).append("╌" * (last - first - solid), colour)
+    text.append("━" * solid, color).append("╌" * (last - first - solid), color)
     return text.append("─" * (width - last), GREY)
