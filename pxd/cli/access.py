@@ -53,10 +53,10 @@ def rotate(
 ) -> None:
     body = {"grace": duration_option(grace, "--grace")}
     result = Client(node, data_dir).control("key/rotate", KeyRotation, body)
-    say(result, _rotated(result), as_json=as_json)
+    say(result, _format_rotation(result), as_json=as_json)
 
 
-def _rotated(rotation: KeyRotation) -> str:
+def _format_rotation(rotation: KeyRotation) -> str:
     """Say what a rotation changes."""
     if rotation.grace:
         old = f"The old key still works for {seconds(rotation.grace)}."
@@ -110,21 +110,21 @@ def kick(
 ) -> None:
     if show == (who is not None):
         raise UsageError("specify either a node or --list")
-    if undo + show + rotate > 1:
+    if [undo, show, rotate].count(True) > 1:
         raise UsageError("use only one of --undo, --list and --rotate")
     client = Client(node, data_dir)
     if show:
         bans = client.control("bans", dict[str, list[dict[str, str]]])
-        say(bans, _listed(bans["bans"]), as_json=as_json)
+        say(bans, _format_bans(bans["bans"]), as_json=as_json)
         return
     if undo:
         result = client.control("pardon", KickResult, {"node": who})
     else:
         result = client.control("kick", KickResult, {"node": who, "rotate": rotate})
-    say(result, _kicked(result), as_json=as_json)
+    say(result, _format_kick(result), as_json=as_json)
 
 
-def _listed(bans: list[dict[str, str]]) -> str:
+def _format_bans(bans: list[dict[str, str]]) -> str:
     lines = [
         f"{clean(ban['id'])}  {clean(ban['name']) or '-'}  banned by {clean(ban['by'])}"
         for ban in bans
@@ -132,7 +132,7 @@ def _listed(bans: list[dict[str, str]]) -> str:
     return "\n".join(lines) or "No node is banned."
 
 
-def _kicked(result: KickResult) -> str:
+def _format_kick(result: KickResult) -> str:
     name = f"{clean(result.node.name) or 'The node'} ({clean(result.node.id)})"
     if result.banned:
         lines = [f"{name} is banned from the cluster."]
@@ -140,7 +140,7 @@ def _kicked(result: KickResult) -> str:
         lines = [f"{name} may join again; it retries within two minutes."]
     lines.append(confirmed_by(result.confirmations))
     if result.rotation:
-        lines.append(_rotated(result.rotation))
+        lines.append(_format_rotation(result.rotation))
     elif result.banned:
         lines.append(
             "It still has the cluster key. To replace it, run `pxd cluster-key rotate --grace 0`."

@@ -78,40 +78,40 @@ def create(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    lasts = None if expires is None else duration_option(expires, "--expires")
-    if lasts == 0:
+    lifetime_s = None if expires is None else duration_option(expires, "--expires")
+    if lifetime_s == 0:
         raise UsageError("--expires: must be greater than 0")
-    chosen = [model.strip() for model in models.split(",") if model.strip()]
-    body = {"name": name, "expires_in": lasts, "models": chosen, "parallel": parallel}
+    model_names = [model.strip() for model in models.split(",") if model.strip()]
+    body = {"name": name, "expires_in": lifetime_s, "models": model_names, "parallel": parallel}
     body |= {"shares_cache": share_cache, "no_load": no_load}
-    made = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
+    new_key = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
     if as_json:
-        print_json(made)
+        print_json(new_key)
     else:
-        _show_key(made)
+        _show_key(new_key)
 
 
-def _show_key(made: NewApiKey) -> None:
+def _show_key(new_key: NewApiKey) -> None:
     print_wrapped(
-        f"{made.key}\n\nSave this key now; it will not be shown again. "
-        f"{confirmed_by(made.confirmations)}"
+        f"{new_key.key}\n\nSave this key now; it will not be shown again. "
+        f"{confirmed_by(new_key.confirmations)}"
     )
-    if made.link:
-        print(f"\nAPI address: {made.address}")
-        print(f"Chat link (includes the key):\n{made.link}")
-    if made.link and sys.stdout.isatty():
-        print(_qr_code(made.link), end="")
-    if made.warning:
-        print_wrapped(f"! {made.warning}")
+    if new_key.link:
+        print(f"\nAPI address: {new_key.address}")
+        print(f"Chat link (includes the key):\n{new_key.link}")
+    if new_key.link and sys.stdout.isatty():
+        print(_qr_code(new_key.link), end="")
+    if new_key.warning:
+        print_wrapped(f"! {new_key.warning}")
 
 
 def _qr_code(link: str) -> str:
     import segno
 
-    drawn = io.StringIO()
-    segno.make(link, error="l", micro=False).terminal(drawn, border=2, compact=has_unicode())
-    # The blocks stand for light modules, whatever the terminal's own colours are.
-    return "".join(f"\x1b[97;40m{line}\x1b[0m\n" for line in drawn.getvalue().splitlines())
+    buffer = io.StringIO()
+    segno.make(link, error="l", micro=False).terminal(buffer, border=2, compact=has_unicode())
+    # The blocks stand for light modules, whatever the terminal's own colors are.
+    return "".join(f"\x1b[97;40m{line}\x1b[0m\n" for line in buffer.getvalue().splitlines())
 
 
 @key.command("list", help=LIST_HELP, short_help="List the keys and their usage.")
@@ -125,9 +125,9 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 Column("name", [clean(key.name) for key in keys]),
                 Column("requests", [str(key.requests) for key in keys], right=True),
                 Column("tokens", [str(key.tokens) for key in keys], right=True),
-                Column("created", [_date(key.created) for key in keys], rank=1),
-                Column("expires", [_date(key.expires) for key in keys]),
-                Column("models", [_models(key) for key in keys], min_width=12),
+                Column("created", [_format_date(key.created) for key in keys], rank=1),
+                Column("expires", [_format_date(key.expires) for key in keys]),
+                Column("models", [_format_models(key) for key in keys], min_width=12),
                 Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
                 Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
                 width=screen_width(),
@@ -144,9 +144,9 @@ def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Jso
     say(revoked, text.strip(), as_json=as_json)
 
 
-def _models(key: ApiKeyView) -> str:
+def _format_models(key: ApiKeyView) -> str:
     return (clean(", ".join(key.models)) or "all") + (", if loaded" if key.no_load else "")
 
 
-def _date(seconds: int | None) -> str:
+def _format_date(seconds: int | None) -> str:
     return f"{datetime.fromtimestamp(seconds):%Y-%m-%d %H:%M}" if seconds else "-"

@@ -15,6 +15,7 @@ from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import CommandError, DataDir, Json, UsageError, print_json, with_examples
 from pxd.cli.output import show
 from pxd.cli.start import (
+    ConfigOption,
     build_settings,
     config_option,
     config_options,
@@ -46,7 +47,7 @@ def config(
     as_json: Json = False,
 ) -> None:
     path = DataFiles(expand_home(data_dir or data_dir_of_environment()).absolute()).config
-    kept = read_config(path.parent)
+    saved = read_config(path.parent)
     if name is not None:
         name = name.removeprefix("--")
         config_option(name)
@@ -54,58 +55,72 @@ def config(
             raise UsageError("use either a value or --unset")
         if unset or value is not None:
             save_option(path.parent, name, value)
-            kept = read_config(path.parent)
+            saved = read_config(path.parent)
     elif unset:
         raise UsageError("--unset needs the name of an option")
-    options = {
-        each: (field, kind, option)
-        for each, (field, kind, option) in config_options().items()
-        if name in (each, None)
-    }
+    options = config_options()
+    if name is not None:
+        options = {name: options[name]}
     if as_json:
-        print_json({each: kept[field] for each, (field, *_) in options.items() if field in kept})
+        print_json(
+            {key: saved[entry.field] for key, entry in options.items() if entry.field in saved}
+        )
         return
-    defaults = {each.name: each.default for each in msgspec.structs.fields(Settings)}
-    values = [
-        _written(kept[field], option)
-        if field in kept
-        else option.default or _written(defaults[field], option)
-        for field, _, option in options.values()
-    ]
-    columns = (
-        Column("option", list(options), style="bold"),
-        Column("value", [clean(each) for each in values], min_width=12),
-        Column("from", ["saved" if each[0] in kept else "default" for each in options.values()]),
-        Column("", [each[2].help for each in options.values()], rank=1, style=GREY),
-    )
-    show(table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
+    _show_options(options, saved)
     if value is not None or unset:
-        which = data_dir_option(path.parent)
-        show("", f"Takes effect after `pxd start{which}` or `pxd restart{which}`.")
+        dir_option = data_dir_option(path.parent)
+        show("", f"Takes effect after `pxd start{dir_option}` or `pxd restart{dir_option}`.")
     elif name is None:
         show("", "`pxd start --help-all` describes them.")
 
 
+def _show_options(options: dict[str, ConfigOption], saved: dict[str, object]) -> None:
+    defaults = {field.name: field.default for field in msgspec.structs.fields(Settings)}
+    values = []
+    origins = []
+    for entry in options.values():
+        option = entry.option
+        if entry.field in saved:
+            values.append(_format_value(saved[entry.field], option))
+            origins.append("saved")
+        else:
+            values.append(option.default or _format_value(defaults[entry.field], option))
+            origins.append("default")
+    columns = (
+        Column("option", list(options), style="bold"),
+        Column("value", [clean(value) for value in values], min_width=12),
+        Column("from", origins),
+        Column("", [entry.option.help for entry in options.values()], rank=1, style=GREY),
+    )
+    show(table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
+
+
 def checked_option(data_dir: Path, name: str, text: str | None) -> object:
-    """What config.toml gets for an option, if `pxd start` takes it beside the saved ones; None
-    without a `text`. Raises `UsageError`."""
-    field, _, option = config_option(name)
-    kept = read_config(data_dir)
-    kept.pop(field, None)
+    """Validate an option, and return the value to write to config.toml; None if `text` is None.
+
+    Raises `UsageError` if `pxd start` would reject it in combination with the saved options.
+    """
+    entry = config_option(name)
+    saved = read_config(data_dir)
+    saved.pop(entry.field, None)
     if text is not None:
-        kept |= [parse_config_value(name, text, typed=False)]
-    # Paths become absolute, and addresses complete.
-    checked = getattr(build_settings(**kept, data_dir=data_dir), field)
-    # A number with a unit stays as it was typed.
-    return text if text is None or (option.parse and text[-1].isalpha()) else checked
+        field, value = parse_config_value(name, text, typed=False)
+        saved[field] = value
+    # This makes paths absolute and completes addresses.
+    normalized = getattr(build_settings(**saved, data_dir=data_dir), entry.field)
+    if text is None:
+        return None
+    if entry.option.parse and text[-1].isalpha():
+        return text  # A number with a unit stays as it was typed.
+    return normalized
 
 
 def save_option(data_dir: Path, name: str, text: str | None) -> None:
     """Save an option for later starts, or unset it with None. Raises `CommandError`."""
-    _write(DataFiles(data_dir).config, name, checked_option(data_dir, name, text))
+    _write_option(DataFiles(data_dir).config, name, checked_option(data_dir, name, text))
 
 
-def _written(value: object, option: Option) -> str:
+def _format_value(value: object, option: Option) -> str:
     if option.parse and isinstance(value, float):
         return f"{value:.4g} GiB" if option.parse is parse_size else f"{value:g} s"
     if isinstance(value, str | None):
@@ -113,25 +128,23 @@ def _written(value: object, option: Option) -> str:
     return f"{value:g}" if isinstance(value, float) else json.dumps(value)
 
 
-def _write(path: Path, name: str, value: object) -> None:
-    """Replace the line of one option, so that what people wrote beside it stays.
-
-    Raises `CommandError`.
-    """
+def _write_option(path: Path, name: str, value: object) -> None:
+    """Replace one option's line and keep all other lines. Raises `CommandError`."""
     import tomllib
 
     from pxd.identity import write_private
 
     old = path.read_text("utf-8") if path.exists() else ""
-    entries = tomllib.loads(old)
-    others = {key: each for key, each in entries.items() if key != name}
+    expected = tomllib.loads(old)
+    expected.pop(name, None)
     assignment = re.compile(rf"\s*[\"']?{name}[\"']?\s*=")
     lines = [line for line in old.splitlines() if not assignment.match(line)]
     if value is not None:
+        expected[name] = value
         # For these types, TOML writes values as JSON does.
         lines.append(f"{name} = {json.dumps(value, ensure_ascii=False)}")
     text = "".join(f"{line}\n" for line in lines)
-    if tomllib.loads(text) != others | ({} if value is None else {name: value}):
+    if tomllib.loads(text) != expected:
         raise CommandError(f"{path} does not have one option per line; edit it by hand")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -20,7 +20,7 @@ LOCK_TIMEOUT_S = 120.0
 
 
 def run_detached(settings: Settings, command: list[str]) -> None:
-    """Like `start_detached`, and print the next steps."""
+    """Start a daemon in the background, and print how to use it."""
     start_detached(settings, command)
     client = Client(None, settings.data_dir)
     if settings.join:
@@ -38,13 +38,13 @@ def start_detached(settings: Settings, command: list[str]) -> None:
         prepare_data_dir(settings.data_dir)
     except IdentityError as error:
         fail(str(error))
-    ticket = {"PXD_JOIN": settings.join} if settings.join else {}
+    ticket_env = {"PXD_JOIN": settings.join} if settings.join else {}
     settings.files.log.touch(0o600)
     with settings.files.log.open("a+b") as log, progress.shown() as show:
-        began = log.tell()
+        log_offset = log.tell()
         daemon = subprocess.Popen(
             command,
-            env=os.environ | ticket,
+            env=os.environ | ticket_env,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=log,
@@ -54,9 +54,9 @@ def start_detached(settings: Settings, command: list[str]) -> None:
             show("starting the node")
             while not _is_up(settings.data_dir, daemon.pid):
                 if daemon.poll() is not None:
-                    log.seek(began)
-                    last = log.read().decode(errors="replace").strip().rpartition("\n")[2]
-                    fail(f"{last.removeprefix('pxd: ')} (from {settings.files.log})")
+                    log.seek(log_offset)
+                    last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+                    fail(f"{last_line.removeprefix('pxd: ')} (from {settings.files.log})")
                 time.sleep(POLL_S)
         except KeyboardInterrupt:
             daemon.terminate()
@@ -64,11 +64,11 @@ def start_detached(settings: Settings, command: list[str]) -> None:
 
 
 def wait_for_starting_node(data_dir: Path) -> bool:
-    """Wait while a daemon holds the data directory but cannot be asked. Return whether it then
-    runs."""
+    """Wait for a daemon that has locked the data directory, and return whether it came up."""
     from pxd.identity import IdentityError, lock_data_dir
 
-    lock, deadline = DataFiles(data_dir).lock, time.monotonic() + LOCK_TIMEOUT_S
+    lock = DataFiles(data_dir).lock
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
     with progress.shown() as show:
         while lock.exists() and time.monotonic() < deadline:
             with suppress(IdentityError), lock_data_dir(lock):
@@ -81,7 +81,7 @@ def wait_for_starting_node(data_dir: Path) -> bool:
 
 
 def _is_up(data_dir: Path, pid: int) -> bool:
-    """Whether the daemon with that process id can be asked."""
+    """Whether the daemon with that process id has published its address."""
     with suppress(NotRunning):
         return read_daemon_file(data_dir).pid == pid
     return False

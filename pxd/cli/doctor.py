@@ -38,7 +38,9 @@ HELP = with_examples(
 )
 
 
-def _without_daemon(data_dir: Path, first: Finding, *, silent: bool = False) -> DoctorReport:
+def _examine_without_daemon(
+    data_dir: Path, first_finding: Finding, *, silent: bool = False
+) -> DoctorReport:
     keep_caches_below(data_dir)
     import trio
 
@@ -47,26 +49,26 @@ def _without_daemon(data_dir: Path, first: Finding, *, silent: bool = False) -> 
     # The findings include what an executor says when it fails.
     logging.getLogger("pxd").setLevel(logging.CRITICAL)
     settings = Settings(data_dir=data_dir, name=default_name())
-    return trio.run(partial(examine_alone, settings, first, silent=silent))
+    return trio.run(partial(examine_alone, settings, first_finding, silent=silent))
 
 
 def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
     """Ask the daemon, or examine this machine alone if its daemon does not run or answer."""
     try:
-        found = find_controlled(node, data_dir)
+        daemon = find_controlled(node, data_dir)
     except NotRunning as error:
         remedy = f"start it:\npxd start{data_dir_option(error.data_dir)}"
-        return _without_daemon(error.data_dir, problem("node", error.problem, remedy))
+        return _examine_without_daemon(error.data_dir, problem("node", error.problem, remedy))
     try:
         return Client(node, data_dir).control("doctor", DoctorReport)
     except DaemonUnreachable:
-        text = f"the node (process {found.pid}) is running but does not respond at {found.url}"
+        text = f"the node (process {daemon.pid}) is running but does not respond at {daemon.url}"
         directory = data_dir or data_dir_of_environment()
         remedy = (
             "it may be suspended, or the machine overloaded. If this continues, kill it and "
-            f"start it again:\nkill {found.pid}\npxd start{data_dir_option(directory)}"
+            f"start it again:\nkill {daemon.pid}\npxd start{data_dir_option(directory)}"
         )
-        return _without_daemon(directory, problem("node", text, remedy), silent=True)
+        return _examine_without_daemon(directory, problem("node", text, remedy), silent=True)
 
 
 def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> DoctorReport:
@@ -75,18 +77,19 @@ def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> D
     from pxd.identity import IdentityError
     from pxd.models.errors import ModelError
 
-    directory, checked = expand_home(data_dir or data_dir_of_environment()), None
+    directory = expand_home(data_dir or data_dir_of_environment())
+    local_model = None
     if model and model != DEMO_MODEL:
         try:
-            checked = find_on_disk(resolved_model(model), DataFiles(directory))
+            local_model = find_on_disk(resolved_model(model), DataFiles(directory))
         except (ModelError, IdentityError) as error:
             raise CommandError(str(error)) from error
-    # Its nodes must be stopped, and its report written, however it is ended.
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
+    # Treat these signals like Ctrl-C, so that the test nodes stop and the report is written.
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) != signal.SIG_IGN:
+            signal.signal(signum, signal.default_int_handler)
     with progress.shown() as show:
-        return examine_fully(checked, executor, show)
+        return examine_fully(local_model, executor, show)
 
 
 def doctor(

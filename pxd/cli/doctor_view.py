@@ -13,7 +13,7 @@ from pxd.views.formats import clean, plural
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED
 
 _SYMBOLS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
-_COLOURS = {"ok": GREEN, "note": BLUE, "warning": AMBER, "problem": RED}
+_COLORS = {"ok": GREEN, "note": BLUE, "warning": AMBER, "problem": RED}
 
 
 def show(report: DoctorReport) -> None:
@@ -36,13 +36,13 @@ def _table(report: DoctorReport) -> Table:
     table.add_column(no_wrap=True)
     table.add_column(no_wrap=True)
     table.add_column()
-    last = ""
+    previous_check = ""
     for finding in report.findings:
-        colour = _COLOURS[finding.level]
-        label = "" if finding.check == last else finding.check
-        last = finding.check
+        color = _COLORS[finding.level]
+        label = "" if finding.check == previous_check else finding.check
+        previous_check = finding.check
         table.add_row(
-            Text(_SYMBOLS[finding.level], f"bold {colour}"),
+            Text(_SYMBOLS[finding.level], f"bold {color}"),
             Text(clean(label), GREY),
             _body(finding),
         )
@@ -51,8 +51,8 @@ def _table(report: DoctorReport) -> Table:
 
 def _body(finding: Finding) -> Group:
     loud = finding.level in ("warning", "problem")
-    colour = _COLOURS[finding.level] if loud else ""
-    parts: list[Text | Padding] = [Text(clean(finding.text), colour)]
+    color = _COLORS[finding.level] if loud else ""
+    parts: list[Text | Padding] = [Text(clean(finding.text), color)]
     parts += [Padding.indent(Text(clean(line), GREY), 2) for line in finding.details]
     if finding.remedy:
         parts.append(Padding.indent(_remedy(finding.remedy, loud=loud), 2))
@@ -60,12 +60,12 @@ def _body(finding: Finding) -> Group:
 
 
 def _remedy(remedy: str, *, loud: bool) -> Table:
-    """The first line says what to do. The others are commands to copy as they are."""
-    what, *commands = remedy.split("\n")
+    """Draw a remedy. Its first line is an instruction, and the others are commands to copy."""
+    instruction, *commands = remedy.split("\n")
     grid = Table.grid()
     grid.add_column(no_wrap=True)
     grid.add_column()
-    text = Text(clean(what), "" if loud else GREY)
+    text = Text(clean(instruction), "" if loud else GREY)
     grid.add_row(Text("→ ", "bold" if loud else GREY), text)
     for command in commands:
         grid.add_row("", Text(f"  {clean(command)}", BLUE))
@@ -76,5 +76,5 @@ def _summary(report: DoctorReport) -> Text:
     counts = Counter(finding.level for finding in report.findings)
     worst = next((level for level in ("problem", "warning") if counts[level]), "ok")
     parts = [plural(counts[level], level) for level in ("problem", "warning") if counts[level]]
-    text = Text(", ".join(parts) or "no problems found", f"bold {_COLOURS[worst]}")
+    text = Text(", ".join(parts) or "no problems found", f"bold {_COLORS[worst]}")
     return text.append(f"  {report.seconds:.1f} s", GREY)

@@ -71,14 +71,16 @@ def drain(
         raise UsageError("--for must be greater than 0 and at most a year")
     client = Client(node, data_dir)
     result = client.control("drain", DrainResult, {"node": who, "force": force, "seconds": seconds})
-    name, peer = clean(result.node.name or result.node.id), result.node.id
-    undo = f"pxd resume{node_argument(result.node.name, peer, client.status()) if who else ''}"
+    name = clean(result.node.name or result.node.id)
+    peer = result.node.id
+    argument = node_argument(result.node.name, peer, client.status()) if who else ""
+    undo = f"pxd resume{argument}"
     say(result, f"{name} is drained{until(result.until)}; `{undo}` undoes that.", as_json=as_json)
     if no_wait:
         return
-    status = progress.wait(client, lambda status: _left(status, peer), quiet=as_json)
+    status = progress.wait(client, lambda status: _drain_progress(status, peer), quiet=as_json)
     if not as_json:
-        print_wrapped(_outcome(status, name, force=force))
+        print_wrapped(_format_outcome(status, name, force=force))
 
 
 def resume(
@@ -89,7 +91,7 @@ def resume(
     say(result, f"{clean(result.node.name or result.node.id)} {done}.", as_json=as_json)
 
 
-def _outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
+def _format_outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
     free = f"{name} has no models loaded now"
     stopped = [clean(model.name) for model in status.models if model.is_blocked]
     if force and stopped:
@@ -99,20 +101,22 @@ def _outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
     return f"{free}. It is safe to stop it."
 
 
-def _left(status: ClusterStatus, peer: str) -> str:
-    """Say what the node still holds; empty once it holds nothing. Raises
-    `progress.CannotProceed`."""
-    found = next((each for each in status.nodes if each.id == peer), None)
-    if found is None or not found.live:
+def _drain_progress(status: ClusterStatus, peer: str) -> str:
+    """Say what the drain still waits for, or return "" once it is complete.
+
+    Raises `progress.CannotProceed` if the drain is blocked or was canceled.
+    """
+    target = next((node for node in status.nodes if node.id == peer), None)
+    if target is None or not target.live:
         return ""
-    if not found.drained:
+    if not target.drained:
         # Its record is on its way, or the drain has ended meanwhile.
-        raise progress.CannotProceed(f"{clean(found.name)} was resumed before its drain finished")
-    if found.drain_blocked_by:
-        raise progress.CannotProceed(why_blocked(found, status))
-    if found.stages:
+        raise progress.CannotProceed(f"{clean(target.name)} was resumed before its drain finished")
+    if target.drain_blocked_by:
+        raise progress.CannotProceed(why_blocked(target, status))
+    if target.stages:
         held = ", ".join(
-            f"{clean(stage.model)} {layer_range(stage.start, stage.end)}" for stage in found.stages
+            f"{clean(stage.model)} {layer_range(stage.start, stage.end)}" for stage in target.stages
         )
         return "; ".join(
             filter(None, (f"waiting for it to unload {held}", progress.loading(status)))
@@ -121,6 +125,9 @@ def _left(status: ClusterStatus, peer: str) -> str:
     placements = [
         placement for model in status.models for placement in (*model.pipelines, *model.retiring)
     ]
-    planned = {node for placement in placements for stage in placement for node in stage.nodes}
+    planned: set[str] = set()
+    for placement in placements:
+        for stage in placement:
+            planned.update(stage.nodes)
     planned |= {spare.node for model in status.models for spare in model.spares}
     return "waiting for a plan without it" if peer in planned else ""

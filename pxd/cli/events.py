@@ -35,7 +35,7 @@ def events(
 ) -> None:
     client = Client(node, data_dir)
     try:
-        found = client.get("/cluster/events", dict[str, list[Event]]).get("events", [])
+        recorded = client.get("/cluster/events", dict[str, list[Event]]).get("events", [])
         nodes = client.status().nodes
     except NotRunning as error:
         from pxd.serving.status.event_log import read_history
@@ -43,12 +43,13 @@ def events(
         history, _ = read_history(DataFiles(local_data_dir(data_dir)).events)
         if not history.events:
             raise
-        found, nodes = list(history.events), []
+        recorded = list(history.events)
+        nodes = []
         print(f"pxd: {clean(str(error))}", file=sys.stderr)
-    found = found[-last:] if last else found
-    lines = event_lines(found, nodes)
+    recorded = recorded[-last:] if last else recorded
+    lines = event_lines(recorded, nodes)
     if as_json:
-        pairs = zip(msgspec.to_builtins(found), lines, strict=True)
+        pairs = zip(msgspec.to_builtins(recorded), lines, strict=True)
         print_json({"events": [event | {"text": line.words} for event, line in pairs]})
     else:
         output.show(event_table(lines))

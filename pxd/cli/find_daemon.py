@@ -34,7 +34,8 @@ class NotRunning(NoDaemon):
 
     def __init__(self, problem: str, remedy: str, data_dir: Path) -> None:
         super().__init__(f"{problem}; {remedy}")
-        self.problem, self.data_dir = problem, data_dir
+        self.problem = problem
+        self.data_dir = data_dir
 
 
 class DaemonAddress(msgspec.Struct, frozen=True):
@@ -46,7 +47,7 @@ class DaemonAddress(msgspec.Struct, frozen=True):
     token: str = ""
     """The control token, for the daemon's own user; empty if only the URL is known."""
     api_key: str = ""
-    """Not in the file: it is sent instead of that in PXD_API_KEY."""
+    """Overrides PXD_API_KEY. It is not stored in the file."""
 
 
 def is_running(pid: int) -> bool:
@@ -70,22 +71,21 @@ def split_http_url(text: str) -> SplitResult | None:
 
 
 def as_url(node: str) -> str:
-    """A base URL from a URL or HOST:PORT, with its path but for `/v1`. Raises `NoDaemon`."""
+    """Convert a URL or HOST:PORT to a base URL without a trailing `/v1`. Raises `NoDaemon`."""
     parts = split_http_url(node)
     if parts is None:
         raise NoDaemon(
             f"{node!r} is not a valid node URL; expected something like http://127.0.0.1:8470"
         )
-    return (
-        f"{parts.scheme}://{parts.netloc}{quote(parts.path, '/%').rstrip('/').removesuffix('/v1')}"
-    )
+    path = quote(parts.path, "/%").rstrip("/").removesuffix("/v1")
+    return f"{parts.scheme}://{parts.netloc}{path}"
 
 
 def find_daemon(node: str | None, data_dir: Path | None) -> DaemonAddress:
-    """Try `--node`, `--data-dir`, PXD_NODE, PXD_DATA_DIR, the default instance and the machine's
-    service in order.
+    """Return the address of the daemon to talk to, or raise `NoDaemon`.
 
-    Raises `NoDaemon`.
+    The order of precedence is `--node`, `--data-dir`, PXD_NODE, PXD_DATA_DIR, the default data
+    directory, and the system service.
     """
     if node is None and data_dir is None:
         node = os.environ.get("PXD_NODE") or None
@@ -94,64 +94,67 @@ def find_daemon(node: str | None, data_dir: Path | None) -> DaemonAddress:
     try:
         return read_daemon_file(data_dir or data_dir_of_environment())
     except NotRunning:
-        named = data_dir or os.environ.get("PXD_DATA_DIR")
-        if named or not (service := _machine_service()):
+        if data_dir or os.environ.get("PXD_DATA_DIR"):
+            raise
+        service = _find_system_service()
+        if service is None:
             raise
         return service
 
 
-def _machine_service() -> DaemonAddress | None:
-    """The service that root installed here, if it runs; with its token if this is root."""
+def _find_system_service() -> DaemonAddress | None:
+    """Return the address of the system service, if it runs. Only root gets its token."""
     try:
-        found = msgspec.json.decode(SERVICE_ADDRESS.read_bytes(), type=DaemonAddress)
+        address = msgspec.json.decode(SERVICE_ADDRESS.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         return None
-    return read_daemon_file(SERVICE_DATA_DIR) if os.access(SERVICE_DATA_DIR, os.R_OK) else found
+    return read_daemon_file(SERVICE_DATA_DIR) if os.access(SERVICE_DATA_DIR, os.R_OK) else address
 
 
 def find_controlled(node: str | None, data_dir: Path | None) -> DaemonAddress:
-    """Like `find_daemon`, but with the token for what only the daemon's user may do.
+    """Find the daemon as `find_daemon` does, and include its control token.
 
-    A daemon named by its URL must be that of the data directory. Raises `NoDaemon`.
+    The token is read from the data directory. Raises `NoDaemon` if it cannot be read, or if `node`
+    is not the daemon that uses this directory.
     """
-    found = find_daemon(node, data_dir)
-    if found.token:
-        return found
+    daemon = find_daemon(node, data_dir)
+    if daemon.token:
+        return daemon
     if not (node or data_dir or os.environ.get("PXD_NODE")):
         raise NoDaemon(FOR_ROOT)
     root = data_dir or data_dir_of_environment()
     try:
-        known = read_daemon_file(root)
+        local_daemon = read_daemon_file(root)
     except NoDaemon as error:
-        raise NoDaemon(f"no control token for {found.url} ({error}); {_ON_ITS_MACHINE}") from error
-    if known.url != found.url.replace("//localhost:", "//127.0.0.1:"):
-        raise NoDaemon(f"{found.url} is not the node that uses {root}; {_ON_ITS_MACHINE}")
-    return known
+        raise NoDaemon(f"no control token for {daemon.url} ({error}); {_ON_ITS_MACHINE}") from error
+    if local_daemon.url != daemon.url.replace("//localhost:", "//127.0.0.1:"):
+        raise NoDaemon(f"{daemon.url} is not the node that uses {root}; {_ON_ITS_MACHINE}")
+    return local_daemon
 
 
 def data_dir_of_environment() -> Path:
-    """Raises `NoHome` if neither the environment nor a home directory names one."""
+    """Return PXD_DATA_DIR or the default data directory. Raises `NoHome` if there is neither."""
     named = os.environ.get("PXD_DATA_DIR")
     return Path(named) if named else default_data_dir()
 
 
 def local_data_dir(data_dir: Path | None) -> Path:
-    """The data directory of this machine's node, whether or not that runs.
+    """Return the data directory of this machine's node, even if the node is stopped.
 
-    Raises `NoDaemon` if it is that of the machine's service, and this user is not root.
+    Raises `NoDaemon` if the node is the system service and this user is not root.
     """
-    own = expand_home(data_dir or data_dir_of_environment())
+    user_dir = expand_home(data_dir or data_dir_of_environment())
     if data_dir or os.environ.get("PXD_DATA_DIR") or not SERVICE_UNIT.exists():
-        return own
+        return user_dir
     with suppress(NotRunning):
-        read_daemon_file(own)
-        return own
+        read_daemon_file(user_dir)
+        return user_dir
     if os.getuid() != 0:
         raise NoDaemon(FOR_ROOT)
     return SERVICE_DATA_DIR
 
 
-def _is_own(path: Path) -> bool:
+def _is_owned_by_user(path: Path) -> bool:
     """Whether this user wrote that file; in a shared directory others may have put theirs."""
     try:
         stat = path.lstat()
@@ -161,12 +164,17 @@ def _is_own(path: Path) -> bool:
 
 
 def read_daemon_file(data_dir: Path) -> DaemonAddress:
-    """Raises `NotRunning` if there is no such file, and `NoDaemon` if it cannot be used."""
+    """Read the address that a running daemon has published.
+
+    Raises:
+        NotRunning: The file does not exist, or its process has exited.
+        NoDaemon: The file is unreadable or corrupt.
+    """
     files = DataFiles(data_dir)
-    path = files.daemon_elsewhere if _is_own(files.daemon_elsewhere) else files.daemon
+    path = files.daemon_elsewhere if _is_owned_by_user(files.daemon_elsewhere) else files.daemon
     start = f"pxd start{data_dir_option(data_dir)}"
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
+        daemon = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
         raise NotRunning(
@@ -179,10 +187,10 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         ) from error
     except DECODE_ERRORS as error:
         raise NoDaemon(f"{path} is corrupt; restart the node with `{start}`") from error
-    if found.pid is None or not is_running(found.pid):
+    if daemon.pid is None or not is_running(daemon.pid):
         raise NotRunning(
-            f"the node in {data_dir} (process {found.pid}) exited unexpectedly",
+            f"the node in {data_dir} (process {daemon.pid}) exited unexpectedly",
             f"see `pxd logs{data_dir_option(data_dir)}`, and start it again with `{start}`",
             data_dir,
         )
-    return msgspec.structs.replace(found, url=as_url(found.url))
+    return msgspec.structs.replace(daemon, url=as_url(daemon.url))

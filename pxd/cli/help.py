@@ -46,7 +46,7 @@ def show_help(
 
 
 def _find_command(context: Any, names: list[str]) -> Any:
-    """The context of a command such as `key create`, or None."""
+    """Return the Typer context of a command such as `key create`, or None if it is unknown."""
     for name in names:
         command = getattr(context.command, "commands", {}).get(name)
         if command is None:
@@ -62,13 +62,13 @@ def _show_results(query: str) -> None:
     results = docs.search(query)[:MAX_RESULTS]
     if not results:
         raise UsageError(f"nothing in the guides matches {query!r}; `pxd help` lists the topics")
-    for each in results:
-        title = Text.assemble((each.heading, "bold"), f"  (pxd help {each.topic})")
-        show(title, Padding(each.text, (0, 0, 1, 2)))
+    for result in results:
+        title = Text.assemble((result.heading, "bold"), f"  (pxd help {result.topic})")
+        show(title, Padding(result.text, (0, 0, 1, 2)))
 
 
 def _show_guide(markdown: str) -> None:
-    """A pipe gets the Markdown itself."""
+    """Render a guide on a terminal, in a pager if possible. A pipe gets plain Markdown."""
     # A terminal cannot follow links between guides.
     text = re.sub(r"\[([^\]]+)\]\(([\w-]+)\.md[^)]*\)", r"\1 (`pxd help \2`)", markdown)
     text = re.sub(r"\[([^\]]+)\]\(#[^)]*\)", r"\1", text)
@@ -79,7 +79,7 @@ def _show_guide(markdown: str) -> None:
 
     pager = shlex.split(os.environ.get("PAGER", "less"))
     if pager and shutil.which(pager[0]) and has_unicode():
-        # As git does: keep colours, and do not page what fits the screen.
+        # As git does: keep colors, and do not page what fits the screen.
         subprocess.run(pager, input=rendered(text).encode(), env={"LESS": "FRX", **os.environ})
     else:
         sys.stdout.write(rendered(text))

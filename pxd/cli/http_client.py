@@ -27,9 +27,10 @@ CONTROL_TIMEOUT_S = 30.0
 STREAM_TIMEOUT_S = 60.0
 MAX_RESPONSE = 64 << 20
 
-_REACHABLE = "; to reach a node from another machine, first run `pxd share` on it"
-_KEY = ". Set PXD_API_KEY to a valid key"
-_WAITING, _PROGRESS = b": waiting:", b": progress:"
+_SHARE_HINT = "; to reach a node from another machine, first run `pxd share` on it"
+_API_KEY_HINT = ". Set PXD_API_KEY to a valid key"
+_WAITING = b": waiting:"
+_PROGRESS = b": progress:"
 
 ResponseT = TypeVar("ResponseT")
 
@@ -43,20 +44,21 @@ class DaemonError(CommandError):
 
     def __init__(self, message: str, code: str | None, retry_after: float | None) -> None:
         super().__init__(message)
-        self.code, self.retry_after = code, retry_after
+        self.code = code
+        self.retry_after = retry_after
 
 
 class StreamFailed(CommandError):
     """The stream was interrupted; the message says why."""
 
 
-def _refusal(response: http.client.HTTPResponse, url: str) -> DaemonError:
+def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
     body = response.read(MAX_RESPONSE)
     header = response.headers.get("Retry-After", "")
     retry_after = float(header) if header.isdecimal() else None
     try:
         error = json.loads(body)["error"]
-        remedy = _KEY if error["code"] == "invalid_api_key" else ""
+        remedy = _API_KEY_HINT if error["code"] == "invalid_api_key" else ""
         return DaemonError(f"{error['message']}{remedy}", error["code"], retry_after)
     except (ValueError, TypeError, KeyError):
         text = f"{url} returned HTTP {response.status}; is it a pxd node?"
@@ -64,22 +66,22 @@ def _refusal(response: http.client.HTTPResponse, url: str) -> DaemonError:
 
 
 def _stream_error(error: dict[str, Any], *, began: bool) -> CommandError:
-    """After mere notices, an error is a refusal like one with an HTTP status."""
+    """Convert an error chunk. Before the output `began`, it counts as a rejected request."""
     message = str(error.get("message"))
     return StreamFailed(message) if began else DaemonError(message, error.get("code"), None)
 
 
-def credentials(found: DaemonAddress) -> dict[str, str]:
-    """The headers with which a daemon lets this user in."""
-    headers = {"X-Pxd-Control": found.token}
-    if key := found.api_key or os.environ.get("PXD_API_KEY"):
+def credentials(daemon: DaemonAddress) -> dict[str, str]:
+    """Return the headers that authenticate this user to the daemon."""
+    headers = {"X-Pxd-Control": daemon.token}
+    if key := daemon.api_key or os.environ.get("PXD_API_KEY"):
         headers["Authorization"] = f"Bearer {key}"
     return headers
 
 
-def tls_context(found: DaemonAddress) -> ssl.SSLContext:
+def tls_context(daemon: DaemonAddress) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    if found.token:
+    if daemon.token:
         # A certificate rarely names the address at which a machine reaches itself.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -87,19 +89,19 @@ def tls_context(found: DaemonAddress) -> ssl.SSLContext:
 
 
 @contextlib.contextmanager
-def _response(
-    found: DaemonAddress, path: str, body: object, timeout: float | None
+def _send_request(
+    daemon: DaemonAddress, path: str, body: object, timeout: float | None
 ) -> Iterator[http.client.HTTPResponse]:
-    """Send a GET without a body, else a POST."""
-    parts = urlsplit(found.url)
+    """Send a POST with `body`, or a GET if it is None, and yield the open response."""
+    parts = urlsplit(daemon.url)
     secure = parts.scheme == "https"
     host = parts.hostname or ""
     connection = (
-        http.client.HTTPSConnection(host, parts.port, timeout=timeout, context=tls_context(found))
+        http.client.HTTPSConnection(host, parts.port, timeout=timeout, context=tls_context(daemon))
         if secure
         else http.client.HTTPConnection(host, parts.port, timeout=timeout)
     )
-    headers = {"Content-Type": "application/json", "X-Pxd-Notices": "1", **credentials(found)}
+    headers = {"Content-Type": "application/json", "X-Pxd-Notices": "1", **credentials(daemon)}
     try:
         if body is None:
             connection.request("GET", parts.path + path, headers=headers)
@@ -107,12 +109,12 @@ def _response(
             connection.request("POST", parts.path + path, msgspec.json.encode(body), headers)
         response = connection.getresponse()
         if response.status >= 400:
-            raise _refusal(response, found.url)
+            raise _read_error(response, daemon.url)
         yield response
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        remedy = "; is the node running?" if is_loopback(host) else _REACHABLE
-        raise DaemonUnreachable(f"cannot connect to {found.url} ({reason}){remedy}") from error
+        remedy = "; is the node running?" if is_loopback(host) else _SHARE_HINT
+        raise DaemonUnreachable(f"cannot connect to {daemon.url} ({reason}){remedy}") from error
     finally:
         connection.close()
 
@@ -134,7 +136,7 @@ class ModelEntry(msgspec.Struct):
 
     @property
     def can_chat(self) -> bool:
-        """Unless it is known that it cannot."""
+        """Whether the model can chat. True while its capabilities are unknown."""
         return "completion" in self.capabilities or not self.capabilities
 
 
@@ -150,21 +152,23 @@ class Client:
         self._data_dir = data_dir
         self._api_key = api_key
 
-    def _find(self) -> DaemonAddress:
-        found = find_daemon(self._node, self._data_dir)
-        return msgspec.structs.replace(found, api_key=self._api_key)
+    def _find_daemon(self) -> DaemonAddress:
+        daemon = find_daemon(self._node, self._data_dir)
+        return msgspec.structs.replace(daemon, api_key=self._api_key)
 
     def get(
         self, path: str, kind: type[ResponseT], body: object = None, *, no_timeout: bool = False
     ) -> ResponseT:
-        """Ask a route that needs no token: by a GET, or with a `body` by a POST."""
-        found = self._find()
-        with _response(found, path, body, None if no_timeout else TIMEOUT_S) as response:
-            return _parse(response.read(MAX_RESPONSE), kind, found.url)
+        """Call a route that needs no control token: by GET, or by POST if there is a `body`."""
+        daemon = self._find_daemon()
+        with _send_request(daemon, path, body, None if no_timeout else TIMEOUT_S) as response:
+            return _parse(response.read(MAX_RESPONSE), kind, daemon.url)
 
     def model(self, name: str) -> ModelEntry:
-        """The model that a client calls `name`, which may be an alias or a short name. Raises
-        `DaemonError` with the code `model_not_found`, and the nearest names."""
+        """Look up a model by its name, alias or short name.
+
+        Raises `DaemonError` with the code `model_not_found` if there is none.
+        """
         return self.get(f"/v1/models/{quote(name, safe='')}", ModelEntry)
 
     def status(self) -> ClusterStatus:
@@ -173,12 +177,11 @@ class Client:
     def control(
         self, path: str, kind: type[ResponseT], body: object = None, *, no_timeout: bool = False
     ) -> ResponseT:
-        """Call a route that is for the daemon's own user. `no_timeout` waits as long as it
-        takes."""
-        found = find_controlled(self._node, self._data_dir)
+        """Call `/cluster/{path}` with the control token, and decode the response as `kind`."""
+        daemon = find_controlled(self._node, self._data_dir)
         timeout = None if no_timeout else CONTROL_TIMEOUT_S
-        with _response(found, f"/cluster/{path}", body, timeout) as response:
-            return _parse(response.read(MAX_RESPONSE), kind, found.url)
+        with _send_request(daemon, f"/cluster/{path}", body, timeout) as response:
+            return _parse(response.read(MAX_RESPONSE), kind, daemon.url)
 
     def chat(self, request: dict[str, Any]) -> Generator[dict[str, Any], None, None]:
         """Yield the chunks of a streamed chat completion. Closing the iterator cancels the request.
@@ -186,18 +189,20 @@ class Client:
         `{"waiting": REASON}` says why the request waits, or is a `Progress`. It is empty once that
         is over. After the first other chunk, it raises only `StreamFailed`.
         """
-        found = self._find()
+        daemon = self._find_daemon()
         body = {**request, "stream": True}
         began = False
         try:
-            with _response(found, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
+            with _send_request(daemon, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
                 while (line := response.readline(MAX_RESPONSE)) != b"data: [DONE]\n":
                     if not line:
                         raise StreamFailed("the node closed the connection during the response")
                     if line.startswith(_WAITING):
                         yield {"waiting": line.removeprefix(_WAITING).decode().strip()}
                     elif line.startswith(_PROGRESS):
-                        yield {"waiting": _parse(line.removeprefix(_PROGRESS), Progress, found.url)}
+                        yield {
+                            "waiting": _parse(line.removeprefix(_PROGRESS), Progress, daemon.url)
+                        }
                     elif line.startswith(b"data: "):
                         chunk = json.loads(line.removeprefix(b"data: "))
                         if "error" in chunk:

@@ -32,8 +32,8 @@ UNINSTALL_HELP = with_examples(
 )
 
 
-def _home() -> Path:
-    """The directory that belongs to pxd alone. Raises `CommandError`."""
+def _install_dir() -> Path:
+    """Return pxd's installation directory. Raises `CommandError` if pxd may not change it."""
     home = Path(sys.prefix).resolve().parent
     if not (SINGLE_FILE or is_from_installer()):
         raise CommandError(
@@ -48,7 +48,7 @@ def _home() -> Path:
 def update() -> None:
     if SINGLE_FILE:
         fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
-    home = _home()
+    home = _install_dir()
     source = (home / "source").read_text().strip()
     script = home / "install"
     if Path(source, ".git").exists():
@@ -66,14 +66,14 @@ def uninstall(
         typer.Option("--delete/--keep", help="Delete or keep this node's keys and models."),
     ] = None,
 ) -> None:
-    home = _home()
-    data = [
+    home = _install_dir()
+    data_dirs = [
         path for path in {data_dir_of_environment(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
     ]
     manager = service_manager()
     if manager.definition.exists():
         manager.uninstall()
-    for path in data:
+    for path in data_dirs:
         try:
             pid = read_daemon_file(path).pid
         except NotRunning:
@@ -81,10 +81,10 @@ def uninstall(
         if delete is None:
             typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
         stop(data_dir=path)
-    for path in data:
+    for path in data_dirs:
         size = freeable_bytes(files_below(path.resolve()))
         text = f"Also delete the keys and models in {path} ({gib(size)})?"
-        if typer.confirm(text) if delete is None else delete:
+        if _should_delete(text, delete=delete):
             shutil.rmtree(path.resolve())
             path.unlink(missing_ok=True)  # systemd had a link here.
     _delete_downloads(delete=delete)
@@ -98,15 +98,20 @@ def uninstall(
         print(f"To finish, delete {SINGLE_FILE}.")
 
 
+def _should_delete(question: str, *, delete: bool | None) -> bool:
+    """Follow `--delete` or `--keep`, and ask the user if neither was passed."""
+    return typer.confirm(question) if delete is None else delete
+
+
 def _delete_downloads(*, delete: bool | None) -> None:
-    """Delete what pxd downloaded into the hub's cache; None asks."""
+    """Delete pxd's downloads from the Hugging Face cache. Ask first if `delete` is None."""
     from pxd.models import hub_cache
 
     if not (sources := hub_cache.downloaded_sources()):
         return
     files = (file for source in sources for file in hub_cache.cached_files(source).downloaded)
     what = f"{gib(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
-    if typer.confirm(f"Also delete the {what}?") if delete is None else delete:
+    if _should_delete(f"Also delete the {what}?", delete=delete):
         for source in sources:
             hub_cache.delete_downloads(source)
     else:

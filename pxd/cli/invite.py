@@ -19,67 +19,77 @@ HELP = with_examples(
     ("pxd join CODE", "run this on the other machine"),
     ("pxd ticket", "or print a ticket, which does not expire"),
 )
-ARRIVES_S = 300.0
+JOIN_TIMEOUT_S = 300.0
 
 
 def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     client = start_if_needed(node, data_dir)
-    code = client.control("invite", InvitationStatus, {})
+    invitation = client.control("invite", InvitationStatus, {})
     if as_json:
-        print_json(code)
+        print_json(invitation)
         return
     while True:
-        before = _alive(client.status())
-        command = f"pxd join {format_code(code.code)}"
+        before = _alive_names(client.status())
+        command = f"pxd join {format_code(invitation.code)}"
         print(f"On the other machine:\n\n  {command}\n", flush=True)
-        if code.at:
-            lines = "".join(f"  {command} --at {shlex.quote(clean(at))}\n" for at in code.at)
+        if invitation.at:
+            lines = "".join(f"  {command} --at {shlex.quote(clean(at))}\n" for at in invitation.at)
             print(f"Or, from another network:\n\n{lines}", flush=True)
-        caller = _used_by(client, code.code)
-        status = progress.wait(client, _arrival(before, caller), quiet=False)
-        new = ", ".join(clean(name) for peer, name in _alive(status).items() if peer not in before)
-        print(f"{new} has joined: the cluster has {plural(len(_alive(status)), 'machine')}.\n")
-        code = client.control("invite", InvitationStatus, {})
+        caller = _wait_until_used(client, invitation.code)
+        status = progress.wait(client, _make_join_check(before, caller), quiet=False)
+        new_names = ", ".join(
+            clean(name) for peer, name in _alive_names(status).items() if peer not in before
+        )
+        print(
+            f"{new_names} has joined: "
+            f"the cluster has {plural(len(_alive_names(status)), 'machine')}.\n"
+        )
+        invitation = client.control("invite", InvitationStatus, {})
 
 
-def _used_by(client: Client, code: str) -> str:
-    """Wait until somebody has used the code; ends the command if nobody can any more."""
+def _wait_until_used(client: Client, code: str) -> str:
+    """Wait until the code is used, and return by whom. Exit if the code becomes invalid."""
     with progress.exit_on_ctrl_c(), progress.shown() as show:
         while True:
-            now = client.control("invited", InvitationStatus)
-            if now.code != code:
+            invitation = client.control("invited", InvitationStatus)
+            if invitation.code != code:
                 fail("this code no longer works: the node restarted or issued a new one")
-            if now.state == "used":
-                return now.used_by
-            wrong = listed(list(dict.fromkeys(map(clean, now.wrong))))
-            if now.state == "void":
+            if invitation.state == "used":
+                return invitation.used_by
+            sources = listed(list(dict.fromkeys(map(clean, invitation.wrong))))
+            if invitation.state == "void":
                 fail(
-                    f"the code was revoked after too many wrong attempts from {wrong}. If that "
+                    f"the code was revoked after too many wrong attempts from {sources}. If that "
                     "was you, run `pxd invite` again"
                 )
-            if now.state == "expired":
+            if invitation.state == "expired":
                 fail("the code expired before anyone joined; run `pxd invite` again")
-            tried = f"; {plural(len(now.wrong), 'wrong attempt')} from {wrong}" if wrong else ""
-            left = f"{now.seconds // 60:.0f}:{int(now.seconds) % 60:02}"
-            show(f"waiting; the code expires in {left}{tried}")
+            attempts = (
+                f"; {plural(len(invitation.wrong), 'wrong attempt')} from {sources}"
+                if sources
+                else ""
+            )
+            time_left = f"{invitation.seconds // 60:.0f}:{int(invitation.seconds) % 60:02}"
+            show(f"waiting; the code expires in {time_left}{attempts}")
             time.sleep(progress.EVERY_S)
 
 
-def _alive(status: ClusterStatus) -> dict[str, str]:
-    """Names by peer id."""
+def _alive_names(status: ClusterStatus) -> dict[str, str]:
+    """Return the names of the alive nodes, by peer id."""
     return {node.id: node.name for node in status.nodes if node.state == "alive"}
 
 
-def _arrival(before: dict[str, str], caller: str) -> progress.Left:
-    until = time.monotonic() + ARRIVES_S
+def _make_join_check(before: dict[str, str], caller: str) -> progress.Left:
+    """Return a check for `progress.wait` that passes once a node not in `before` is alive."""
+    deadline = time.monotonic() + JOIN_TIMEOUT_S
 
-    def left(status: ClusterStatus) -> str:
-        if _alive(status).keys() - before:
+    def pending(status: ClusterStatus) -> str:
+        if _alive_names(status).keys() - before:
             return ""
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise progress.CannotProceed(
                 f"{caller} received the cluster key but did not join; check that machine"
             )
         return f"{caller} entered the code and is starting its node"
 
-    return left
+    return pending

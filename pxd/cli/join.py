@@ -44,36 +44,37 @@ def join(
     data_dir: DataDir = None,
 ) -> None:
     root = expand_home(data_dir or data_dir_of_environment()).absolute()
-    which = data_dir_option(data_dir) if data_dir else ""
+    dir_option = data_dir_option(data_dir) if data_dir else ""
     if memory is not None:
         checked_option(root, "memory", memory)
-    digits, endpoint = _digits("".join(code)), _endpoint(at)
+    digits = _parse_code("".join(code))
+    endpoint = _parse_at_option(at)
     try:
         find_controlled(None, data_dir)
-        runs = True
+        is_running = True
     except NotRunning:
-        runs = False
+        is_running = False
     client = Client(None, data_dir)
-    if runs and (others := progress.others(client.status())):
-        # Now, as the code works only once.
+    if is_running and (others := progress.others(client.status())):
+        # Check this before redeeming the code, which works only once.
         fail(f"this machine is already in a cluster with {listed(others)}")
-    if runs and memory is not None:
-        fail(f"--memory: a node is already running; stop it with `pxd stop{which}`, then join")
-    ticket = _ticket(digits, endpoint)
+    if is_running and memory is not None:
+        fail(f"--memory: a node is already running; stop it with `pxd stop{dir_option}`, then join")
+    ticket = _redeem_code(digits, endpoint)
     if memory is not None:
         save_option(root, "memory", memory)
-    if runs:
+    if is_running:
         client.control("join", dict[str, str], {"ticket": ticket})
     else:
         _start_here(data_dir, ticket)
     progress.wait_for_peers(client)
     if memory is not None:
-        print(f"Saved the memory limit. `pxd config memory --unset{which}` removes it.")
-    print(f"\n  chat    pxd run{which}\n  status  pxd status{which}")
+        print(f"Saved the memory limit. `pxd config memory --unset{dir_option}` removes it.")
+    print(f"\n  chat    pxd run{dir_option}\n  status  pxd status{dir_option}")
 
 
 def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
-    """A client for the node that the options name, which is started if it is a local one."""
+    """Return a client for the selected node. Start the node first if it is local and stopped."""
     try:
         find_daemon(node, data_dir)
     except NotRunning as error:
@@ -92,7 +93,7 @@ def _start_here(data_dir: Path | None, ticket: str | None) -> None:
     start_detached(settings, command_line(build_settings(data_dir=root)))
 
 
-def _digits(code: str) -> str:
+def _parse_code(code: str) -> str:
     from pxd.p2p.connect.invitation import DIGITS
 
     digits = re.sub(r"[\s-]", "", code)
@@ -101,7 +102,7 @@ def _digits(code: str) -> str:
     return digits
 
 
-def _endpoint(at: str | None) -> tuple[str, int] | None:
+def _parse_at_option(at: str | None) -> tuple[str, int] | None:
     if at is None:
         return None
     port = DEFAULT_LISTEN.rpartition(":")[2]
@@ -113,7 +114,8 @@ def _endpoint(at: str | None) -> tuple[str, int] | None:
         raise UsageError(f"--at: {error}") from error
 
 
-def _ticket(code: str, at: tuple[str, int] | None) -> str:
+def _redeem_code(code: str, at: tuple[str, int] | None) -> str:
+    """Find the inviting machine, and exchange the code for a ticket."""
     import trio
 
     from pxd.p2p.discovery.find_inviter import NoTicket, find_ticket
@@ -121,9 +123,9 @@ def _ticket(code: str, at: tuple[str, int] | None) -> str:
     with progress.shown() as show:
         show("looking for the machine that shows the code")
         try:
-            ticket, false = trio.run(find_ticket, code, at)
+            ticket, impostors = trio.run(find_ticket, code, at)
         except NoTicket as error:
             fail(f"could not join: {error}")
-    for host in false:
+    for host in impostors:
         print(f"pxd: warning: {host} falsely claimed to have issued this code", file=sys.stderr)
     return ticket

@@ -45,7 +45,7 @@ HELP = with_examples(
 
 _INSTALL_DIRS = ("~/.local/bin", "~/.claude/local", "~/.opencode/bin")
 """Where the agents' installers put them, often without a change of PATH."""
-_TLS = (
+_TLS_WARNING = (
     "The agent must trust the node's certificate for {url}. If it was issued for a different "
     "host name, pass that name to --node and set PXD_API_KEY."
 )
@@ -81,37 +81,51 @@ def launch(
             f"unknown agent {name!r}; choose from {listed(AGENTS, len(AGENTS))}. For other "
             "programs, use the API address from `pxd status`"
         )
-    agent, starts, program = AGENTS[name], not (only_print or as_json), _find_program(name)
-    if starts and program is None:
+    agent = AGENTS[name]
+    will_start = not (only_print or as_json)
+    program = _find_program(name)
+    if will_start and program is None:
         raise CommandError(f"{agent.title} is not installed; install it with `{agent.install}`")
-    key = os.environ.get("PXD_API_KEY") or _own_key(Client(node, data_dir), starts=starts)
-    client, found = Client(node, data_dir, key), find_daemon(node, data_dir)
-    chosen = _choose_model(client, model)
-    loaded = _loaded(client, chosen) or (_load(client, chosen) if starts else None)
+    key = os.environ.get("PXD_API_KEY") or _request_api_key(
+        Client(node, data_dir), starts=will_start
+    )
+    client = Client(node, data_dir, key)
+    daemon = find_daemon(node, data_dir)
+    model_id = _choose_model(client, model)
+    loaded = _find_loaded(client, model_id)
+    if loaded is None and will_start:
+        loaded = _load_model(client, model_id)
+
     context = loaded.context if loaded else 0
-    vision = "vision" in (loaded or client.model(chosen)).capabilities
-    target = AgentTarget(url=found.url, key=key, model=chosen, context=context, vision=vision)
+    vision = "vision" in (loaded or client.model(model_id)).capabilities
+    target = AgentTarget(url=daemon.url, key=key, model=model_id, context=context, vision=vision)
     recipe = agent.recipe(target)
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *(arguments or ())])
     variables = recipe.variables(os.environ)
-    unknown = f"{chosen} is not loaded, so these settings do not include its context length."
-    warnings = [each for each in [context_warning(agent, loaded) if loaded else unknown] if each]
-    if found.token and found.url.startswith("https:"):
-        warnings.append(_TLS.format(url=found.url))
+
+    warnings = []
+    if loaded is None:
+        warnings.append(
+            f"{model_id} is not loaded, so these settings do not include its context length."
+        )
+    elif warning := context_warning(agent, loaded):
+        warnings.append(warning)
+    if daemon.token and daemon.url.startswith("https:"):
+        warnings.append(_TLS_WARNING.format(url=daemon.url))
     if as_json:
-        shown = {"model": chosen, "context": context or None, "warnings": warnings}
-        print_json({"env": variables, "command": recipe.command, "files": recipe.files} | shown)
+        details = {"model": model_id, "context": context or None, "warnings": warnings}
+        print_json({"env": variables, "command": recipe.command, "files": recipe.files} | details)
         return
     for warning in warnings:
         warn(clean(warning))
-    if not starts or program is None:
+    if not will_start or program is None:
         print(clean_output(recipe.for_shell()))
         return
     # The agent's own screen would hide the warning at once.
     if warnings and not arguments and sys.stdin.isatty() and sys.stderr.isatty():
         typer.confirm("Start anyway?", default=True, abort=True, err=True)
     paths = {name: str(_write_settings(text, data_dir)) for name, text in recipe.files.items()}
-    _run(program, recipe.command, variables | paths)
+    _exec_agent(program, recipe.command, variables | paths)
 
 
 def _list_agents(*, as_json: bool) -> None:
@@ -119,7 +133,7 @@ def _list_agents(*, as_json: bool) -> None:
     if as_json:
         print_json(programs)
         return
-    states = ["installed" if programs[name] else each.install for name, each in AGENTS.items()]
+    states = ["installed" if programs[name] else agent.install for name, agent in AGENTS.items()]
     columns = (
         Column("pxd launch", list(AGENTS), style="bold"),
         Column("starts", [agent.title for agent in AGENTS.values()]),
@@ -134,8 +148,12 @@ def _find_program(name: str) -> str | None:
     )
 
 
-def _own_key(client: Client, *, starts: bool) -> str:
-    """An agent that starts gets one in any case, so that it outlives a later `pxd share`."""
+def _request_api_key(client: Client, *, starts: bool) -> str:
+    """Return an API key for the agent, or the placeholder `NO_KEY`.
+
+    An agent that `starts` gets a key even if none is needed yet, so that it keeps working after a
+    later `pxd share`.
+    """
     try:
         if starts or client.control("sharing", SharingStatus).needs_key:
             return client.control("api-keys/launch", dict[str, str], {})["key"]
@@ -144,10 +162,10 @@ def _own_key(client: Client, *, starts: bool) -> str:
     return NO_KEY
 
 
-def _choose_model(client: Client, asked: str | None) -> str:
-    """Raises `CommandError`."""
-    if asked:
-        entry = client.model(asked)
+def _choose_model(client: Client, requested: str | None) -> str:
+    """Return the id of the requested or default chat model. Raises `CommandError`."""
+    if requested:
+        entry = client.model(requested)
         if not entry.can_chat:
             raise UsageError(f"{entry.id} cannot chat; choose another model with --model")
         return entry.id
@@ -159,25 +177,30 @@ def _choose_model(client: Client, asked: str | None) -> str:
     raise CommandError("no chat model is available; `pxd search` recommends some")
 
 
-def _loaded(client: Client, name: str) -> ModelView | None:
+def _find_loaded(client: Client, name: str) -> ModelView | None:
     return next(iter(loaded_for_agents(client.status(), [name])), None)
 
 
-def _load(client: Client, name: str) -> ModelView:
-    """A model's context depends on the memory that it gets. Raises `CommandError`."""
+def _load_model(client: Client, name: str) -> ModelView:
+    """Load a model by sending it a request, since its context length is unknown until then.
+
+    Raises `CommandError` if the model does not load.
+    """
     with progress.exit_on_ctrl_c(), progress.shown() as show_progress:
         request = {"model": name, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
         for chunk in client.chat(request):
             if "waiting" in chunk:
                 show_progress(chunk["waiting"])
-    if loaded := _loaded(client, name):
+    if loaded := _find_loaded(client, name):
         return loaded
     raise CommandError(f"{name} is not loaded; `pxd status` says why")
 
 
 def _write_settings(text: str, data_dir: Path | None) -> Path:
-    """The file is named after its text, as agents for other models may be running. Raises
-    `CommandError`."""
+    """Write a settings file for the agent, and return its path. Raises `CommandError`.
+
+    The name is a hash of the text, because agents with other settings may be running.
+    """
     name = f"{hashlib.sha256(text.encode()).hexdigest()[:16]}.json"
     try:
         path = DataFiles(data_dir or data_dir_of_environment()).agent_settings / name
@@ -189,11 +212,11 @@ def _write_settings(text: str, data_dir: Path | None) -> Path:
     return path.absolute()
 
 
-def _run(program: str, command: list[str], variables: dict[str, str]) -> NoReturn:
+def _exec_agent(program: str, command: list[str], variables: dict[str, str]) -> NoReturn:
     """Become the agent, so that it has the terminal, the signals and the exit code."""
     # Python ignores these, and the agent would inherit that.
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signum, signal.SIG_DFL)
     try:
         os.execve(program, command, os.environ | variables)
     except OSError as error:

@@ -32,7 +32,7 @@ HELP = with_examples(
 
 POLL_S = 0.5
 _LINE = re.compile(r"\d{4}-(0[1-9]|1[0-2])-(\d\d \d\d:\d\d:\d\d)\.\d{3} ([A-Z]+) +\S+: (.*)")
-_COLOURS = {"WARNING": "yellow", "ERROR": "red"}
+_COLORS = {"WARNING": "yellow", "ERROR": "red"}
 
 Read = Callable[[LogQuery], LogChunk]
 
@@ -54,27 +54,32 @@ def logs(
             "`pxd logs` goes through the local node; unset PXD_NODE and use `pxd logs NODE`"
         )
     root = local_data_dir(data_dir)
-    path, runs = DataFiles(root).log, _runs(root)
-    start = f"`pxd start{data_dir_option(root)}` starts one"
-    if data_dir is None and not runs and (manager := service_manager()).definition.exists():
-        start = f"`pxd restart` starts the service, and `{manager.log_command}` may show more"
-    if name is not None and (runs or name != read_config(root).get("name", default_name())):
-        read: Read = partial(_ask, Client(None, root), name)
-    elif follow or runs or os.path.exists(path):
-        read = partial(_read_here, path)
+    path = DataFiles(root).log
+    is_running = _is_node_running(root)
+    start_hint = f"`pxd start{data_dir_option(root)}` starts one"
+    if data_dir is None and not is_running:
+        manager = service_manager()
+        if manager.definition.exists():
+            start_hint = (
+                f"`pxd restart` starts the service, and `{manager.log_command}` may show more"
+            )
+    if name is not None and (is_running or name != read_config(root).get("name", default_name())):
+        read: Read = partial(_read_remote, Client(None, root), name)
+    elif follow or is_running or os.path.exists(path):
+        read = partial(_read_local, path)
     else:
-        raise CommandError(f"no node is running here, and {path} does not exist; {start}")
+        raise CommandError(f"no node is running here, and {path} does not exist; {start_hint}")
     try:
         query = _show_new(read, LogQuery(last=min(lines, MAX_LINES)))
-        if not runs:
-            _note(f"no node is running here; {start}")
+        if not is_running:
+            _note(f"no node is running here; {start_hint}")
         if follow:
             _follow(read, query)
     except KeyboardInterrupt:
         return
 
 
-def _runs(root: Path) -> bool:
+def _is_node_running(root: Path) -> bool:
     try:
         read_daemon_file(root)
     except NotRunning:
@@ -82,11 +87,11 @@ def _runs(root: Path) -> bool:
     return True
 
 
-def _ask(client: Client, name: str, query: LogQuery) -> LogChunk:
+def _read_remote(client: Client, name: str, query: LogQuery) -> LogChunk:
     return client.control("logs", LogChunk, {"node": name, "query": query})
 
 
-def _read_here(path: Path, query: LogQuery) -> LogChunk:
+def _read_local(path: Path, query: LogQuery) -> LogChunk:
     try:
         return read_log(path, query)
     except OSError as error:
@@ -94,8 +99,8 @@ def _read_here(path: Path, query: LogQuery) -> LogChunk:
 
 
 def _show_new(read: Read, query: LogQuery) -> LogQuery:
-    """Print all that there is, and return the query for what follows."""
-    # Another node could claim that there is more without end.
+    """Print the available lines, and return the query for the lines after them."""
+    # The loop is bounded, because another node could claim forever that it has more.
     for _ in range(4 * MAX_BYTES // CHUNK_BYTES):
         query, more = _show_chunk(read(query))
         if not more:
@@ -104,35 +109,38 @@ def _show_new(read: Read, query: LogQuery) -> LogQuery:
 
 
 def _show_chunk(chunk: LogChunk) -> tuple[LogQuery, bool]:
-    for line in chunk.text.removesuffix("\n").split("\n") if chunk.text else ():
-        print(_shortened(clean(line)) if sys.stdout.isatty() else clean(line))
+    """Print a chunk. Return the next query, and whether more lines are available already."""
+    lines = chunk.text.removesuffix("\n").split("\n") if chunk.text else []
+    for line in lines:
+        print(_shorten_line(clean(line)) if sys.stdout.isatty() else clean(line))
     sys.stdout.flush()
     return LogQuery(after=chunk.end), chunk.more
 
 
 def _follow(read: Read, query: LogQuery) -> None:
-    """Goes on where it was after either node has restarted."""
-    more = waits = False
+    """Print new lines forever. If either node restarts, resume at the same position."""
+    has_more = is_retrying = False
     while True:
-        time.sleep(0 if more else POLL_S)
+        time.sleep(0 if has_more else POLL_S)
         try:
-            query, more = _show_chunk(read(query))
-            waits = False
+            query, has_more = _show_chunk(read(query))
+            is_retrying = False
         except CommandError as error:
-            if not waits:
+            if not is_retrying:
                 _note(f"{error}. Retrying until Ctrl-C")
-            more, waits = False, True
+            has_more = False
+            is_retrying = True
 
 
-def _shortened(line: str) -> str:
-    """`Nov 21 10:00:30 warning: message`, which leaves most of a terminal to the message."""
-    if not (found := _LINE.fullmatch(line)):
+def _shorten_line(line: str) -> str:
+    """Shorten a log line for a terminal, to `Nov 21 10:00:30 warning: message`."""
+    if not (match := _LINE.fullmatch(line)):
         return line
-    month, when, level, message = found.groups()
-    mark = "" if level == "INFO" else f"{level.lower()}: "
-    if level in _COLOURS and not os.environ.get("NO_COLOR"):
-        mark = typer.style(mark, _COLOURS[level])
-    return f"{calendar.month_abbr[int(month)]} {when} {mark}{message}"
+    month, when, level, message = match.groups()
+    prefix = "" if level == "INFO" else f"{level.lower()}: "
+    if level in _COLORS and not os.environ.get("NO_COLOR"):
+        prefix = typer.style(prefix, _COLORS[level])
+    return f"{calendar.month_abbr[int(month)]} {when} {prefix}{message}"
 
 
 def _note(text: str) -> None:

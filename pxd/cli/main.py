@@ -96,7 +96,7 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
         ("bench", bench.bench, "Measure throughput and latency.", bench.HELP),
     ],
 }
-"""By section of `pxd --help`: name, function or group, summary, and help if that is longer."""
+"""The commands in each section of `pxd --help`: (name, function or group, summary, full help)."""
 
 
 class _Pxd(TyperGroup):

@@ -45,41 +45,46 @@ class UsageError(CommandError):
 
 
 def help_row(option: Any, ctx: Any) -> tuple[str, str] | None:
-    """An option's flags and help, without the range that Typer adds, such as [1<=x<=50]."""
+    """Return an option's flags and help, without the range that Typer adds: [1<=x<=50]."""
     row = option.get_help_record(ctx)
-    return row and (row[0], re.sub(r"  \[\S*x[<>]\S+\]$|; \S*x[<>]\S+(?=\]$)", "", row[1]))
+    if row is None:
+        return None
+    flags, text = row
+    return flags, re.sub(r"  \[\S*x[<>]\S+\]$|; \S*x[<>]\S+(?=\]$)", "", text)
 
 
 class PlainHelp(TyperCommand):
     """A command whose help shows arguments the usual way. Typer adds braces and Python's types."""
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002
-        arguments = (each for each in self.params if each.param_type_name == "argument")
+        arguments = (param for param in self.params if param.param_type_name == "argument")
         return [
             "[OPTIONS]",
-            *(f"{a.metavar}" if a.required else f"[{a.metavar}]" for a in arguments),
+            *(f"{arg.metavar}" if arg.required else f"[{arg.metavar}]" for arg in arguments),
         ]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         sections: dict[str, list[tuple[str, str]]] = {}
-        for each in self.get_params(ctx):
-            if each.param_type_name == "argument":
+        for param in self.get_params(ctx):
+            if param.param_type_name == "argument":
                 sections.setdefault("Arguments", []).append(
-                    (str(each.metavar), getattr(each, "help", ""))
+                    (str(param.metavar), getattr(param, "help", ""))
                 )
-            elif (row := help_row(each, ctx)) and (title := self.section_of(ctx, each.name)):
-                sections.setdefault(title, []).append(row)
+            elif row := help_row(param, ctx):
+                title = self.section_of(ctx, param.name)
+                if title:
+                    sections.setdefault(title, []).append(row)
         for title in sorted(sections, key=lambda title: title not in ("Arguments", "Options")):
             with formatter.section(title):
                 formatter.write_dl(sections[title])
 
     def section_of(self, ctx: Any, option: str | None) -> str:  # noqa: ARG002
-        """The heading of an option; empty to leave it out."""
+        """Return the heading to list an option under, or "" to hide the option."""
         return "Options"
 
 
 def duration_option(text: str, flag: str) -> float:
-    """The seconds that an option such as `--for 2h` gives. Raises `UsageError`."""
+    """Parse an option such as `--for 2h` into seconds. Raises `UsageError`."""
     try:
         return parse_duration(text)
     except ValueError as error:
@@ -90,24 +95,26 @@ def with_examples(summary: str, *examples: tuple[str, str]) -> str:
     """Build a help text from a summary and examples, given as (command line, what it does)."""
     column = min(35, max(len(command) for command, _ in examples)) + 2
     lines = []
-    for command, what in examples:
-        begin = f"{command:{column}}"
-        if len(command) > column - 2 or not what:
+    for command, description in examples:
+        prefix = f"{command:{column}}"
+        if len(command) > column - 2 or not description:
             lines.append(command)
-            begin = " " * column
-        lines += textwrap.wrap(what, 74, initial_indent=begin, subsequent_indent=" " * column)
+            prefix = " " * column
+        lines += textwrap.wrap(
+            description, 74, initial_indent=prefix, subsequent_indent=" " * column
+        )
     # The character \b keeps the lines as they are.
     return f"{summary}\n\n\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 
 def fail(message: str, code: int = 1) -> NoReturn:
     """End the command with one line on stderr."""
-    print(_wrapped(f"pxd: {message}", sys.stderr), file=sys.stderr)
+    print(_wrap_lines(f"pxd: {message}", sys.stderr), file=sys.stderr)
     raise typer.Exit(code)
 
 
 def warn(message: str) -> None:
-    print(_wrapped(f"! {message}", sys.stderr), file=sys.stderr)
+    print(_wrap_lines(f"! {message}", sys.stderr), file=sys.stderr)
 
 
 def print_json(content: object) -> None:
@@ -124,15 +131,15 @@ def say(result: object, text: str, *, as_json: bool) -> None:
 
 def print_wrapped(text: str) -> None:
     """Print sentences on stdout."""
-    print(_wrapped(text, sys.stdout))
+    print(_wrap_lines(text, sys.stdout))
 
 
-def _wrapped(text: str, output: TextIO) -> str:
+def _wrap_lines(text: str, output: TextIO) -> str:
     """Break lines that are too long for a terminal between words, but not within commands."""
     if not output.isatty():
         return text
-    whole = re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), text)
+    protected = re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), text)
     wrapper = textwrap.TextWrapper(
         shutil.get_terminal_size().columns, break_long_words=False, break_on_hyphens=False
     )
-    return "\n".join(map(wrapper.fill, whole.split("\n"))).replace("\0", " ")
+    return "\n".join(map(wrapper.fill, protected.split("\n"))).replace("\0", " ")

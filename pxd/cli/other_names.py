@@ -59,26 +59,30 @@ def check_known(command: str, arguments: list[str]) -> None:
     """Raise `UsageError` with the alternative for a command or option that pxd lacks."""
     if hint := _COMMAND_HINTS.get(command):
         raise UsageError(f"`{command}` is not a pxd command; {hint}")
-    for argument in takewhile(lambda each: each != "--", arguments):
+    for argument in takewhile(lambda arg: arg != "--", arguments):
         flag = argument.partition("=")[0]
         if hint := _OPTION_HINTS.get(f"{command} {flag}"):
             raise UsageError(f"{command} has no {flag} option; {hint}")
 
 
 def translated(command: str, arguments: list[str]) -> list[str]:
-    """A command line with other spellings replaced by pxd's."""
+    """Return the command line with other tools' spellings replaced by pxd's."""
     if command == "ls":
         return ["list", *arguments]
     if command == "join":  # It always detaches.
-        return [command, *(each for each in arguments if each not in ("--detach", "-d"))]
+        return [command, *(arg for arg in arguments if arg not in ("--detach", "-d"))]
     if command != "run":
         return [command, *arguments]
-    line, rest = [command], list(arguments)
+    line = [command]
+    rest = list(arguments)
     while rest and rest[0] != "--":
         flag, equals, value = rest.pop(0).partition("=")
         if flag == "--think":
-            value = value or (rest.pop(0) if rest and rest[0] in _THINK else "true")
+            if not value:
+                value = rest.pop(0) if rest and rest[0] in _THINK else "true"
             line.append(f"--reasoning={_THINK.get(value, value)}")
+        elif flag == "--keepalive":
+            line.append("--keep-alive" + equals + value)
         else:
-            line.append(("--keep-alive" if flag == "--keepalive" else flag) + equals + value)
+            line.append(flag + equals + value)
     return line + rest

@@ -14,13 +14,13 @@ def has_unicode() -> bool:
 
 
 def screen_width() -> int:
-    """The columns that `show` has."""
+    """Return the number of columns that `show` can use."""
     console = Console()
     return console.width if console.is_terminal else PIPE_WIDTH
 
 
 def show(*parts: RenderableType) -> None:
-    """Write `parts` below each other. In a pipe, use no colour and wrap no line."""
+    """Write `parts` below each other. In a pipe, use no color and wrap no line."""
     console = Console(highlight=False, emoji=False, markup=False, width=screen_width())
     with console.capture() as captured:
         console.print(Group(*parts))

@@ -91,7 +91,8 @@ def plan(
     from pxd.views.plan import PlanView
     from pxd.views.plan_report import make_report, to_json
 
-    wanted, tokens = _wanted(what_if or []), context_tokens(context or "auto")
+    extra_machines = _parse_what_if(what_if or [])
+    tokens = context_tokens(context or "auto")
     by_ratios = strategy != "auto" or param_ratio is not None or kv_ratio is not None
     if cluster is not None:
         query = query_from_file(cluster, model, by_ratios=by_ratios)
@@ -103,7 +104,7 @@ def plan(
         query = with_shares(query, param_ratio, kv_ratio)
     else:
         raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
-    report = make_report(with_vision_choice(query, vision), strategy, wanted)
+    report = make_report(with_vision_choice(query, vision), strategy, extra_machines)
     if as_json:
         print_json(to_json(report))
     else:
@@ -112,7 +113,7 @@ def plan(
         raise typer.Exit(1)
 
 
-def _wanted(names: list[str]) -> list[MachineSpec]:
+def _parse_what_if(names: list[str]) -> list[MachineSpec]:
     if len(names) > MAX_WHAT_IF:
         raise UsageError(f"--what-if: at most {MAX_WHAT_IF} machines at once")
     try:
@@ -127,11 +128,11 @@ def _list_machines(*, as_json: bool) -> None:
         return
     show(
         table(
-            Column("machine", [each.name for each in MACHINES]),
-            Column("memory", [f"{each.memory_gib:g} GiB" for each in MACHINES]),
-            Column("fp16", [f"{each.tflops:g} TFLOP/s" for each in MACHINES]),
-            Column("bandwidth", [f"{each.bandwidth:g} GB/s" for each in MACHINES]),
-            Column("source", [each.source for each in MACHINES], min_width=12),
+            Column("machine", [machine.name for machine in MACHINES]),
+            Column("memory", [f"{machine.memory_gib:g} GiB" for machine in MACHINES]),
+            Column("fp16", [f"{machine.tflops:g} TFLOP/s" for machine in MACHINES]),
+            Column("bandwidth", [f"{machine.bandwidth:g} GB/s" for machine in MACHINES]),
+            Column("source", [machine.source for machine in MACHINES], min_width=12),
             width=screen_width(),
         )
     )

@@ -28,27 +28,30 @@ from pxd.wire import MAX_DEVICES
 
 
 def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQuery:
-    """A plan `by_ratios` counts all memory of a node's GPUs as one. Raises `UsageError`."""
+    """Build the query for the machines in a cluster file. Raises `UsageError`.
+
+    A plan `by_ratios` treats all GPUs of a node as one.
+    """
     if model is None:
         raise UsageError("--cluster needs --model")
     try:
-        cluster = parse_cluster(_read(path))
+        cluster = parse_cluster(_read_limited(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
     replace = msgspec.structs.replace
     if by_ratios or cluster.order:
-        query = _query(model, [], all_mlx=cluster.all_mlx)
+        query = _build_query(model, [], all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, offers=cluster.offers, links=cluster.links)
     else:
-        query = _query(model, _imagined_nodes(cluster), all_mlx=cluster.all_mlx)
+        query = _build_query(model, _imagined_nodes(cluster), all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, links=cluster.links)
     return replace(query, inputs=inputs, machines=cluster.machines, order=cluster.order)
 
 
 def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
-    """Raises `UsageError`."""
-    gpus = [node.num_gpus for node in cluster.nodes.values()]
-    if max(gpus) >= MAX_DEVICES or sum(gpus) > MAX_NODES:
+    """Make a record for each node of a cluster file. Raises `UsageError`."""
+    gpu_counts = [node.num_gpus for node in cluster.nodes.values()]
+    if max(gpu_counts) >= MAX_DEVICES or sum(gpu_counts) > MAX_NODES:
         raise UsageError(
             f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
             "dp treats each node's GPUs as one"
@@ -60,13 +63,13 @@ def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
     return nodes
 
 
-def _query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
-    """For a short name, this takes the files that `pxd pull` would."""
+def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
+    """Build the query for a model. A catalog name gets the files that `pxd pull` would choose."""
     entry = entry_called(model)
     if entry is None:
-        cost, with_vision = _model(model, all_mlx=all_mlx)
+        cost, with_vision = _read_model_costs(model, all_mlx=all_mlx)
         query = PlanQuery(model, inputs_for(model, cost, nodes), labels=offer_labels(nodes))
-        return _with_other(query, with_vision)
+        return _with_vision_cost(query, with_vision)
     choice = choose_files(entry, nodes)
     repository = choice.repository
     query = PlanQuery(
@@ -80,7 +83,10 @@ def _query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> Pla
 
 
 def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
-    """Raises `CommandError`."""
+    """Build the query for the running cluster; by default, for its loaded model.
+
+    Raises `CommandError` if the daemon or the model cannot be read.
+    """
     live = client.get("/cluster/planning", Planning)
     names = unique_names(live.names)
     if model is None and not live.model:
@@ -88,56 +94,65 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
             "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
         )
     if model is None or (live.model and model == live.model):
-        spec, why = live.spec, live.why_no_images
-        other = spec.cost if live.inputs.model.vision else spec.cost_with_vision
+        spec = live.spec
+        cause = live.why_no_images
+        other_cost = spec.cost if live.inputs.model.vision else spec.cost_with_vision
         return PlanQuery(
             live.model,
             live.inputs,
             names,
             labels=live.labels,
             measured=dict(live.measured),
-            other_cost=None if why and why.code == "vision-not-fetched" else other,
-            why_no_images=explain(why, live.model, {}) if spec.has_vision_encoder else "",
+            other_cost=None if cause and cause.code == "vision-not-fetched" else other_cost,
+            why_no_images=explain(cause, live.model, {}) if spec.has_vision_encoder else "",
             vision=live.options.vision,
             kv_bits=live.options.kv_bits,
             replicas=live.options.replicas or 1,
         )
-    sources = {each.name: each.source or each.name for each in client.status().stored}
-    known = None if os.path.exists(model) else called(model, sources)
-    query = _query(sources[known] if known else model, live.nodes)
-    if known in live.kv_8_bit and query.kv_bits == 16:
+    sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
+    stored_name = None if os.path.exists(model) else called(model, sources)
+    query = _build_query(sources[stored_name] if stored_name else model, live.nodes)
+    if stored_name in live.kv_8_bit and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
     return msgspec.structs.replace(query, model=model, names=names, measured={})
 
 
 def _with_8_bit_kv(query: PlanQuery) -> PlanQuery:
     inputs = msgspec.structs.replace(query.inputs, model=with_kv_bits(query.inputs.model, 8))
-    other = query.other_cost and with_kv_bits(query.other_cost, 8)
+    other = with_kv_bits(query.other_cost, 8) if query.other_cost else None
     return msgspec.structs.replace(query, inputs=inputs, other_cost=other, kv_bits=8)
 
 
-def _with_other(query: PlanQuery, with_vision: ModelCost | str) -> PlanQuery:
+def _with_vision_cost(query: PlanQuery, with_vision: ModelCost | str) -> PlanQuery:
+    """Add the model's cost with its vision encoder or, for a string, why it takes no images."""
     if isinstance(with_vision, str):
         return msgspec.structs.replace(query, why_no_images=with_vision)
     return msgspec.structs.replace(query, other_cost=with_vision)
 
 
 def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
-    """Plan with or without the vision encoder; None decides as a leader does. Raises
-    `UsageError`."""
-    replace, own, other = msgspec.structs.replace, query.inputs.model, query.other_cost
+    """Return the query with or without the vision encoder.
+
+    If `wanted` is None, decide as a leader does. Raises `UsageError` if the encoder is wanted but
+    unavailable.
+    """
+    replace = msgspec.structs.replace
+    current = query.inputs.model
+    other = query.other_cost
     if other is None:
         if wanted:
             raise UsageError(f"cannot use --vision: {query.why_no_images or NO_ENCODER}")
         return query
-    text, with_vision = (other, own) if own.vision else (own, other)
+    text_only, with_vision = (other, current) if current.vision else (current, other)
     if wanted is None and query.vision != "auto":
         wanted = query.vision == "on"
-    inputs = replace(query.inputs, model=text)
-    fits = [holds_model(replace(inputs, model=cost)) for cost in (with_vision, text)]
-    if wanted or (wanted is None and fits != [False, True]):
+    inputs = replace(query.inputs, model=text_only)
+    fits_with_vision = holds_model(replace(inputs, model=with_vision))
+    fits_as_text = holds_model(inputs)
+    fits_only_as_text = fits_as_text and not fits_with_vision
+    if wanted or (wanted is None and not fits_only_as_text):
         return replace(
-            query, inputs=replace(inputs, model=with_vision), other_cost=text, why_no_images=""
+            query, inputs=replace(inputs, model=with_vision), other_cost=text_only, why_no_images=""
         )
     saved = f"that saves {gib(with_vision.vision_bytes)}"
     why = f"its vision encoder is switched off, and {saved}"
@@ -147,39 +162,42 @@ def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
 
 
 def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
-    """Plan as a leader does, for `context` unless it is 0."""
+    """Make the query budget memory in bytes, as a leader does. A `context` of 0 means auto."""
     from pxd.planning.cost.config import with_windows_as_state
 
-    cost, settings = with_windows_as_state(query.inputs.model), query.inputs.settings
+    cost = with_windows_as_state(query.inputs.model)
+    settings = query.inputs.settings
     if context:
         settings = settings_for(cost, context)
     inputs = msgspec.structs.replace(query.inputs, model=cost, settings=settings)
-    other = query.other_cost and with_windows_as_state(query.other_cost)
+    other = with_windows_as_state(query.other_cost) if query.other_cost else None
     return msgspec.structs.replace(query, inputs=inputs, other_cost=other)
 
 
 def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> PlanQuery:
-    """Plan by shares of memory for weights and KV caches; None keeps the usual one.
+    """Make the query budget fixed fractions of memory for weights and KV cache.
 
-    Raises `UsageError`.
+    None selects the default fraction. Raises `UsageError` for invalid ones.
     """
     for option, share in (("--param-ratio", weights), ("--kv-ratio", kv)):
         if share is not None and not 0 < share <= 1:
             raise UsageError(f"{option} must be above 0 and at most 1, not {share:g}")
-    usual = CLASSIC_RATIOS
-    weights = usual.weight_share if weights is None else weights
-    kv = usual.kv_share if kv is None else kv
+    defaults = CLASSIC_RATIOS
+    weights = defaults.weight_share if weights is None else weights
+    kv = defaults.kv_share if kv is None else kv
     if weights + kv > 1:
         raise UsageError(f"--param-ratio {weights:g} and --kv-ratio {kv:g} add up to more than 1")
-    shares = msgspec.structs.replace(usual, weight_share=weights, kv_share=kv)
-    # What the shares leave stands for all overheads.
-    offers = (msgspec.structs.replace(each, reserved=0, overhead=0) for each in query.inputs.offers)
+    shares = msgspec.structs.replace(defaults, weight_share=weights, kv_share=kv)
+    # The memory outside these two fractions covers all overheads.
+    offers = (
+        msgspec.structs.replace(offer, reserved=0, overhead=0) for offer in query.inputs.offers
+    )
     inputs = msgspec.structs.replace(query.inputs, settings=shares, offers=tuple(offers))
     return msgspec.structs.replace(query, inputs=inputs)
 
 
-def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
-    """Its cost as a text model, and what `read_cost_with_vision` says."""
+def _read_model_costs(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
+    """Return a model's text-only cost, and its cost with vision or why it has none."""
     path = Path(name)
     try:
         cost, with_vision = (
@@ -220,15 +238,15 @@ def _file_cost(path: Path, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     from pxd.planning.cost.config import cost_from_config
     from pxd.planning.cost.reference import read_cost_fields, to_model_cost
 
-    content = decode_json(_read(path), dict[str, Any])
+    content = decode_json(_read_limited(path), dict[str, Any])
     if "model_type" in content:
         cost = cost_from_config(content)
         return cost, with_vision(cost, content) or ""
     return to_model_cost(read_cost_fields(content), mlx=all_mlx), ""
 
 
-def _read(path: Path) -> bytes:
-    """Read little more than the size limit, whatever the path leads to."""
+def _read_limited(path: Path) -> bytes:
+    """Read a file of at most `MAX_BYTES`, even if it is endless. Raises `UsageError`."""
     try:
         with path.expanduser().open("rb") as file:
             raw = file.read(MAX_BYTES + 1)

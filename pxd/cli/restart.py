@@ -45,38 +45,41 @@ def restart(
         await_node(manager, local_data_dir(None))
         print("Started the service.")
         return
-    client, which = Client(None, data_dir), data_dir_option(local_data_dir(data_dir))
+    client = Client(None, data_dir)
+    dir_option = data_dir_option(local_data_dir(data_dir))
     with progress.exit_on_ctrl_c(), progress.shown() as show:
         show("checking that the node can start again")
-        begun = client.control("restart", Restarting, {"node": name, "now": now}, no_timeout=True)
-        logs = f"`pxd logs{which}`" if name is None else "`pxd logs` on that machine"
-        seconds = begun.within + GOODBYE_S + STARTS_S
-        deadline = time.monotonic() + seconds
-        while not (back := _back(client, begun, show)):
+        restarting = client.control(
+            "restart", Restarting, {"node": name, "now": now}, no_timeout=True
+        )
+        logs = f"`pxd logs{dir_option}`" if name is None else "`pxd logs` on that machine"
+        timeout_s = restarting.within + GOODBYE_S + STARTS_S
+        deadline = time.monotonic() + timeout_s
+        while not (restarted := _poll_restart(client, restarting, show)):
             if pid is not None and not is_running(pid):
-                raise CommandError(f"the local node exited; see `pxd logs{which}`")
+                raise CommandError(f"the local node exited; see `pxd logs{dir_option}`")
             if time.monotonic() > deadline:
                 raise CommandError(
-                    f"{begun.node.name} did not come back within {seconds:g} s; see {logs}"
+                    f"{restarting.node.name} did not come back within {timeout_s:g} s; see {logs}"
                 )
             time.sleep(POLL_S)
-    print_wrapped(clean(f"{back.name} is back, running pxd {back.version}."))
-    if begun.overridden:
-        options = listed((f"--{clean(each)}" for each in begun.overridden), limit=16)
+    print_wrapped(clean(f"{restarted.name} is back, running pxd {restarted.version}."))
+    if restarting.overridden:
+        options = listed((f"--{clean(option)}" for option in restarting.overridden), limit=16)
         print_wrapped(
             f"It was started with {options}, which overrides `pxd config`. To change that, stop "
             "it and start it without those options, or run `pxd service install` again."
         )
 
 
-def _back(client: Client, begun: Restarting, show: progress.Show) -> NodeView | None:
-    """The node once its new process is up; until then, show what it does."""
-    text = f"waiting for {clean(begun.node.name)} to start"
+def _poll_restart(client: Client, restarting: Restarting, show: progress.Show) -> NodeView | None:
+    """Return the node if its new process is up. Otherwise show its progress and return None."""
+    text = f"waiting for {clean(restarting.node.name)} to start"
     with suppress(CommandError):  # This machine's node does not answer while it starts.
         status = client.status()
         for node in status.nodes:
-            if node.id == begun.node.id and node.state == "alive":
-                if node.started != begun.started:
+            if node.id == restarting.node.id and node.state == "alive":
+                if node.started != restarting.started:
                     return node
                 text = waiting_for(status) or f"{clean(node.name)} is leaving the cluster"
     show(text)

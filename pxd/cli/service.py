@@ -2,6 +2,7 @@
 
 import inspect
 import os
+import stat
 import sys
 import time
 from contextlib import suppress
@@ -41,7 +42,7 @@ INSTALL_HELP = with_examples(
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
 
-def _installed() -> ServiceManager:
+def _require_service() -> ServiceManager:
     manager = service_manager()
     if not manager.definition.exists():
         if SERVICE_ADDRESS.exists() and os.getuid() != 0:
@@ -52,17 +53,18 @@ def _installed() -> ServiceManager:
 
 def install(context: typer.Context, **options: Any) -> None:
     del options["help_all"]
-    machine = os.getuid() == 0 and sys.platform != "darwin"
-    settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if machine else None)
+    is_system_wide = os.getuid() == 0 and sys.platform != "darwin"
+    settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if is_system_wide else None)
     if settings.leave_timeout >= LEAVE_S:
         raise UsageError(
             f"--leave-timeout must be under {LEAVE_S} s, when the system kills the service"
         )
-    # The cluster remembers its models. This command would choose that one again at each start,
-    # whatever people have chosen since.
-    lasting = msgspec.structs.replace(settings, model=None)
-    command = command_line(lasting, explicit_options(context, options) - {"model"})
-    if machine and not all(path.stat().st_mode & 0o001 for path in Path(command[0]).parents):
+    # The cluster remembers its models. With `--model`, the service would pin that model again at
+    # each start, and override later choices.
+    service_settings = msgspec.structs.replace(settings, model=None)
+    command = command_line(service_settings, explicit_options(context, options) - {"model"})
+    directories = Path(command[0]).parents
+    if is_system_wide and not all(path.stat().st_mode & stat.S_IXOTH for path in directories):
         remedy = "install pxd with `sudo scripts/install`"
         if SINGLE_FILE:
             remedy = "move it to /usr/local/bin"
@@ -90,7 +92,7 @@ def install(context: typer.Context, **options: Any) -> None:
 
 
 def await_node(manager: ServiceManager, data_dir: Path) -> None:
-    """Wait until the service's node can be asked; launchd does not do that."""
+    """Wait until the service's node is up. Unlike systemd, launchd returns before that."""
     deadline = time.monotonic() + STARTS_S
     with progress.shown() as show:
         show("starting the node")
@@ -114,14 +116,14 @@ app.command(
 @app.command("uninstall")
 def uninstall() -> None:
     """Stop and remove the service, keeping keys and models."""
-    _installed().uninstall()
+    _require_service().uninstall()
     print_wrapped("Removed the service. Your keys and models are kept for `pxd start`.")
 
 
 @app.command("status")
 def status() -> None:
     """Check that the service is running; exit code 0 if so."""
-    manager = _installed()
+    manager = _require_service()
     if (pid := manager.pid()) is None:
         fail(f"the service is not running; see `{manager.log_command}`. `pxd restart` starts it")
     print(f"The service is running (process {pid}).")

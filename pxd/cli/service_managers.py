@@ -18,8 +18,9 @@ from pxd.cli.options import CommandError
 from pxd.settings import LAUNCHD_LABEL, SERVICE_ADDRESS, SERVICE_DATA_DIR, SERVICE_UNIT
 
 STARTS_S = 120
+"""How long a node may take to start."""
 LEAVE_S = 45
-"""More than `pxd start --leave-timeout`, within which others take over."""
+"""How long a node may take to stop before it is killed. Must exceed `--leave-timeout`."""
 
 _UNIT = """\
 # Written by `pxd service install`, which replaces it.
@@ -95,7 +96,7 @@ class ServiceManager(Protocol):
     def uninstall(self) -> None: ...
 
     def pid(self) -> int | None:
-        """The daemon's process, if it runs."""
+        """Return the daemon's process id, or None if it is not running."""
 
 
 def service_manager() -> ServiceManager:
@@ -123,26 +124,26 @@ def _write_private(path: Path, content: bytes) -> None:
 
 
 class Systemd:
-    """For root, the service belongs to the machine; for others, to the user."""
+    """Manages a systemd unit: a system-wide one for root, and a user unit for anybody else."""
 
     def __init__(self) -> None:
-        self._machine = os.getuid() == 0
-        self._systemctl = ["systemctl"] if self._machine else ["systemctl", "--user"]
-        own = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
-        units = SERVICE_UNIT.parent if self._machine else own / "systemd/user"
-        self.definition = units / SERVICE_UNIT.name
-        self._environment = (Path("/etc") if self._machine else own) / "pxd/pxd.env"
-        self.log_command = f"journalctl {'' if self._machine else '--user '}-u pxd -n 100"
+        self._is_system_wide = os.getuid() == 0
+        self._systemctl = ["systemctl"] if self._is_system_wide else ["systemctl", "--user"]
+        config_home = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+        unit_dir = SERVICE_UNIT.parent if self._is_system_wide else config_home / "systemd/user"
+        self.definition = unit_dir / SERVICE_UNIT.name
+        self._env_file = (Path("/etc") if self._is_system_wide else config_home) / "pxd/pxd.env"
+        self.log_command = f"journalctl {'' if self._is_system_wide else '--user '}-u pxd -n 100"
 
     def unit(self, command: Sequence[str]) -> str:
         return _UNIT.format(
-            command=" ".join(map(_quoted, command)),
-            environment=self._environment,
+            command=" ".join(map(_quote_for_systemd, command)),
+            environment=self._env_file,
             starts=STARTS_S,
             leave=LEAVE_S,
-            unit=_MACHINE_UNIT if self._machine else "",
-            service=_MACHINE_SERVICE + _gpu_groups() if self._machine else "",
-            target="multi-user.target" if self._machine else "default.target",
+            unit=_MACHINE_UNIT if self._is_system_wide else "",
+            service=_MACHINE_SERVICE + _gpu_groups() if self._is_system_wide else "",
+            target="multi-user.target" if self._is_system_wide else "default.target",
         )
 
     def install(self, command: Sequence[str], ticket: str | None) -> str:
@@ -152,16 +153,16 @@ class Systemd:
             remedy = "use `pxd start --detach` instead"
             raise CommandError(f"systemd is not available; {remedy}. {error}") from error
         if ticket:
-            known = self._environment.read_text() if self._environment.exists() else ""
-            lines = [line for line in known.splitlines() if not line.startswith("PXD_JOIN=")]
+            existing = self._env_file.read_text() if self._env_file.exists() else ""
+            lines = [line for line in existing.splitlines() if not line.startswith("PXD_JOIN=")]
             content = "\n".join([*lines, f"PXD_JOIN={ticket}\n"])
-            _write_private(self._environment, content.encode())
+            _write_private(self._env_file, content.encode())
         self.definition.parent.mkdir(parents=True, exist_ok=True)
         self.definition.write_text(self.unit(command))
         _run(*self._systemctl, "daemon-reload")
         _run(*self._systemctl, "enable", "pxd")
         self.restart()
-        if self._machine:
+        if self._is_system_wide:
             return ""
         try:
             _run("loginctl", "enable-linger")
@@ -179,7 +180,7 @@ class Systemd:
     def uninstall(self) -> None:
         _run(*self._systemctl, "disable", "--now", "pxd")
         self.definition.unlink()
-        self._environment.unlink(missing_ok=True)
+        self._env_file.unlink(missing_ok=True)
         _run(*self._systemctl, "daemon-reload")
 
     def pid(self) -> int | None:
@@ -198,8 +199,8 @@ def _gpu_groups() -> str:
     return lines
 
 
-def _quoted(word: str) -> str:
-    """A word as systemd reads it in ExecStart."""
+def _quote_for_systemd(word: str) -> str:
+    """Escape an argument for a unit's ExecStart line."""
     word = word.replace("%", "%%").replace("$", "$$")
     if re.fullmatch(r"[\w@%+=:,./$~*-]+", word):
         return word
@@ -224,7 +225,7 @@ class Launchd:
         self.log_command = f"tail -n 100 {shlex.quote(str(self._log))}"
 
     def job(self, command: Sequence[str], ticket: str | None) -> dict[str, object]:
-        """The job as launchd reads it. pxd leaves its cluster on SIGTERM and exits with 0."""
+        """Return the job's property list. pxd leaves its cluster on SIGTERM and exits with 0."""
         user = {"UserName": self._user} if self._user else {}
         join = {"PXD_JOIN": ticket} if ticket else {}
         return {
@@ -263,18 +264,18 @@ class Launchd:
         _run(*self._sudo, "rm", str(self.definition))
 
     def pid(self) -> int | None:
-        found = re.search(r"^\s*pid = (\d+)$", self._state() or "", re.MULTILINE)
-        return int(found[1]) if found else None
+        match = re.search(r"^\s*pid = (\d+)$", self._state() or "", re.MULTILINE)
+        return int(match[1]) if match else None
 
     def _state(self) -> str | None:
-        """What launchd says of the job; None if it does not know it."""
+        """Return launchd's description of the job, or None if the job is not loaded."""
         try:
             return _run("launchctl", "print", f"system/{self.label}")
         except CommandError:
             return None
 
     def _unload(self) -> None:
-        """Stop the job and wait until launchd has forgotten it; before, it takes no new one."""
+        """Stop the job and wait until it is unloaded. Until then, launchd rejects a new one."""
         if self._state() is None:
             return
         _run(*self._sudo, "launchctl", "bootout", f"system/{self.label}")

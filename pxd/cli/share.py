@@ -38,7 +38,7 @@ def share(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    if off + only_show + (url is not None) > 1:
+    if [off, only_show, url is not None].count(True) > 1:
         raise UsageError("use only one of --off, --url and --status")
     if url == "":
         raise UsageError("--url is empty; to remove the URL, use `pxd share --off`")
@@ -52,9 +52,12 @@ def share(
     sentences = sharing_sentences(status)
     if off and status.shared:
         raise CommandError(f"{sentences[0]} {sentences[-1]}")
-    which = data_dir_option(data_dir) if data_dir else ""
+    dir_option = data_dir_option(data_dir) if data_dir else ""
     if status.shared and status.needs_key:
-        sentences += ["", f"`pxd key create NAME{which}` creates a key, with a link and a QR code."]
+        sentences += [
+            "",
+            f"`pxd key create NAME{dir_option}` creates a key, with a link and a QR code.",
+        ]
     if status.shared and not status.http:
-        sentences.append(f"It stays shared after restarts, until `pxd share --off{which}`.")
+        sentences.append(f"It stays shared after restarts, until `pxd share --off{dir_option}`.")
     say(status, "\n".join(sentences), as_json=as_json)

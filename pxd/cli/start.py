@@ -1,4 +1,9 @@
-"""`pxd start`: run a daemon until it is stopped."""
+"""`pxd start`: run a daemon until it is stopped.
+
+The options are generated from the fields of `Settings`, each of which is annotated with an
+`Option`. `pxd config` and `pxd service install` share them. The command line and the environment
+override config.toml, which overrides the defaults.
+"""
 
 import difflib
 import inspect
@@ -8,7 +13,7 @@ import traceback
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
 import typer
@@ -40,9 +45,9 @@ from pxd.units import parse_layers
 from pxd.views.status_types import Started
 
 SINGLE_FILE = os.environ.get("PXD_FILE")
-"""Set if this pxd came out of a single file."""
-_JOIN = "PXD_JOIN"
-_COMMON = {
+"""The path of the single-file executable, if pxd was started from one."""
+_JOIN_ENV = "PXD_JOIN"
+_COMMON_OPTIONS = {
     *("model", "join", "detach", "memory", "name", "devices", "keep_alive"),
     *("http", "listen", "announce", "data_dir", "log_level", "help", "help_all"),
 }
@@ -67,11 +72,21 @@ _DETACH = inspect.Parameter(
 )
 
 
+class ConfigOption(NamedTuple):
+    """A field of `Settings`, with its type and its command-line option."""
+
+    field: str
+    kind: Any
+    option: Option
+
+
 class BriefHelp(PlainHelp):
     """A command whose `--help` shows the common options, and `--help-all` the others too."""
 
     def section_of(self, ctx: Any, option: str | None) -> str:
-        return "Options" if option in _COMMON else "Advanced options" * ("help_all" in ctx.meta)
+        if option in _COMMON_OPTIONS:
+            return "Options"
+        return "Advanced options" if "help_all" in ctx.meta else ""
 
 
 def _print_all_help(context: typer.Context, wanted: bool) -> None:
@@ -87,90 +102,97 @@ _SHOWS_ALL = typer.Option(
 HELP_ALL = _DETACH.replace(name="help_all", annotation=Annotated[bool, _SHOWS_ALL])
 
 
+def _all_options() -> Iterator[ConfigOption]:
+    """Take apart the `Annotated[kind, option]` of each field of `Settings`."""
+    for field, hint in get_type_hints(Settings, include_extras=True).items():
+        yield ConfigOption(field=field, kind=hint.__origin__, option=hint.__metadata__[0])
+
+
 def parameters() -> Iterator[inspect.Parameter]:
-    """The options of `pxd start`, one for each field of `Settings`."""
+    """Yield the Typer parameters of `pxd start`, one for each field of `Settings`."""
     fields = {field.name: field for field in msgspec.structs.fields(Settings)}
-    for name, hint in get_type_hints(Settings, include_extras=True).items():
-        kind, option = hint.__origin__, hint.__metadata__[0]
+    for name, kind, option in _all_options():
         default = None if fields[name].required else fields[name].default
-        shown = typer.Option(
+        typer_option = typer.Option(
             _flag(name, option),
             metavar=option.metavar,
             help=option.help + (f"  [default: {option.default}]" if option.default else ""),
             envvar=option.env,
-            parser=partial(_with_unit, _flag(name, option), option) if option.parse else None,
+            parser=partial(_parse_with_unit, _flag(name, option), option) if option.parse else None,
             show_default=default is not None and kind is not bool and not option.default,
         )
         yield inspect.Parameter(
             name,
             inspect.Parameter.KEYWORD_ONLY,
             default=default,
-            annotation=Annotated[kind | None if fields[name].required else kind, shown],
+            annotation=Annotated[kind | None if fields[name].required else kind, typer_option],
         )
 
 
-def _with_unit(flag: str, option: Option, value: object) -> object:
-    """The number that a text such as 8GB gives for this option; other values stay as they are.
-    Raises `UsageError`."""
-    return _checked(flag, option.parse, value) if option.parse and isinstance(value, str) else value
+def _parse_with_unit(flag: str, option: Option, value: object) -> object:
+    """Parse text such as 8GB if the option has a unit, or return `value`. Raises `UsageError`."""
+    return (
+        _parse_option(flag, option.parse, value)
+        if option.parse and isinstance(value, str)
+        else value
+    )
 
 
-def config_options() -> dict[str, tuple[str, Any, Option]]:
-    """The options that `pxd config` can save, by name: field, type and description. The data
-    directory holds that file. A ticket and a model are given once, and the node remembers them."""
-    return {
-        _flag(field, hint.__metadata__[0]).split("/")[0].removeprefix("--"): (
-            field,
-            hint.__origin__,
-            hint.__metadata__[0],
-        )
-        for field, hint in get_type_hints(Settings, include_extras=True).items()
-        if field not in ("data_dir", "join", "model")
-    }
+def config_options() -> dict[str, ConfigOption]:
+    """Return the options that `pxd config` can save, by their flag without the dashes."""
+    options = {}
+    for entry in _all_options():
+        # config.toml is inside the data directory, and a node remembers its cluster and models.
+        if entry.field in ("data_dir", "join", "model"):
+            continue
+        flag = _flag(entry.field, entry.option).split("/")[0]
+        options[flag.removeprefix("--")] = entry
+    return options
 
 
-def config_option(name: str) -> tuple[str, Any, Option]:
-    """Raises `UsageError` for an unknown name."""
+def config_option(name: str) -> ConfigOption:
+    """Look up an option that `pxd config` can save. Raises `UsageError` for an unknown name."""
     known = config_options()
     if name == "model":
         raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
     if name not in known:
-        [near] = difflib.get_close_matches(name, known, 1, 0.0)
-        raise UsageError(f"unknown option {name!r}; did you mean {near!r}?")
+        [closest] = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
+        raise UsageError(f"unknown option {name!r}; did you mean {closest!r}?")
     return known[name]
 
 
 def parse_config_value(name: str, value: object, *, typed: bool = True) -> tuple[str, Any]:
-    """The field that `name` means, and its value; from text if it is not `typed`.
+    """Return the `Settings` field of the option `name`, and its converted value.
 
-    Raises `UsageError`.
+    A `typed` value comes from TOML. Any other is text from the command line. Raises `UsageError`.
     """
     field, kind, option = config_option(name)
-    value = _with_unit(name, option, value)
+    value = _parse_with_unit(name, option, value)
     try:
-        found = msgspec.convert(value, kind, strict=typed)
+        converted = msgspec.convert(value, kind, strict=typed)
     except msgspec.ValidationError:
-        found = None
-    if found is None:
-        choices = get_args(kind) if get_origin(kind) is Literal else ()
-        names = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
-        expected = " or ".join(choices) or next(
-            names[each] for each in (kind, *get_args(kind)) if each in names
-        )
-        raise UsageError(f"{name}: {value!r} is not {expected}")
-    return field, found
+        converted = None
+    if converted is None:
+        raise UsageError(f"{name}: {value!r} is not {_describe_type(kind)}")
+    return field, converted
+
+
+def _describe_type(kind: Any) -> str:
+    if get_origin(kind) is Literal:
+        return " or ".join(get_args(kind))
+    names = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
+    return next(names[member] for member in (kind, *get_args(kind)) if member in names)
 
 
 def read_config(data_dir: Path) -> dict[str, Any]:
-    """The options saved in that directory, by field. Raises `UsageError`."""
+    """Return the options in config.toml, by field of `Settings`. Raises `UsageError`."""
     path = DataFiles(data_dir).config
-    # Other commands start faster without it.
+    # Imported here, so that other commands start faster.
     import tomllib
 
     try:
-        return dict(
-            parse_config_value(*item) for item in tomllib.loads(path.read_text("utf-8")).items()
-        )
+        saved = tomllib.loads(path.read_text("utf-8"))
+        return dict(parse_config_value(name, value) for name, value in saved.items())
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, UsageError) as error:
@@ -181,7 +203,7 @@ def _flag(name: str, option: Option) -> str:
     return option.flag or f"--{name.replace('_', '-')}"
 
 
-def _checked(flag: str, read: Callable[[Any], Any], value: Any) -> Any:
+def _parse_option(flag: str, read: Callable[[Any], Any], value: Any) -> Any:
     """Convert an option's value with `read`; None if it is not given. Raises `UsageError`."""
     from pxd.identity import IdentityError
 
@@ -198,7 +220,7 @@ def _check_range(option: Option, value: float) -> None:
         raise ValueError(f"{value:g} is not between {option.min:g} and {option.max:g}")
 
 
-def _node_name(value: str) -> str:
+def _parse_node_name(value: str) -> str:
     name = value.strip()
     if not 0 < len(name) <= 64 or not name.isprintable():
         raise ValueError("must be 1 to 64 printable characters")
@@ -213,7 +235,8 @@ def resolve_model(value: str) -> str:
     """
     if value == DEMO_MODEL:
         return value
-    if value and (path := expand_home(Path(value))).is_dir():
+    path = expand_home(Path(value))
+    if value and path.is_dir():
         from pxd.models.local_models import is_model_file
 
         files = sorted(file for file in path.glob(f"*{GGUF}") if is_model_file(file))
@@ -221,7 +244,7 @@ def resolve_model(value: str) -> str:
             if len(files) > 1:
                 names = ", ".join(file.name for file in files[:8])
                 raise ValueError(f"{value!r} contains several models; choose one: {names}")
-            # In the hub's cache it is a link to a file named by its hash.
+            # Do not resolve it: in the hub's cache, it is a link to a file named by its hash.
             return str(files[0].absolute())
         return str(path.resolve())
     if value.endswith(GGUF) and path.is_file():
@@ -232,7 +255,7 @@ def resolve_model(value: str) -> str:
     return value
 
 
-def _file(value: str) -> str:
+def _absolute_path(value: str) -> str:
     return str(expand_home(Path(value)).absolute())
 
 
@@ -242,28 +265,23 @@ def build_settings(**options: Any) -> Settings:
     from pxd.p2p.address.announced import parse_announced
     from pxd.p2p.address.link_ends import parse_trusted_links
 
-    for name, hint in get_type_hints(Settings, include_extras=True).items():
-        option = hint.__metadata__[0]
-        _checked(_flag(name, option), partial(_check_range, option), options.get(name))
+    for name, _, option in _all_options():
+        _parse_option(_flag(name, option), partial(_check_range, option), options.get(name))
     for name, default in (("http", DEFAULT_HTTP), ("listen", DEFAULT_LISTEN)):
         complete = partial(complete_endpoint, default=default)
-        options[name] = _checked(f"--{name}", complete, options.get(name))
-    _checked("--join", Ticket.parse, options.get("join"))
+        options[name] = _parse_option(f"--{name}", complete, options.get(name))
+    _parse_option("--join", Ticket.parse, options.get("join"))
     if options.get("tls_key") and not options.get("tls_cert"):
         raise UsageError("--tls-key needs --tls-cert")
-    settings = Settings(
-        **options
-        | {
-            "data_dir": expand_home(
-                options.get("data_dir") or data_dir_of_environment()
-            ).absolute(),
-            "name": _checked("--name", _node_name, options.get("name")) or default_name(),
-            "model": _checked("--model", resolve_model, options.get("model")),
-            "tls_cert": _checked("--tls-cert", _file, options.get("tls_cert")),
-            "tls_key": _checked("--tls-key", _file, options.get("tls_key")),
-        }
-    )
-    _checked("--layers", parse_layers, settings.layers)
+    options |= {
+        "data_dir": expand_home(options.get("data_dir") or data_dir_of_environment()).absolute(),
+        "name": _parse_option("--name", _parse_node_name, options.get("name")) or default_name(),
+        "model": _parse_option("--model", resolve_model, options.get("model")),
+        "tls_cert": _parse_option("--tls-cert", _absolute_path, options.get("tls_cert")),
+        "tls_key": _parse_option("--tls-key", _absolute_path, options.get("tls_key")),
+    }
+    settings = Settings(**options)
+    _parse_option("--layers", parse_layers, settings.layers)
     if settings.is_endpoint and settings.layers:
         raise UsageError("--layers cannot be used with --memory 0")
     if settings.is_endpoint and settings.max_requests:
@@ -271,53 +289,57 @@ def build_settings(**options: Any) -> Settings:
             "--max-requests cannot be used with --memory 0; to limit a client, use `pxd key "
             "create NAME --parallel N`"
         )
-    _checked("--announce", parse_announced, settings.announce)
-    _checked("--trusted-link", parse_trusted_links, settings.trusted_link)
-    _checked("--devices", parse_devices, settings.devices)
-    _checked("--disable", parse_fast_paths, settings.disable)
+    _parse_option("--announce", parse_announced, settings.announce)
+    _parse_option("--trusted-link", parse_trusted_links, settings.trusted_link)
+    _parse_option("--devices", parse_devices, settings.devices)
+    _parse_option("--disable", parse_fast_paths, settings.disable)
     if settings.is_endpoint and settings.tensor_parallel > 1:
         raise UsageError("--tp cannot be used with --memory 0")
     return settings
 
 
 def explicit_options(context: typer.Context, options: Iterable[str]) -> set[str]:
-    """The options that were set on the command line or in the environment."""
+    """Return the options that were set on the command line or in the environment."""
     sources = {name: context.get_parameter_source(name) for name in options}
     return {name for name, source in sources.items() if source and source.name != "DEFAULT"}
 
 
-def command_line(settings: Settings, given: Container[str] = ()) -> list[str]:
-    """The command that starts a node with these settings; PXD_JOIN has to give it the ticket.
+def command_line(settings: Settings, explicit: Container[str] = ()) -> list[str]:
+    """Return the command that starts a node with these settings. Pass the ticket in PXD_JOIN.
 
-    It names options that were `given` even with their defaults, since a file may say otherwise.
+    Options in `explicit` are included even at their defaults, so that they override config.toml.
     """
     fields = {field.name: field for field in msgspec.structs.fields(Settings)}
-    usual: dict[str, object] = {"join": settings.join, "name": default_name()}
+    defaults: dict[str, object] = {"join": settings.join, "name": default_name()}
     if not data_dir_option(settings.data_dir):
-        usual["data_dir"] = settings.data_dir
+        defaults["data_dir"] = settings.data_dir
     # Both paths stay valid after an update.
     command = [SINGLE_FILE or str(Path(sys.executable).with_name("pxd")), "start"]
-    for name, hint in get_type_hints(Settings, include_extras=True).items():
+    for name, kind, option in _all_options():
         value = getattr(settings, name)
-        yes, _, no = _flag(name, hint.__metadata__[0]).partition("/")
-        usually = value == usual.get(name, fields[name].default)
-        if name == "join" or value is None or (usually and name not in given):
+        flag, _, negated_flag = _flag(name, option).partition("/")
+        is_default = value == defaults.get(name, fields[name].default)
+        if name == "join" or value is None or (is_default and name not in explicit):
             continue
-        command.append(f"{yes}={value}" if hint.__origin__ is not bool else yes if value else no)
+        if kind is bool:
+            command.append(flag if value else negated_flag)
+        else:
+            command.append(f"{flag}={value}")
     return command
 
 
 def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
     del options["help_all"]
-    purpose = os.environ.pop(self_restart.PURPOSE, None)
-    if purpose:
+    restart_purpose = os.environ.pop(self_restart.PURPOSE, None)
+    if restart_purpose:
         # The cluster remembers its models, and people may have chosen others since.
         options["model"] = None
-    given = explicit_options(context, options)
-    kept = read_config(expand_home(options["data_dir"] or data_dir_of_environment()))
-    settings = build_settings(**options | {name: kept[name] for name in kept.keys() - given})
-    if purpose == self_restart.CHECK:
-        _check(settings, {name for name in given & kept.keys() if options[name] != kept[name]})
+    explicit = explicit_options(context, options)
+    saved = read_config(expand_home(options["data_dir"] or data_dir_of_environment()))
+    settings = build_settings(**options | {name: saved[name] for name in saved.keys() - explicit})
+    if restart_purpose == self_restart.CHECK:
+        overridden = {name for name in explicit & saved.keys() if options[name] != saved[name]}
+        _check_restart(settings, overridden)
         return
     if settings.join:
         hide(settings.join)
@@ -336,7 +358,7 @@ start.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
 )
 
 
-def _check(settings: Settings, overridden: Container[str]) -> None:
+def _check_restart(settings: Settings, overridden: Container[str]) -> None:
     """Fail if a node could not start, and print the saved options that it would not use."""
     from pxd import node, startup  # noqa: F401 - an update may have broken them
 
@@ -344,12 +366,12 @@ def _check(settings: Settings, overridden: Container[str]) -> None:
         startup.tls_context(settings)
     except StartupError as error:
         fail(str(error))
-    print(*(name for name, (field, *_) in config_options().items() if field in overridden))
+    print(*(name for name, entry in config_options().items() if entry.field in overridden))
 
 
-def _started(settings: Settings, started: Started) -> None:
-    end = "Press Ctrl-C to stop, or twice to stop without waiting for other nodes."
-    welcome.welcome(settings, started, end)
+def _print_welcome(settings: Settings, started: Started) -> None:
+    stop_hint = "Press Ctrl-C to stop, or twice to stop without waiting for other nodes."
+    welcome.welcome(settings, started, stop_hint)
 
 
 def hide(ticket: str) -> None:
@@ -362,7 +384,7 @@ def hide(ticket: str) -> None:
         elif argument != f"--join={ticket}":
             arguments.append(argument)
     if len(arguments) < len(sys.orig_argv):
-        os.execve(sys.executable, arguments, {**os.environ, _JOIN: ticket})
+        os.execve(sys.executable, arguments, {**os.environ, _JOIN_ENV: ticket})
 
 
 def _first_cause(error: BaseException) -> str:
@@ -373,7 +395,7 @@ def _first_cause(error: BaseException) -> str:
 
 def _run(settings: Settings) -> None:
     # Executors inherit the environment, and do not need the ticket.
-    os.environ.pop(_JOIN, None)
+    os.environ.pop(_JOIN_ENV, None)
     keep_caches_below(settings.data_dir)
     open_files.raise_limit()
     log_output.set_up(settings.log_level)
@@ -383,8 +405,10 @@ def _run(settings: Settings) -> None:
     from pxd.identity import IdentityError
 
     try:
-        again = trio.run(partial(run_daemon.run, settings, started=partial(_started, settings)))
-        if again:
+        should_restart = trio.run(
+            partial(run_daemon.run, settings, started=partial(_print_welcome, settings))
+        )
+        if should_restart:
             from pxd.p2p.address.address_book import has_met_others
 
             # Once it has joined, it remembers the cluster, which may have another key by now.

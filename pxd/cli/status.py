@@ -51,7 +51,7 @@ def status(
         return
 
 
-def _every_second(client: Client) -> Iterator[ClusterStatus | CommandError]:
+def _poll_status(client: Client) -> Iterator[ClusterStatus | CommandError]:
     """Yield the status, or why there is none. Raises `CommandError` if the first request fails."""
     yield client.status()
     while True:
@@ -63,26 +63,27 @@ def _every_second(client: Client) -> Iterator[ClusterStatus | CommandError]:
 
 
 def _watch_lines(client: Client, *, as_json: bool) -> None:
-    for found in _every_second(client):
-        if isinstance(found, CommandError):
-            print(f"pxd: {found}; trying again", file=sys.stderr)
+    for result in _poll_status(client):
+        if isinstance(result, CommandError):
+            print(f"pxd: {result}; trying again", file=sys.stderr)
         elif as_json:
-            print(msgspec.json.encode(found).decode())
+            print(msgspec.json.encode(result).decode())
         else:
-            output.show(Overview(found), "")
+            output.show(Overview(result), "")
         sys.stdout.flush()
 
 
 def _watch_screen(client: Client) -> None:
-    shown: RenderableType = Text()
-    gone_since = 0.0
+    overview: RenderableType = Text()
+    unreachable_since = 0.0
     with Live(console=Console(highlight=False), auto_refresh=False) as live:
-        for found in _every_second(client):
-            if not isinstance(found, CommandError):
-                shown, gone_since = Overview(found), 0.0
-                live.update(Group(shown, Text("\nPress Ctrl-C to quit", GREY)), refresh=True)
+        for result in _poll_status(client):
+            if not isinstance(result, CommandError):
+                overview = Overview(result)
+                unreachable_since = 0.0
+                live.update(Group(overview, Text("\nPress Ctrl-C to quit", GREY)), refresh=True)
                 continue
-            gone_since = gone_since or time.monotonic()
-            seconds = time.monotonic() - gone_since
-            warning = Text(f"\n✗ {found}\n  retrying; unreachable for {seconds:.0f} s", RED)
-            live.update(Group(Styled(shown, "dim"), warning), refresh=True)
+            unreachable_since = unreachable_since or time.monotonic()
+            seconds = time.monotonic() - unreachable_since
+            warning = Text(f"\n✗ {result}\n  retrying; unreachable for {seconds:.0f} s", RED)
+            live.update(Group(Styled(overview, "dim"), warning), refresh=True)

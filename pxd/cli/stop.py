@@ -24,7 +24,7 @@ HELP = with_examples(
 )
 
 GOODBYE_S = 15.0
-"""Time to leave when nothing is left to wait for, on a busy machine."""
+"""How long a busy machine may take to exit after it has nothing left to wait for."""
 POLL_S = 0.2
 
 
@@ -41,23 +41,24 @@ def stop(
     if model is not None:
         unload(Client(node, data_dir), model, wait=not now, as_json=as_json)
         return
-    found, client = find_controlled(node, data_dir), Client(node, data_dir)
-    seconds = client.control("stop", Leaving, {"now": now}).within + GOODBYE_S
-    deadline = time.monotonic() + seconds
+    daemon = find_controlled(node, data_dir)
+    client = Client(node, data_dir)
+    timeout_s = client.control("stop", Leaving, {"now": now}).within + GOODBYE_S
+    deadline = time.monotonic() + timeout_s
     with progress.shown() as show:
-        while found.pid is not None and is_running(found.pid):
+        while daemon.pid is not None and is_running(daemon.pid):
             if time.monotonic() > deadline:
-                fail(f"the node is still shutting down after {seconds:g} s; see `pxd logs`")
+                fail(f"the node is still shutting down after {timeout_s:g} s; see `pxd logs`")
             with suppress(CommandError):  # Once it has left, it no longer answers.
                 if text := waiting_for(client.status()):
                     show(text)
             time.sleep(POLL_S)
-    text = f"The node at {found.url} is stopped. `pxd start` starts it again."
-    say({"stopped": found.url}, text, as_json=as_json)
+    text = f"The node at {daemon.url} is stopped. `pxd start` starts it again."
+    say({"stopped": daemon.url}, text, as_json=as_json)
 
 
 def waiting_for(status: ClusterStatus) -> str:
-    """What a node that is leaving waits for; empty if nothing."""
+    """Say what a leaving node is waiting for; empty if nothing."""
     if not status.waits_for:
         return ""
     waiting = f"waiting for {clean(status.waits_for)}"

@@ -32,7 +32,7 @@ The end & <nothing> [bold]more[/bold].
 
 def seen(pieces: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The lines that stay, on a terminal of 12 lines: each as it is printed for good."""
-    monkeypatch.setattr(completion_view, "EVERY_S", 1e-9)
+    monkeypatch.setattr(completion_view, "REDRAW_INTERVAL_S", 1e-9)
     view = CompletionView()
     output = io.StringIO()
     view._console = Console(file=output, width=60, height=12, color_system=None)

@@ -31,7 +31,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Path, Finding, bool]]:
         made.append((data_dir, first, silent))
         return msgspec.structs.replace(report(), daemon=False, healthy=False, findings=(first,))
 
-    monkeypatch.setattr(doctor, "_without_daemon", fake)
+    monkeypatch.setattr(doctor, "_examine_without_daemon", fake)
     return made
 
 

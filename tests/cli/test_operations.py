@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from pxd.cli import progress
-from pxd.cli.drain import _left
+from pxd.cli.drain import _drain_progress
 from pxd.cli.http_client import Client
 from pxd.cluster.model_names import with_adapter
 from pxd.serving.operations.drain import Drain
@@ -73,7 +73,7 @@ def test_a_drain_waits_while_the_plan_has_the_node_load_something() -> None:
         status = msgspec.structs.replace(
             serving_status(), nodes=[drained], models=[model("demo", "serving", **changes)]
         )
-        assert _left(status, PEERS["ben"]) == "waiting for a plan without it"
+        assert _drain_progress(status, PEERS["ben"]) == "waiting for a plan without it"
 
 
 def test_a_drain_of_what_nobody_can_replace_says_so(server: LiveServer) -> None:

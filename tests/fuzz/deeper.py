@@ -323,7 +323,7 @@ class _Response(io.BytesIO):
 
 
 def _refusal(data: bytes) -> object:
-    return http_client._refusal(_Response(data), URL)  # type: ignore[arg-type]
+    return http_client._read_error(_Response(data), URL)  # type: ignore[arg-type]
 
 
 def _stream(data: bytes) -> None:
@@ -331,6 +331,6 @@ def _stream(data: bytes) -> None:
     def response(*_: object) -> Iterator[io.BytesIO]:
         yield _Response(data)
 
-    with mock.patch.object(http_client, "_response", response):
+    with mock.patch.object(http_client, "_send_request", response):
         for _ in Client(URL).chat({}):
             pass

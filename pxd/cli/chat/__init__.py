@@ -1,0 +1,1 @@
+"""`pxd run`: single prompts and the interactive chat in a terminal."""

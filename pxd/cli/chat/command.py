@@ -81,7 +81,7 @@ def run(
     node: Node = None,
     data_dir: DataDir = None,
 ) -> None:
-    if name and " " in name and not (name.startswith((".", "~", "/")) or os.path.exists(name)):
+    if name and _looks_like_prompt(name):
         prompt = [name, *(prompt or ())]
         name = None
     options: dict[str, object] = {
@@ -95,20 +95,30 @@ def run(
         options["enable_thinking"] = reasoning == "on"
     else:
         options["reasoning_effort"] = reasoning
-    # A mistyped path starts no node.
-    source, first = name and resolved_model(name), first_message(prompt, images, read_piped())
+    # Read the arguments first, so that a mistyped path starts no node.
+    source = resolved_model(name) if name else None
+    first = first_message(prompt, images, read_piped())
     client = start_if_needed(node, data_dir)
     if name and (offline := _find_offline(client, name)):
         options["model"] = offline  # The node waits for its machine, or says which one it is.
     elif name and source:
-        model = _pulled(client, name, source)
+        model = _pull_if_missing(client, name, source)
         options["model"] = model.id
         if not model.can_chat and "embedding" in model.capabilities:
             _print_embedding(client, {"model": model.id, "keep_alive": keep_alive}, first)
             return
     conversation = Conversation(client, options, system)
-    conversation.is_verbose, conversation.shows_reasoning = verbose, not hide_reasoning
-    _talk(conversation, first, data_dir)
+    conversation.is_verbose = verbose
+    conversation.shows_reasoning = not hide_reasoning
+    _complete_or_chat(conversation, first, data_dir)
+
+
+def _looks_like_prompt(argument: str) -> bool:
+    """Whether the first argument is a prompt rather than a model: it has spaces and is no path."""
+    if " " not in argument:
+        return False
+    is_path = argument.startswith((".", "~", "/")) or os.path.exists(argument)
+    return not is_path
 
 
 def _response_format(text: str) -> dict[str, object]:
@@ -128,7 +138,7 @@ def _find_offline(client: Client, name: str) -> str | None:
     status = client.status()
     if not status.offline_models:
         return None
-    # The catalogue takes long to import, and most runs do not need it.
+    # The catalog is slow to import, and most runs do not need it.
     from pxd.models.catalogue import asked_for
 
     name = status.aliases.get(name, known_model(name))
@@ -136,8 +146,8 @@ def _find_offline(client: Client, name: str) -> str | None:
     return None if asked_for(name, available) else asked_for(name, status.offline_models)
 
 
-def _pulled(client: Client, name: str, source: str) -> ModelEntry:
-    """The model called `name`, after pulling it if no machine has it."""
+def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:
+    """Return the model called `name`, after pulling it if no machine has it."""
     try:
         return client.model(known_model(name))
     except DaemonError as error:
@@ -146,16 +156,16 @@ def _pulled(client: Client, name: str, source: str) -> ModelEntry:
     return client.model(fetch(client, {"model": source}, wait=True, quiet=False).name)
 
 
-def _print_embedding(client: Client, request: dict[str, Any], text: object) -> None:
-    if not isinstance(text, UserMessage) or text.images:
+def _print_embedding(client: Client, request: dict[str, Any], message: object) -> None:
+    if not isinstance(message, UserMessage) or message.images:
         raise UsageError(f"{request['model']} is an embedding model; give it a text to embed")
-    body = request | {"input": text.text}
+    body = request | {"input": message.text}
     response = client.get("/v1/embeddings", dict[str, Any], body, no_timeout=True)
     print(json.dumps(response["data"][0]["embedding"]))
 
 
 def read_piped() -> str:
-    """The standard input, unless it is a terminal. Raises `UsageError`."""
+    """Return the text on stdin, or "" for a terminal. Raises `UsageError` for binary input."""
     try:
         return "" if sys.stdin.isatty() else sys.stdin.read().strip().encode().decode()
     except UnicodeError as error:
@@ -165,9 +175,14 @@ def read_piped() -> str:
 def first_message(
     parts: Sequence[str] | None, images: Sequence[str] | None, piped: str
 ) -> UserMessage | list[AttachedImage]:
-    """The question of a command line or, if it has none, the images with which a conversation
-    begins. `piped` may be anybody's text, so no path in it is read. Raises `UsageError`."""
-    attached = [read_image(each) for each in images or ()]
+    """Build the user's message from the command line and stdin.
+
+    If there is no prompt and stdin is a terminal, return only the images for an interactive chat.
+    Paths in `piped` are never opened, because that text may be untrusted.
+
+    Raises `UsageError` if an image cannot be read or a prompt is missing.
+    """
+    attached = [read_image(path) for path in images or ()]
     for image in attached:
         _note(f"Attached {image}")
     typed = " ".join(parts or ())
@@ -184,7 +199,7 @@ def _note(text: str) -> None:
     Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(text, style=GREY)
 
 
-def _talk(
+def _complete_or_chat(
     conversation: Conversation, first: UserMessage | list[AttachedImage], data_dir: Path | None
 ) -> None:
     """Print the reply to a `first_message`, or hold a conversation."""
@@ -194,22 +209,24 @@ def _talk(
 
         ChatSession(conversation, data_dir, first).run()
         return
-    _say(conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
+    _stream_completion(
+        conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S
+    )
     if conversation.is_verbose:
         _note(conversation.summary.in_full())
     elif sys.stdout.isatty():
         Console(highlight=False).print(str(conversation.summary), style=GREY)
 
 
-def _say(conversation: Conversation, question: UserMessage, timeout: float) -> None:
+def _stream_completion(conversation: Conversation, question: UserMessage, timeout: float) -> None:
     """Stream the completion, and show progress until its first token.
 
     Raises what `Client.chat` raises, and KeyboardInterrupt.
     """
-    last = recent_reasoning = ""
+    last_piece = recent_reasoning = ""
     is_waiting = True
-    with ExitStack() as waiting:
-        show = waiting.enter_context(progress.shown())
+    with ExitStack() as spinner_stack:
+        show = spinner_stack.enter_context(progress.shown())
 
         def add_reasoning(reasoning: str) -> None:
             nonlocal recent_reasoning
@@ -220,9 +237,10 @@ def _say(conversation: Conversation, question: UserMessage, timeout: float) -> N
             nonlocal show, is_waiting
             if str(reason) and not is_waiting:
                 # On a terminal the notice needs its own line. In a file the reply stays whole.
-                if sys.stdout.isatty() and not last.endswith("\n"):
+                if sys.stdout.isatty() and not last_piece.endswith("\n"):
                     print(flush=True)
-                is_waiting, show = True, waiting.enter_context(progress.shown())
+                is_waiting = True
+                show = spinner_stack.enter_context(progress.shown())
             if is_waiting:
                 show(reason)
 
@@ -232,14 +250,14 @@ def _say(conversation: Conversation, question: UserMessage, timeout: float) -> N
         pieces = conversation.ask_when_ready(question, timeout)
         try:
             with closing(pieces):
-                for last in pieces:
+                for last_piece in pieces:
                     is_waiting = False
-                    waiting.close()
-                    print(last, end="", flush=True)
+                    spinner_stack.close()
+                    print(last_piece, end="", flush=True)
         except KeyboardInterrupt:
-            last = last or "^C"
+            last_piece = last_piece or "^C"
             raise
         finally:
-            waiting.close()
-            if last and not last.endswith("\n"):
+            spinner_stack.close()
+            if last_piece and not last_piece.endswith("\n"):
                 print(flush=True)

@@ -23,10 +23,10 @@ from pxd.views.formats import seconds
 from pxd.views.progress import Progress
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY
 
-EVERY_S = 0.1
+REDRAW_INTERVAL_S = 0.1
 REASONING_CHARS = 400
 RENDER_S = 2.0
-"""Processor time for one block. Some of Pygments' lexers take exponential time."""
+"""CPU time limit for rendering one block. Some of Pygments' lexers take exponential time."""
 
 # Inline code has a black background otherwise, which a light terminal turns into bars.
 THEME = Theme(
@@ -55,13 +55,14 @@ _PARSER = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "ta
 
 class _Heading(Heading):
     LEVEL_ALIGN: ClassVar[dict[str, JustifyMethod]] = {}
-    """Nothing is centred."""
+    """Empty, so that no heading is centered."""
 
 
 class _Markdown(Markdown):
-    """Unlike in Markdown, a line break stays one, and tags are text: a person should see all that
-    the model wrote. Links are spelled out, as nobody should have to trust a model on where one
-    leads."""
+    """Markdown that hides nothing of the model's output.
+
+    Line breaks are kept, HTML tags are shown as text, and links show their target.
+    """
 
     elements: ClassVar[dict[str, type[MarkdownElement]]] = {
         **Markdown.elements,
@@ -69,7 +70,7 @@ class _Markdown(Markdown):
     }
 
     def __init__(self, text: str) -> None:
-        # Only the annotation in Rich wants a name.
+        # Rich accepts a theme object, although its annotation asks for a name.
         super().__init__(text, code_theme=CODE_THEME, hyperlinks=False)  # type: ignore[arg-type]
         self.parsed = _PARSER.parse(text)
         for part in (child for token in self.parsed for child in token.children or ()):
@@ -78,30 +79,29 @@ class _Markdown(Markdown):
 
 
 def blocks(text: str) -> list[str]:
-    """Split a Markdown text into paragraphs, lists and so on. Further lines can only change the
-    last one."""
-    found = [token.map[0] for token in _PARSER.parse(text) if token.map and not token.level]
+    """Split Markdown into top-level blocks. Appending lines can change only the last block."""
+    first_lines = [token.map[0] for token in _PARSER.parse(text) if token.map and not token.level]
     lines = text.split("\n")
-    ends = [*found[1:], len(lines)]
+    ends = [*first_lines[1:], len(lines)]
     # What comes before the first block, such as blank lines, belongs to it.
-    starts = [0, *found[1:]]
+    starts = [0, *first_lines[1:]]
     return ["\n".join(lines[start:end]) for start, end in zip(starts, ends, strict=True)]
 
 
-def _trimmed(line: list[Segment]) -> list[Segment]:
-    """Without the spaces that fill the line, which people would copy."""
+def _strip_padding(line: list[Segment]) -> list[Segment]:
+    """Remove a line's trailing spaces, which users would otherwise copy."""
     while line and not line[-1].text.strip():
         line = line[:-1]
     return [*line[:-1], Segment(line[-1].text.rstrip(), line[-1].style)] if line else []
 
 
 class _TooSlow(BaseException):
-    """No `Exception`, which libraries might catch."""
+    """Rendering timed out. This is not an `Exception`, so that libraries do not catch it."""
 
 
 @contextmanager
 def _time_limit(seconds: float) -> Iterator[None]:
-    """Raise `_TooSlow` after so much processor time, even within `re`. For the main thread."""
+    """Raise `_TooSlow` after `seconds` of CPU time, even within `re`. Main thread only."""
 
     def interrupt(*_: object) -> None:
         raise _TooSlow
@@ -115,26 +115,32 @@ def _time_limit(seconds: float) -> Iterator[None]:
 
 
 class CompletionView:
-    """While it is entered, the end of the completion is redrawn. What leaves the screen stays as it
-    is, so that a person can scroll back to it."""
+    """A context manager that draws a completion while it streams in.
+
+    Only the live area at the end is redrawn. Finished blocks, and lines that scroll off the screen,
+    are printed once and for all, so that they stay in the terminal's scrollback.
+    """
 
     def __init__(self) -> None:
         self._console = Console(highlight=False, theme=THEME)
         self._spinner = Spinner("dots", style=BLUE)
-        self._waits: str | Progress = ""
-        self._reasoning = self._text = ""
-        self._reasoning_since = self._drawn = 0.0
-        self._printed = 0
+        self._wait_reason: str | Progress = ""
+        self._reasoning = ""
+        self._text = ""
+        """The completion, without the finished blocks that are already printed."""
+        self._reasoning_since = 0.0
+        self._drawn_at = 0.0
+        self._num_printed_lines = 0
         """Lines of `_text` that are printed permanently."""
-        self._first = True
+        self._is_first_block = True
         self._is_plain = False
         """Whether Markdown has taken too long, so that the rest is shown as it is."""
-        self._end: list[list[Segment]] = []
-        """The lines that are redrawn. The thread that draws them could not be interrupted."""
+        self._live_lines: list[list[Segment]] = []
+        """Rendered in advance, since `_time_limit` cannot interrupt Rich's refresh thread."""
         self._live = Live(
             console=self._console,
-            get_renderable=self._changing,
-            refresh_per_second=1 / EVERY_S,
+            get_renderable=self._render_live_area,
+            refresh_per_second=1 / REDRAW_INTERVAL_S,
             transient=True,
         )
 
@@ -144,58 +150,63 @@ class CompletionView:
 
     def __exit__(self, *_: object) -> None:
         self._fold_reasoning()
-        self._keep_finished(self._text)
-        rest, self._text = self._lines()[self._printed :], ""
+        self._print_finished_blocks(self._text)
+        rest = self._render_lines()[self._num_printed_lines :]
+        self._text = ""
         self._live.stop()
         self._print(rest)
 
     def wait(self, reason: str | Progress) -> None:
         """Show why the completion waits, until more of it arrives or `reason` is empty."""
-        self._waits = reason
+        self._wait_reason = reason
         if reason and self._text:
             self._redraw()
 
     def add_reasoning(self, reasoning: str) -> None:
-        self._waits = ""
+        self._wait_reason = ""
         self._reasoning_since = self._reasoning_since or time.monotonic()
         self._reasoning = (self._reasoning + reasoning)[-REASONING_CHARS:]
 
     def add(self, piece: str) -> None:
         self._fold_reasoning()
-        self._waits = ""
+        self._wait_reason = ""
         self._text += piece
-        if time.monotonic() - self._drawn >= EVERY_S:
+        if time.monotonic() - self._drawn_at >= REDRAW_INTERVAL_S:
             self._redraw()
 
     def _redraw(self) -> None:
-        self._keep_finished(self._text.rpartition("\n")[0])
-        lines = self._lines()
+        self._print_finished_blocks(self._text.rpartition("\n")[0])
+        lines = self._render_lines()
         # The last lines may change, for example while a table grows.
-        if (over := len(lines) - self._max_lines) > self._printed:
-            self._end = lines[over:]
-            self._print(lines[self._printed : over])
-            self._printed = over
-        self._end = lines[self._printed :]
-        self._drawn = time.monotonic()
+        num_overflowing = len(lines) - self._max_lines
+        if num_overflowing > self._num_printed_lines:
+            self._live_lines = lines[num_overflowing:]
+            self._print(lines[self._num_printed_lines : num_overflowing])
+            self._num_printed_lines = num_overflowing
+        self._live_lines = lines[self._num_printed_lines :]
+        self._drawn_at = time.monotonic()
 
-    def _keep_finished(self, text: str) -> None:
-        """Print all blocks of `text`, with which the completion begins, permanently, except the
-        last."""
+    def _print_finished_blocks(self, text: str) -> None:
+        """Print all but the last block of `text`, a prefix of `_text`, and drop them from it."""
         for block in blocks(text)[:-1]:
-            lines, self._text = self._lines(block), self._text[len(block) + 1 :]
-            self._end = []
-            self._print(lines[self._printed :])
-            self._printed, self._first = 0, False
+            lines = self._render_lines(block)
+            self._text = self._text[len(block) + 1 :]
+            self._live_lines = []
+            self._print(lines[self._num_printed_lines :])
+            self._num_printed_lines = 0
+            self._is_first_block = False
 
     @property
     def _max_lines(self) -> int:
         return max(1, self._console.height - 2)
 
-    def _lines(self, text: str | None = None) -> list[list[Segment]]:
-        lines = [_trimmed(line) for line in self._render(self._text if text is None else text)]
-        full = [at for at, line in enumerate(lines) if line]
-        lines = lines[full[0] : full[-1] + 1] if full else []
-        return lines if self._first or not lines else [[], *lines]
+    def _render_lines(self, text: str | None = None) -> list[list[Segment]]:
+        lines = [
+            _strip_padding(line) for line in self._render(self._text if text is None else text)
+        ]
+        nonblank_rows = [row for row, line in enumerate(lines) if line]
+        lines = lines[nonblank_rows[0] : nonblank_rows[-1] + 1] if nonblank_rows else []
+        return lines if self._is_first_block or not lines else [[], *lines]
 
     def _render(self, text: str) -> list[list[Segment]]:
         if not self._is_plain:
@@ -204,7 +215,8 @@ class CompletionView:
                     return self._console.render_lines(_Markdown(text))
             except _TooSlow:
                 # Plain text has other lines, so this block begins again.
-                self._is_plain, self._printed = True, 0
+                self._is_plain = True
+                self._num_printed_lines = 0
         return self._console.render_lines(Text(text))
 
     def _print(self, lines: list[list[Segment]]) -> None:
@@ -214,17 +226,19 @@ class CompletionView:
     def _fold_reasoning(self) -> None:
         if self._reasoning_since:
             text = f"reasoned for {seconds(time.monotonic() - self._reasoning_since)}"
-            self._reasoning_since, self._reasoning = 0.0, ""
+            self._reasoning_since = 0.0
+            self._reasoning = ""
             self._console.print(text, style=f"{GREY} italic")
 
-    def _changing(self) -> RenderableType:
-        text = spinner_text(self._waits or "thinking" * bool(self._reasoning), self._console.width)
+    def _render_live_area(self) -> RenderableType:
+        activity = "thinking" if self._reasoning else ""
+        text = spinner_text(self._wait_reason or activity, self._console.width)
         if self._text:
             # One line, for which `_max_lines` leaves room.
             text.truncate(self._console.width - 2, overflow="ellipsis")
         self._spinner.text = text
         if self._text:
-            end = SegmentLines(self._end, new_lines=True)
-            return Group(end, self._spinner) if self._waits else end
+            end = SegmentLines(self._live_lines, new_lines=True)
+            return Group(end, self._spinner) if self._wait_reason else end
         recent_reasoning = Text(" ".join(self._reasoning.split()), f"{GREY} italic")
         return Group(self._spinner, recent_reasoning) if self._reasoning else self._spinner

@@ -44,15 +44,16 @@ class CompletionStats(msgspec.Struct):
         return " · ".join(parts)
 
     def in_full(self) -> str:
-        """For `--verbose`."""
+        """Format the statistics for `--verbose`."""
         prompt = f"{plural(self.prompt_tokens, 'token')} ({self.cached_tokens} cached)"
         return f"prompt: {prompt}\noutput: {self}\ntotal:  {short_time(self.total)}"
 
 
 class Conversation:
-    """Sends `options`, fields of the API, with every request. Passes reasoning to `on_reasoning`;
-    it is not part of the history. `on_wait` hears why the completion waits or how far that is, and
-    an empty string when it no longer does."""
+    """A chat history, and the client that continues it.
+
+    `options` are Chat Completions fields, sent with every request.
+    """
 
     def __init__(
         self, client: Client, options: Mapping[str, object] | None = None, system: str | None = None
@@ -63,24 +64,27 @@ class Conversation:
         self._history: list[tuple[UserMessage, str]] = []
         """Each message with its reply."""
         self.summary = CompletionStats()
-        self.is_verbose, self.shows_reasoning = False, True
+        self.is_verbose = False
+        self.shows_reasoning = True
         self.on_reasoning: Callable[[str], None] = lambda _: None
+        """Receives the reasoning text, which is not added to the history."""
         self.on_wait: Callable[[str | Progress], None] = lambda _: None
+        """Receives the reason for a wait or its progress, and "" when the wait is over."""
 
     def forget(self) -> None:
         """Start over; the system message stays."""
         self._history = []
 
     def transcript(self) -> str:
-        """What was said, as Markdown."""
-        said = self._messages(UserMessage.markdown)
-        return "\n".join(f"## {each['role']}\n\n{each['content']}\n" for each in said)
+        """Return the conversation as Markdown."""
+        turns = self._messages(UserMessage.markdown)
+        return "\n".join(f"## {turn['role']}\n\n{turn['content']}\n" for turn in turns)
 
-    def _messages(self, content: Callable[[UserMessage], object]) -> list[dict[str, object]]:
-        said: list[tuple[str, object]] = [("system", self.system)] if self.system else []
+    def _messages(self, get_content: Callable[[UserMessage], object]) -> list[dict[str, object]]:
+        turns: list[tuple[str, object]] = [("system", self.system)] if self.system else []
         for question, reply in self._history:
-            said += [("user", content(question)), ("assistant", reply)]
-        return [{"role": role, "content": each} for role, each in said]
+            turns += [("user", get_content(question)), ("assistant", reply)]
+        return [{"role": role, "content": content} for role, content in turns]
 
     def ask(self, question: UserMessage) -> Generator[str, None, None]:
         """Stream the completion. What arrives is added to the history even if the rest fails.
@@ -100,12 +104,12 @@ class Conversation:
         try:
             with closing(self.client.chat(request)) as chunks:
                 for chunk in chunks:
-                    text = self._read(chunk, began)
+                    text = self._process_chunk(chunk, began)
                     if text:
                         pieces.append(text)
                         yield text
         except CommandError as error:
-            # The node calls an image by its place in the request.
+            # The node's error names an image by its JSON path. Show the file name instead.
             for number, image in enumerate(question.images):
                 field = f"messages[{len(request['messages']) - 1}].content[{number}]"
                 error.args = (str(error).replace(field, image.name),)
@@ -114,10 +118,13 @@ class Conversation:
             if pieces:
                 self._history.append((question, "".join(pieces)))
 
-    def _read(self, chunk: dict[str, Any], began: float) -> str:
+    def _process_chunk(self, chunk: dict[str, Any], began: float) -> str:
+        """Update the statistics, run the callbacks, and return the chunk's output text."""
         if "waiting" in chunk:
             state = chunk["waiting"]
-            self.on_wait(state if isinstance(state, Progress) else state and f"waiting: {state}")
+            if state and not isinstance(state, Progress):
+                state = f"waiting: {state}"
+            self.on_wait(state)
         summary = self.summary
         summary.total = time.monotonic() - began
         if usage := chunk.get("usage"):

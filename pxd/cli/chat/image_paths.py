@@ -13,7 +13,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 MAX_WORDS = 32
-"""Of a path whose spaces are neither quoted nor escaped."""
+"""The maximum number of words in a path whose spaces are neither quoted nor escaped."""
 
 _CODE = re.compile(r"(`+)[^`].*?\1", re.DOTALL)
 _SUFFIX = re.compile(r"(?ai)(?<=\S)\.(png|jpe?g|webp|gif|hei[cf]|avif|bmp|tiff?)(?!\.?[\w/-])")
@@ -27,16 +27,19 @@ _ENDS_SENTENCE = tuple("\n.?!:。？！：")  # noqa: RUF001
 
 class FoundImages(NamedTuple):
     texts: list[str]
-    """What is before, between and after the `paths`."""
+    """The pieces of text before, between and after the `paths`."""
     paths: list[Path]
     missing: list[str]
-    """What is written like the path of an image, but is no file."""
+    """Names that look like the path of an image, but do not exist."""
     unknown: list[str]
-    """Other names of images that are no files here, and URLs."""
+    """URLs, and bare image names that match no local file."""
 
     def text(self, earlier: int = 0) -> str:
-        """The message without its paths. Within a sentence, a path becomes `[image 2]`, counted
-        after `earlier` images."""
+        """Return the message without its paths.
+
+        A path within a sentence becomes a reference such as `[image 2]`. `earlier` is the number of
+        images that are already attached.
+        """
         text = self.texts[0]
         for number, after in enumerate(self.texts[1:], earlier + 1):
             before = text.rstrip(" ")
@@ -49,39 +52,50 @@ class FoundImages(NamedTuple):
 
 
 def find_file(written: str) -> Path | None:
-    """The file that is meant by a path or `file://` URL, with or without a shell's quoting."""
+    """Return the file at a path or `file://` URL, which may be shell-quoted; None if missing."""
     names = [written, re.sub(r"\\(.)", r"\1", written)]
     with suppress(ValueError):  # An apostrophe need not be a quote.
-        names += parts if len(parts := shlex.split(written)) == 1 else []
+        shell_words = shlex.split(written)
+        if len(shell_words) == 1:
+            names += shell_words
     for name in names:
         url = _FILE_URL.match(name)
         path = unquote(name[url.end() :]) if url else os.path.expanduser(name)
         # macOS names screenshots with a narrow no-break space, which nobody can type.
-        for each in (path, re.sub(r" (?=[AP]M\b)", "\u202f", path)):
-            if os.path.exists(each) and not os.path.isdir(each):
-                return Path(each)
+        for candidate in (path, re.sub(r" (?=[AP]M\b)", "\u202f", path)):
+            if os.path.exists(candidate) and not os.path.isdir(candidate):
+                return Path(candidate)
     return None
 
 
 def find_images(message: str) -> FoundImages:
-    """Look for files with an image's suffix. None is opened."""
-    found, done, searched = FoundImages([], [], [], []), 0, 0
+    """Find the image files that a message names, without opening them.
+
+    A path may contain spaces. So for each image suffix, this tries the possible starts on the same
+    line, longest path first, until one names an existing file.
+    """
+    images = FoundImages([], [], [], [])
+    last_path_end = 0
+    last_suffix_end = 0
     prose = _CODE.sub(lambda code: "\n" * len(code[0]), message)
     for suffix in _SUFFIX.finditer(prose):
-        line = max(done, prose.rfind("\n", 0, suffix.start()) + 1)
-        starts = [each.start() for each in _START.finditer(prose, line, suffix.start())]
+        min_start = max(last_path_end, prose.rfind("\n", 0, suffix.start()) + 1)
+        starts = [match.start() for match in _START.finditer(prose, min_start, suffix.start())]
         quote = prose[suffix.end() : suffix.end() + 1]
-        quoted_end = suffix.end() + (quote in ("'", '"'))
+        quoted_end = suffix.end() + 1 if quote in ("'", '"') else suffix.end()
         for start in starts[-MAX_WORDS:]:
             end = quoted_end if prose[start] == quote else suffix.end()
             if path := find_file(prose[start:end]):
-                found.texts.append(message[done:start])
-                found.paths.append(path)
-                done = end
+                images.texts.append(message[last_path_end:start])
+                images.paths.append(path)
+                last_path_end = end
                 break
         else:
-            if word := _LAST_WORD.search(prose, max(line, searched), quoted_end):
-                (found.missing if _LIKE_A_PATH.match(word[0]) else found.unknown).append(word[0])
-        searched = suffix.end()
-    found.texts.append(message[done:])
-    return found
+            if word := _LAST_WORD.search(prose, max(min_start, last_suffix_end), quoted_end):
+                if _LIKE_A_PATH.match(word[0]):
+                    images.missing.append(word[0])
+                else:
+                    images.unknown.append(word[0])
+        last_suffix_end = suffix.end()
+    images.texts.append(message[last_path_end:])
+    return images

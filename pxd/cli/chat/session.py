@@ -42,8 +42,8 @@ _PROMPT = FormattedText([(f"{BLUE} bold", "> ")])
 _QUOTES = '"""'
 
 
-def _history(data_dir: Path | None) -> History:
-    """What was typed before, in a file that only this user can read."""
+def _open_history(data_dir: Path | None) -> History:
+    """Open the input history, in a file that only this user can read."""
     try:
         path = DataFiles(data_dir or data_dir_of_environment()).chat_history
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -67,7 +67,7 @@ def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
 
     return PromptSession(
         prompt_continuation="  ",
-        history=_history(data_dir),
+        history=_open_history(data_dir),
         key_bindings=keys,
         completer=WordCompleter([name.split()[0] for name in COMMANDS], sentence=True),
         complete_while_typing=False,
@@ -77,7 +77,7 @@ def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
 
 
 def _read_message(prompt: PromptSession[str]) -> str:
-    """One input, or as in Ollama all lines between triple quotes."""
+    """Read one input or, as Ollama does, all lines between triple quotes."""
     text = prompt.prompt(_PROMPT).strip()
     if not text.startswith(_QUOTES):
         return text
@@ -93,7 +93,7 @@ class ChatSession:
         self._conversation = conversation
         self._data_dir = data_dir
         self._images = images
-        """For the next message."""
+        """The images to attach to the next message."""
 
     def run(self) -> None:
         """Chat until the end of the input."""
@@ -122,22 +122,27 @@ class ChatSession:
 
     def _greet(self) -> None:
         status = self._conversation.client.status()
-        models, options = chat_models(status), self._conversation.options
-        first = next(iter(models), "")
-        is_pinned = any(each.name == first and not each.on_demand for each in status.models)
-        if first and not is_pinned and not options.get("model"):
+        models = chat_models(status)
+        options = self._conversation.options
+        default_model = next(iter(models), "")
+        is_pinned = any(
+            model.name == default_model and not model.on_demand for model in status.models
+        )
+        if default_model and not is_pinned and not options.get("model"):
             # Else each message would go to the model that anybody has used last.
-            options["model"] = first
-        asked = str(options.get("model") or first)
-        state = models.get(status.aliases.get(asked, asked))
-        served = clean(asked) + (f" ({state})" if state else "")
-        name = next((clean(node.name) for node in status.nodes if node.id == status.self_id), "")
-        heading = Text.assemble(("pxd ", f"bold {BLUE}"), (served or "no model yet", "bold"))
-        Console(highlight=False).print(heading.append(f" at {name}"))
-        if asked == DEMO_MODEL:
+            options["model"] = default_model
+        model_name = str(options.get("model") or default_model)
+        state = models.get(status.aliases.get(model_name, model_name))
+        model_label = clean(model_name) + (f" ({state})" if state else "")
+        node_name = next(
+            (clean(node.name) for node in status.nodes if node.id == status.self_id), ""
+        )
+        heading = Text.assemble(("pxd ", f"bold {BLUE}"), (model_label or "no model yet", "bold"))
+        Console(highlight=False).print(heading.append(f" at {node_name}"))
+        if model_name == DEMO_MODEL:
             _note("demo is a tiny test model that can only do sums. `pxd search` finds real ones.")
         _note("Ctrl-C stops a response, Alt-Enter adds a line, /help lists the commands.")
-        if status.aliases.get(asked, asked) in vision_models(status):
+        if status.aliases.get(model_name, model_name) in vision_models(status):
             _note("This model accepts images: drag one here, or type its path.")
 
     def _ask(self, typed: str) -> None:
@@ -147,7 +152,8 @@ class ChatSession:
             self._check_vision()
         print()
         with CompletionView() as view:
-            conversation.on_reasoning, conversation.on_wait = view.add_reasoning, view.wait
+            conversation.on_reasoning = view.add_reasoning
+            conversation.on_wait = view.wait
             with closing(conversation.ask_when_ready(message, math.inf)) as pieces:
                 for piece in pieces:
                     self._images = []  # They are in the history now.
@@ -157,32 +163,34 @@ class ChatSession:
         _note(f"\n{summary.in_full() if conversation.is_verbose else summary}")
 
     def _check_vision(self) -> None:
-        """Raise `CommandError` if the model is known not to see, before anything is loaded."""
+        """Raise `CommandError` if the model is known to lack vision, before it gets loaded."""
         status = self._conversation.client.status()
-        asked, with_vision = self._model(status), vision_models(status)
-        if asked in chat_models(status) and asked not in with_vision:
+        model_name = self._current_model(status)
+        with_vision = vision_models(status)
+        if model_name in chat_models(status) and model_name not in with_vision:
             remedy = (
                 f"`/model {with_vision[0]}` switches to one that can"
                 if with_vision
                 else "`pxd search` recommends some that can"
             )
             undo = "`/image` removes the attached ones" if self._images else AS_TEXT
-            raise CommandError(f"{asked} cannot see images; {remedy}. {undo}.")
+            raise CommandError(f"{model_name} cannot see images; {remedy}. {undo}.")
 
-    def _model(self, status: ClusterStatus) -> str:
-        asked = str(self._conversation.options.get("model") or next(iter(chat_models(status)), ""))
-        return status.aliases.get(asked, asked)
+    def _current_model(self, status: ClusterStatus) -> str:
+        name = str(self._conversation.options.get("model") or next(iter(chat_models(status)), ""))
+        return status.aliases.get(name, name)
 
     def _attach(self, text: str) -> None:
+        """Handle `/image`. If `text` has a message beside its paths, send that right away."""
         if not text:
             _note(f"{plural(len(self._images), 'image')} removed; /image PATH attaches one.")
             self._images = []
             return
-        found = find_images(text)
-        if find_file(text) or not found.paths:
+        parsed = find_images(text)
+        if find_file(text) or not parsed.paths:
             message = UserMessage("", [read_image(text)])
             _note(f"Attached {message.images[0]}")
-        elif found.text():
+        elif parsed.text():
             self._ask(text)
             return
         else:
@@ -195,8 +203,8 @@ class ChatSession:
         match command:
             case "/help" | "/?":
                 grid = Table.grid(padding=(0, 2, 0, 0))
-                for name, what in COMMANDS.items():
-                    grid.add_row(Text(name, BLUE), what)
+                for name, description in COMMANDS.items():
+                    grid.add_row(Text(name, BLUE), description)
                 Console(highlight=False, markup=False).print(grid)
             case "/model" | "/load":
                 self._choose_model(text)
@@ -228,11 +236,13 @@ class ChatSession:
                 raise CommandError(f"unknown command {command}; see /help")
 
     def _choose_model(self, name: str) -> None:
-        client, options = self._conversation.client, self._conversation.options
+        client = self._conversation.client
+        options = self._conversation.options
         if name:
             options["model"] = client.model(name).id
         status = client.status()
-        asked, with_vision = self._model(status), vision_models(status)
-        for each, state in chat_models(status).items():
-            vision = ", vision" if each in with_vision else ""
-            _note(f"{'●' if each == asked else ' '} {clean(each)} ({state}{vision})")
+        current = self._current_model(status)
+        with_vision = vision_models(status)
+        for model, state in chat_models(status).items():
+            vision = ", vision" if model in with_vision else ""
+            _note(f"{'●' if model == current else ' '} {clean(model)} ({state}{vision})")

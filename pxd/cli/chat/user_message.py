@@ -26,14 +26,15 @@ class AttachedImage(NamedTuple):
 
     def __str__(self) -> str:
         size = len(self.data)
-        text = f"{size / (1 << 20):.1f} MiB" if size >> 20 else f"{max(1, size >> 10)} KiB"
+        text = f"{size / (1 << 20):.1f} MiB" if size >= 1 << 20 else f"{max(1, size // 1024)} KiB"
         return f"{self.name} ({text})"
 
     @property
     def name(self) -> str:
-        return _shown(self.path)
+        return _format_path(self.path)
 
     def part(self) -> dict[str, Any]:
+        """Return the image as a Chat Completions content part."""
         url = f"data:{self.media_type};base64,{base64.b64encode(self.data).decode()}"
         return {"type": "image_url", "image_url": {"url": url}}
 
@@ -43,7 +44,7 @@ class UserMessage(NamedTuple):
     images: Sequence[AttachedImage] = ()
 
     def content(self) -> str | list[dict[str, Any]]:
-        """For Chat Completions. Images come first, as in the examples that models learn from."""
+        """Return the Chat Completions `content`. Images come first, as in training data."""
         if not self.images:
             return self.text
         text = [{"type": "text", "text": self.text}] if self.text else []
@@ -54,7 +55,7 @@ class UserMessage(NamedTuple):
         return "\n\n".join(filter(None, (*images, self.text)))
 
 
-def _shown(path: Path) -> str:
+def _format_path(path: Path) -> str:
     return clean(formats.path(path).replace("\u202f", " "))
 
 
@@ -63,40 +64,47 @@ def read_image(written: str) -> AttachedImage:
     path = find_file(written)
     if path is None:
         raise UsageError(f"there is no file {clean(written)}")
-    return _read(path)
+    return _read_image_file(path)
 
 
-def _read(path: Path) -> AttachedImage:
+def _read_image_file(path: Path) -> AttachedImage:
     try:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise UsageError(f"cannot read {_shown(path)}: {error.strerror or error}") from error
+        raise UsageError(f"cannot read {_format_path(path)}: {error.strerror or error}") from error
     signature = _SIGNATURE.match(data)
     if signature is None:
         raise UsageError(
-            f"{_shown(path)} is not a PNG, JPEG, WebP or GIF image; convert it to one of these"
+            f"{_format_path(path)} is not a PNG, JPEG, WebP or GIF image; "
+            "convert it to one of these"
         )
     if len(data) > MAX_FILE_BYTES:
-        raise UsageError(f"{_shown(path)} is larger than {MAX_FILE_BYTES >> 20} MiB; scale it down")
+        raise UsageError(
+            f"{_format_path(path)} is larger than {MAX_FILE_BYTES >> 20} MiB; scale it down"
+        )
     return AttachedImage(path, f"image/{signature.lastgroup}", data)
 
 
 def with_images(
     typed: str, attached: Sequence[AttachedImage], note: Callable[[str], None]
 ) -> UserMessage:
-    """The message that the user `typed`, with the `attached` images and those that it names. `note`
-    hears what became of each name. Never pass other people's text: it could name any file.
+    """Build a message with the `attached` images and those whose paths the user typed.
 
-    Raises `UsageError`.
+    Args:
+        typed: The user's own input. Never pass untrusted text: it could name any file.
+        note: Receives notices about which names were attached and which were not.
+
+    Raises:
+        UsageError: A path does not exist, or is not a usable image.
     """
-    found = find_images(typed)
-    if found.missing:
-        raise UsageError(f"there is no file {clean(found.missing[0])}. {AS_TEXT}")
-    images = [_read(path) for path in found.paths]
+    parsed = find_images(typed)
+    if parsed.missing:
+        raise UsageError(f"there is no file {clean(parsed.missing[0])}. {AS_TEXT}")
+    images = [_read_image_file(path) for path in parsed.paths]
     for image in images:
         note(f"Attached {image}")
-    if found.unknown:
-        names = formats.listed(map(clean, dict.fromkeys(found.unknown)))
+    if parsed.unknown:
+        names = formats.listed(map(clean, dict.fromkeys(parsed.unknown)))
         note(f"Not attached (file not found): {names}")
-    return UserMessage(found.text(len(attached)) if images else typed, [*attached, *images])
+    return UserMessage(parsed.text(len(attached)) if images else typed, [*attached, *images])

@@ -1,0 +1,1 @@
+"""The commands that find, download, list, configure, pin and remove models."""

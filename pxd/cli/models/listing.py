@@ -75,20 +75,24 @@ def list_models(
                 "downloads": status.downloads,
                 "aliases": status.aliases,
                 "added": status.added,
-                "files": {each.name: each.files for each in status.nodes if each.files},
-                "free_disk": {each.name: each.free_disk for each in status.nodes},
-                "names": {each.id: each.name for each in status.nodes},
+                "files": {member.name: member.files for member in status.nodes if member.files},
+                "free_disk": {member.name: member.free_disk for member in status.nodes},
+                "names": {member.id: member.name for member in status.nodes},
             }
         )
         return
-    if models := [each for each in listed_models(status) if part.lower() in each.name.lower()]:
+    if models := [model for model in listed_models(status) if part.lower() in model.name.lower()]:
         _show_models(status, models)
     else:
         print("No models found. `pxd search` recommends some.")
     _show_machines(status)
-    notes = [f"{clean(each.name)}: {clean(each.note)}" for each in models if each.note]
+    notes = [f"{clean(model.name)}: {clean(model.note)}" for model in models if model.note]
     place = StatusText(status).place
-    notes += [f"{clean(m.name)}: {note}" for m in status.models for note in group_notes(m, place)]
+    notes += [
+        f"{clean(model.name)}: {note}"
+        for model in status.models
+        for note in group_notes(model, place)
+    ]
     notes += [
         f"{clean(alias)} is an alias of {clean(name)}." for alias, name in status.aliases.items()
     ]
@@ -98,38 +102,42 @@ def list_models(
 
 
 def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
-    names, width = machine_names(status), screen_width()
+    names = machine_names(status)
+    width = screen_width()
     copies = [
-        "\n".join(format_copy(names, copy) for copy in each.stored.copies) or "-" for each in models
+        "\n".join(format_copy(names, copy) for copy in model.stored.copies) or "-"
+        for model in models
     ]
     columns = [
-        Column("state", [each.label for each in models]),
-        Column("size", [disk_size(each.size) if each.size else "-" for each in models], right=True),
+        Column("state", [model.label for model in models]),
+        Column(
+            "size", [disk_size(model.size) if model.size else "-" for model in models], right=True
+        ),
         Column("stored on", copies, min_width=20),
     ]
     if with_vision := vision_models(status):
-        sees = ["yes" if each.name in with_vision else "-" for each in models]
-        columns.insert(2, Column("vision", sees))
-    show(_with_names([each.name for each in models], columns, width))
+        vision_cells = ["yes" if model.name in with_vision else "-" for model in models]
+        columns.insert(2, Column("vision", vision_cells))
+    show(_model_table([model.name for model in models], columns, width))
 
 
-def _with_names(names: list[str], columns: list[Column], width: int) -> RenderableType:
-    """A table that never cuts a name, since people copy it: if need be, it gets its own line."""
-    first = Column("model", [clean(name) for name in names])
-    if sum(each.width + 2 for each in (first, *columns)) <= width:
-        return table(first, *columns, width=width)
+def _model_table(names: list[str], columns: list[Column], width: int) -> RenderableType:
+    """Build a table of models. Users copy names, so long ones get their own line, uncut."""
+    name_column = Column("model", [clean(name) for name in names])
+    if sum(column.width + 2 for column in (name_column, *columns)) <= width:
+        return table(name_column, *columns, width=width)
     lines: list[RenderableType] = []
-    for row, name in enumerate(first.cells):
-        facts = (_fact(each, row) for each in columns)
+    for row, name in enumerate(name_column.cells):
+        facts = (_labeled_cell(column, row) for column in columns)
         lines += [
             Text(str(name), "bold"),
-            Padding(Text(" · ".join(each for each in facts if each != "-")), (0, 0, 0, 2)),
+            Padding(Text(" · ".join(fact for fact in facts if fact != "-")), (0, 0, 0, 2)),
         ]
     return Group(*lines)
 
 
-def _fact(column: Column, row: int) -> str:
-    """A cell that is understood without its table's header."""
+def _labeled_cell(column: Column, row: int) -> str:
+    """Format a cell so that it can be understood without its column's header."""
     cell = str(column.cells[row]).replace("\n", ", ")
     formats = {"context": "{} context", "on": "on {}", "stored on": "on {}", "vision": "vision"}
     return cell if cell == "-" else formats.get(column.header, "{}").format(cell)
@@ -139,9 +147,9 @@ def _show_machines(status: ClusterStatus) -> None:
     names = machine_names(status)
     live = online(status)
     columns = (
-        Column("machine", [names[each.id] for each in live], min_width=12),
-        Column("models", [disk_size(stored_on(status, each)) for each in live], right=True),
-        Column("free disk", [format_free(each) for each in live]),
+        Column("machine", [names[node.id] for node in live], min_width=12),
+        Column("models", [disk_size(stored_on(status, node)) for node in live], right=True),
+        Column("free disk", [format_free(node) for node in live]),
     )
     show("", table(*columns, width=screen_width()))
     for note in disk_notes(status):
@@ -150,7 +158,8 @@ def _show_machines(status: ClusterStatus) -> None:
 
 def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     status = Client(node, data_dir).status()
-    models, names = [each for each in listed_models(status) if each.planned], machine_names(status)
+    models = [model for model in listed_models(status) if model.planned]
+    names = machine_names(status)
     if as_json:
         print_json({"models": status.models})
         return
@@ -159,45 +168,49 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         return
 
     def machines(model: ModelView) -> str:
-        placements = (*model.pipelines, *model.retiring)
-        nodes = (node for placement in placements for stage in placement for node in stage.nodes)
-        return listed(dict.fromkeys(names.get(node, "?") for node in nodes), 3) or "-"
+        node_ids: list[str] = []
+        for placement in (*model.pipelines, *model.retiring):
+            for stage in placement:
+                node_ids += stage.nodes
+        return listed(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"
 
     columns = [
-        Column("state", [each.label for each in models]),
-        Column("size", [disk_size(each.size) if each.size else "-" for each in models], right=True),
+        Column("state", [model.label for model in models]),
+        Column(
+            "size", [disk_size(model.size) if model.size else "-" for model in models], right=True
+        ),
         Column(
             "context",
-            [f"{each.context:,}" if each.context else "-" for each in status.models],
+            [f"{model.context:,}" if model.context else "-" for model in status.models],
             right=True,
         ),
-        Column("on", [machines(each) for each in status.models]),
-        Column("until", [each.until or "-" for each in models]),
+        Column("on", [machines(model) for model in status.models]),
+        Column("until", [model.until or "-" for model in models]),
     ]
-    show(_with_names([each.name for each in models], columns, screen_width()))
+    show(_model_table([model.name for model in models], columns, screen_width()))
 
 
 def _list_local(*, as_json: bool) -> None:
     from pxd.models.gguf.linked_directory import why_unusable
     from pxd.models.local_models import local_models
 
-    models = [replace(each, unusable=why_unusable(each.source)) for each in local_models()]
+    models = [replace(model, unusable=why_unusable(model.source)) for model in local_models()]
     if as_json:
         print_json({"models": models})
     elif models:
         columns = [
-            Column("size", [gib(each.size) for each in models], right=True),
-            Column("format", [clean(each.format) for each in models]),
-            Column("from", [each.program for each in models]),
+            Column("size", [gib(model.size) for model in models], right=True),
+            Column("format", [clean(model.format) for model in models]),
+            Column("from", [model.program for model in models]),
         ]
-        unusable = [each for each in models if each.unusable]
+        unusable = [model for model in models if model.unusable]
         if unusable:
-            columns.append(Column("runs", ["no" if each.unusable else "yes" for each in models]))
-        names = [each.name for each in models]
+            columns.append(Column("runs", ["no" if model.unusable else "yes" for model in models]))
+        names = [model.name for model in models]
         show(
-            _with_names(names, columns, screen_width()),
+            _model_table(names, columns, screen_width()),
             "",
-            *(clean(f"pxd cannot run {each.name}: {each.unusable}.") for each in unusable),
+            *(clean(f"pxd cannot run {model.name}: {model.unusable}.") for model in unusable),
             "Run one with `pxd run MODEL`.",
         )
     else:

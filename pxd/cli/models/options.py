@@ -39,12 +39,13 @@ WithVision = Annotated[
 
 
 def resolved_model(name: str, adapter: str | None = None) -> str:
-    """Make the paths of directories absolute. Raises `UsageError` for one that is missing."""
+    """Return a model's source with absolute paths. Raises `UsageError` if a path is missing."""
     try:
         model = resolve_model(name)
         # Ollama's users write hf.co/OWNER/NAME:latest.
         model = model if model.startswith("/") else without_affixes(model)
-        adapter = adapter and resolve_model(adapter)
+        if adapter:
+            adapter = resolve_model(adapter)
     except ValueError as error:
         raise UsageError(str(error)) from error
     if adapter and "/" not in adapter:
@@ -53,7 +54,7 @@ def resolved_model(name: str, adapter: str | None = None) -> str:
 
 
 def known_model(name: str) -> str:
-    """Like `resolved_model`, but for a model whose directory may be gone, or that is just named."""
+    """Make `name` absolute if it is the path of an existing model. Otherwise return it as is."""
     if name.startswith(".") or "/" in name:
         with suppress(ValueError):
             return resolve_model(name)
@@ -61,11 +62,14 @@ def known_model(name: str) -> str:
 
 
 def context_tokens(context: str) -> int:
-    """The value of `--context` in tokens; 0 for `auto`. Raises `UsageError`."""
+    """Parse `--context` into tokens; 0 for `auto`. Raises `UsageError`."""
     if context == "auto":
         return 0
     match = re.fullmatch(r"([0-9]{1,9})(k?)", context.lower())
-    tokens = int(match[1]) * (1024 if match[2] else 1) if match else 0
+    tokens = 0
+    if match:
+        digits, suffix = match.groups()
+        tokens = int(digits) * 1024 if suffix else int(digits)
     if not MIN_CONTEXT <= tokens <= MAX_CONTEXT:
         raise UsageError(
             f"--context must be auto or {MIN_CONTEXT} to {MAX_CONTEXT} tokens, such as 32768 or "

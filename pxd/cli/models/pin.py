@@ -54,25 +54,27 @@ def pin(
     client = Client(node, data_dir)
     body = {"model": resolved_model(name), "only": only, "trust_remote_code": trust_remote_code}
     result = call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
-    say(result, _pinned(result), as_json=as_json)
+    say(result, _format_pin_result(result), as_json=as_json)
     if no_wait:
         return
     if only and result.outgoing:
-        served = partial(_until_served, name=result.model, options=result.options)
+        served = partial(_load_progress, name=result.model, options=result.options)
         progress.wait(client, served, quiet=as_json)
-        progress.wait(client, partial(_until_ended, chosen=result), quiet=as_json)
+        progress.wait(client, partial(_unload_progress, chosen=result), quiet=as_json)
     await_loaded(client, result.model, result.options, quiet=as_json)
 
 
 def await_loaded(
     client: Client, name: str, options: ModelOptions, *, quiet: bool, may_unload: bool = False
 ) -> None:
-    """Wait until a model is loaded with `options` and say so, or end the command with the reason
-    why it cannot be. With `may_unload`, also return if it is no longer loaded."""
+    """Wait until a model is loaded with `options`, and report that. Exit if it cannot be.
+
+    With `may_unload`, also return if the model is no longer loaded.
+    """
 
     def served(status: ClusterStatus) -> str | Progress:
         is_gone = may_unload and model_view(status, name) is None
-        return "" if is_gone else _until_served(status, name, options)
+        return "" if is_gone else _load_progress(status, name, options)
 
     status = progress.wait(client, served, quiet=quiet)
     if (view := model_view(status, name)) is None:
@@ -90,11 +92,11 @@ def await_loaded(
 
 def _print_copies(model: ModelView, text: StatusText) -> None:
     """Say which further machines get the model, in memory or on disk."""
-    count = len(model.pipelines)
+    num_replicas = len(model.pipelines)
     if model.options.replicas > 1:
-        is_short = count < model.options.replicas < MAX_REPLICAS
+        is_short = num_replicas < model.options.replicas < MAX_REPLICAS
         limit = "; the machines hold no more" if is_short else ""
-        print_wrapped(f"It gets {plural(count, 'replica')}{limit}.")
+        print_wrapped(f"It gets {plural(num_replicas, 'replica')}{limit}.")
     if names := [text.name(standby.node) for standby in model.standby if not standby.on_disk]:
         print_wrapped(
             f"To take over if a machine fails, {listed(names)} will fetch its layers to disk in "
@@ -103,8 +105,8 @@ def _print_copies(model: ModelView, text: StatusText) -> None:
 
 
 def model_view(status: ClusterStatus, name: str) -> ModelView | None:
-    """The model with exactly that name, if it is loaded or about to be."""
-    return next((each for each in status.models if each.name == name), None)
+    """Return the model with exactly that name, if it is loaded or about to be."""
+    return next((model for model in status.models if model.name == name), None)
 
 
 def _print_served(model: ModelView) -> None:
@@ -133,24 +135,25 @@ def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
     result = client.control("models/stop", ModelChoiceResult, {"model": known_model(name)})
     model = clean(result.model)
 
-    def left(status: ClusterStatus) -> str:
+    def pending(status: ClusterStatus) -> str:
         view = model_view(status, result.model)
-        if view is None or (view.on_demand and view.state != "stopping" and view.keep_alive != 0):
+        if view is None:
             return ""
-        return f"unloading {model}"
+        is_requested_again = view.on_demand and view.state != "stopping" and view.keep_alive != 0
+        return "" if is_requested_again else f"unloading {model}"
 
     if not result.changed:
         text = f"{model} is not loaded."
     elif not wait:
         text = f"Unloading {model}."
-    elif model_view(progress.wait(client, left, quiet=as_json), result.model):
+    elif model_view(progress.wait(client, pending, quiet=as_json), result.model):
         text = f"A new request needs {model}, so it stays loaded until it is idle."
     else:
         text = f"Unloaded {model}."
     say(result, text if result.on_demand else f"{text} It is no longer pinned.", as_json=as_json)
 
 
-def _pinned(result: ModelChoiceResult) -> str:
+def _format_pin_result(result: ModelChoiceResult) -> str:
     model = clean(result.model)
     text = f"Pinned {model}."
     if others := ", ".join(clean(name) for name in result.names if name != result.model):
@@ -162,24 +165,31 @@ def _pinned(result: ModelChoiceResult) -> str:
     return "\n".join((*map(clean, result.notes), text))
 
 
-def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
-    """Until the outgoing models stop, they serve the requests that name no model. Until they are
-    gone, they hold memory that the chosen one may need for its context."""
-    cramped = any(m.name == chosen.model and m.context < m.max_context for m in status.models)
-    going = (each for each in status.models if each.name in chosen.outgoing)
-    left = [each.name for each in going if each.state == "serving" or cramped]
-    return f"unloading {clean(left[0])}" if left else ""
+def _unload_progress(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
+    """Say which replaced model is still in the way, or return "" if none is.
+
+    Until a replaced model stops, it serves the requests that name no model. Until it is gone, it
+    holds memory that the chosen model may need for its context.
+    """
+    needs_memory = any(
+        model.name == chosen.model and model.context < model.max_context for model in status.models
+    )
+    outgoing = (model for model in status.models if model.name in chosen.outgoing)
+    remaining = [model.name for model in outgoing if model.state == "serving" or needs_memory]
+    return f"unloading {clean(remaining[0])}" if remaining else ""
 
 
-def _until_served(status: ClusterStatus, name: str, options: ModelOptions) -> str | Progress:
-    """Say what is still missing; empty once the model is served. Raises
-    `progress.CannotProceed`."""
+def _load_progress(status: ClusterStatus, name: str, options: ModelOptions) -> str | Progress:
+    """Return the progress of loading a model with `options`, or "" once it is served.
+
+    Raises `progress.CannotProceed` if the model has failed or does not fit.
+    """
     model = model_view(status, name)
     if model is None or model.options != options:
         return status.progress.get(name, Progress())
     if model.state == "serving" and model.pipelines:
-        starting = any(stage.state != "ready" for stage in model.pipelines[0]) and model.retiring
-        return status.progress.get(name, "") if starting else ""
+        is_starting = any(stage.state != "ready" for stage in model.pipelines[0])
+        return status.progress.get(name, "") if is_starting and model.retiring else ""
     if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
         still = [f"it stays loaded with {format_context(model)}"] if model.context else []

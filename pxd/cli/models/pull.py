@@ -66,8 +66,8 @@ def pull(
 
 
 def _next_step(status: ClusterStatus, name: str) -> str:
-    """How to use a model, or nothing if its capabilities are not known yet."""
-    capabilities = next((each.capabilities for each in status.stored if each.name == name), [])
+    """Say how to use a model, or return "" if its capabilities are not known yet."""
+    capabilities = next((model.capabilities for model in status.stored if model.name == name), [])
     if "completion" in capabilities:
         return f" Chat with it: `pxd run {shlex.quote(clean(name))}`"
     if "rerank" in capabilities:
@@ -84,8 +84,8 @@ def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView
         typer.echo(clean(note), err=True)
     if not wait:
         return added
-    status = progress.wait(client, lambda status: _until_here(status, added.name), quiet=quiet)
-    return next(each for each in status.added if each.name == added.name)
+    status = progress.wait(client, lambda status: _pull_progress(status, added.name), quiet=quiet)
+    return next(model for model in status.added if model.name == added.name)
 
 
 def rm(
@@ -96,12 +96,13 @@ def rm(
 ) -> None:
     client = Client(node, data_dir)
     results = [_remove(client, name, as_json=as_json) for name in names]
-    if any(copy.error for each in results for copy in each.copies):
+    if any(copy.error for result in results for copy in result.copies):
         raise typer.Exit(1)
 
 
 def _remove(client: Client, name: str, *, as_json: bool) -> Removed:
-    text, body = f"removing {clean(name)} once its requests finish", {"model": known_model(name)}
+    text = f"removing {clean(name)} once its requests finish"
+    body = {"model": known_model(name)}
     with progress.while_waiting(client, lambda _: text, quiet=as_json):
         result = client.control("models/remove", Removed, body, no_timeout=True)
     say(result, "\n".join(removal_sentences(result)), as_json=as_json)
@@ -116,8 +117,10 @@ def call_with_progress(
     def state(status: ClusterStatus) -> str | Progress:
         # The model's name is not known yet.
         names = [name for name, bar in status.progress.items() if bar.label.startswith(CHECKING)]
-        names += [each.model for each in status.downloads if each.node == status.self_id]
-        names += [each.name for each in status.added if each.state == "fetching"]
+        names += [
+            download.model for download in status.downloads if download.node == status.self_id
+        ]
+        names += [model.name for model in status.added if model.state == "fetching"]
         bars = (status.progress[name] for name in names if name in status.progress)
         return next(bars, None) or ("Checking the model" if status.describing else Progress())
 
@@ -125,8 +128,8 @@ def call_with_progress(
         return client.control(f"models/{verb}", kind, body, no_timeout=True)
 
 
-def _until_here(status: ClusterStatus, name: str) -> str | Progress:
-    view = next((each for each in status.added if each.name == name), None)
+def _pull_progress(status: ClusterStatus, name: str) -> str | Progress:
+    view = next((model for model in status.added if model.name == name), None)
     if view is None:
         raise progress.CannotProceed(f"{clean(name)} was removed during the download")
     if view.state == "failed":

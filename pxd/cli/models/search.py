@@ -46,22 +46,23 @@ def search(
     if as_json:
         print_json(result)
     elif result.models:
-        # Names are long, and people copy them: so each has a line of its own.
-        show(*(line for each in result.models for line in (Text(clean(each.name)), _facts(each))))
+        lines: list[Text] = []
+        for model in result.models:
+            # Each name gets its own line, because names are long and users copy them.
+            lines += [Text(clean(model.name)), _format_details(model)]
+        show(*lines)
         print()
         print_wrapped("Chat with one: `pxd run MODEL`. Download only: `pxd pull MODEL`.")
     elif not result.error:
         print("No models found. Try fewer words.")
     if result.error:
-        only = (
-            "; the results above are from pxd's built-in list"
-            if result.models and not as_json
-            else ""
-        )
-        fail(f"{clean(result.error)}{only}. Check the network, HF_ENDPOINT and HF_HUB_OFFLINE")
+        message = clean(result.error)
+        if result.models and not as_json:
+            message += "; the results above are from pxd's built-in list"
+        fail(f"{message}. Check the network, HF_ENDPOINT and HF_HUB_OFFLINE")
 
 
-def _facts(model: FoundModel) -> Text:
+def _format_details(model: FoundModel) -> Text:
     if model.runs == "no":
         return Text(f"  not supported: {clean(model.reason)}", RED)
     parts = [(gib(model.size) if model.size else "size unknown", GREY)]
@@ -76,12 +77,12 @@ def _facts(model: FoundModel) -> Text:
     if model.gated:
         parts.append(("needs HF_TOKEN", AMBER))
     parts.append(
-        ("built-in list" if model.downloads is None else _downloads(model.downloads), GREY)
+        ("built-in list" if model.downloads is None else _format_downloads(model.downloads), GREY)
     )
     return Text("  ") + Text(" · ", GREY).join(Text(*part) for part in parts)
 
 
-def _downloads(count: int) -> str:
+def _format_downloads(count: int) -> str:
     if count >= 1_000_000:
         return f"{count / 1e6:.1f}M downloads"
     return f"{count // 1000}k downloads" if count >= 1000 else f"{count} downloads"

@@ -55,7 +55,7 @@ SHOW_HELP = with_examples(
 )
 
 _FLAGS = {"repetition_penalty": ("--repetition-penalty", "--repeat-penalty")}
-"""The second is Ollama's and llama.cpp's name."""
+"""Settings with several flags. Ollama and llama.cpp say `--repeat-penalty`."""
 _NUMBERS: dict[type, type] = {IntType: int, FloatType: float}
 
 
@@ -97,59 +97,66 @@ def set_settings(
     as_json: Json = False,
     **derived: Any,
 ) -> None:
-    given = derived | {
+    options = derived | {
         "system": system,
         "stop": stop or None,
         "truncate": "on" if truncate else None,
-        "vision": None if vision is None else "on" if vision else "off",
+        "vision": {None: None, True: "on", False: "off"}[vision],
         "replicas": int(replicas) if replicas and replicas.isdecimal() else replicas,
     }
-    values: dict[str, Any] = {field: value for field, value in given.items() if value is not None}
+    values: dict[str, Any] = {field: value for field, value in options.items() if value is not None}
     if context is not None:
         values["context"] = context_tokens(context) or None
     try:
-        checked_values(values, lambda field: f"--{_word(field)}")
+        checked_values(values, lambda field: f"--{_option_name(field)}")
     except ValueError as error:
         raise UsageError(str(error)) from error
     values = dict.fromkeys(_unset_fields(unset or [])) | values
     if not (values or alias or unalias):
         raise UsageError("nothing to set; `pxd set --help` lists the settings")
-    client, body = Client(node, data_dir), {"model": known_model(name), "settings": values}
+    client = Client(node, data_dir)
+    body = {"model": known_model(name), "settings": values}
     body |= {"add_aliases": alias or [], "remove_aliases": unalias or []}
     # Checking a context can take a while for a large model.
-    done = client.control("models/set", SettingsChange, body, no_timeout=True)
-    say(done, _changed(done, has_new_alias=bool(alias)), as_json=as_json)
+    change = client.control("models/set", SettingsChange, body, no_timeout=True)
+    say(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
     if values.keys() & ModelOptions.__struct_fields__ and not no_wait:
-        await_loaded(client, done.model, done.settings.options, quiet=as_json, may_unload=True)
+        await_loaded(client, change.model, change.settings.options, quiet=as_json, may_unload=True)
 
 
 def _unset_fields(names: list[str]) -> list[str]:
-    """The fields that `--unset` names. Raises `UsageError`."""
+    """Return the fields that `--unset` names. Raises `UsageError` for an unknown one."""
     fields = [name.replace("-", "_") for name in names]
     if unknown := [field for field in fields if field not in (*FIELDS, "all")]:
-        known = ", ".join(map(_word, FIELDS))
-        raise UsageError(f"--unset: unknown setting {_word(unknown[0])!r}; choose from {known}")
+        known = ", ".join(map(_option_name, FIELDS))
+        raise UsageError(
+            f"--unset: unknown setting {_option_name(unknown[0])!r}; choose from {known}"
+        )
     return list(FIELDS) if "all" in fields else fields
 
 
-def _signature() -> inspect.Signature:
-    """That of `set_settings`, with an option for each setting that has none there."""
-    *written, _ = inspect.signature(set_settings).parameters.values()
+def _build_signature() -> inspect.Signature:
+    """Return the signature of `set_settings`, with `**derived` replaced by one option for each
+    setting that the function does not declare.
+    """
+    *declared, _ = inspect.signature(set_settings).parameters.values()
     derived = []
     for name, field in FIELDS.items():
-        if all(name != each.name for each in written):
+        if all(name != parameter.name for parameter in declared):
             is_choice = isinstance(field.type, LiteralType)
             kind = type(field.type.values[0]) if is_choice else _NUMBERS[type(field.type)]  # type: ignore[attr-defined]
             help = f"{field.setting.label}: {field.allowed}."
             flags = _FLAGS.get(name, ())
             option = typer.Option(*flags, metavar="VALUE" if is_choice else "N", help=help)
             hint = Annotated[kind | None, option]  # type: ignore[valid-type]
-            derived.append(written[1].replace(name=name, annotation=hint))
-    return inspect.Signature([*written[:3], *derived, *written[3:]])
+            # `--context` serves as the template: it is optional and defaults to None.
+            derived.append(declared[1].replace(name=name, annotation=hint))
+    # The help lists the derived options after MODEL, `--context` and `--system`.
+    return inspect.Signature([*declared[:3], *derived, *declared[3:]])
 
 
 # Typer reads the options from the signature.
-set_settings.__signature__ = _signature()  # type: ignore[attr-defined]
+set_settings.__signature__ = _build_signature()  # type: ignore[attr-defined]
 
 
 def show_model(
@@ -170,16 +177,16 @@ def show_model(
     else:
         rows = setting_rows(view)
         columns = (
-            Column("setting", [_word(field) for field in rows]),
-            Column("value", [_short(row.shown) for row in rows.values()], min_width=16),
+            Column("setting", [_option_name(field) for field in rows]),
+            Column("value", [_truncate(row.shown) for row in rows.values()], min_width=16),
             Column("from", [row.origin or "-" for row in rows.values()]),
         )
-        print_wrapped(clean(view.model) + _aliases(view.aliases, ", also called "))
+        print_wrapped(clean(view.model) + _format_aliases(view.aliases, ", also called "))
         if view.split_note:
             print_wrapped(clean(view.split_note))
         for model in client.status().stored:
             if model.name == view.model:
-                print_wrapped(_details(model))
+                print_wrapped(_format_details(model))
                 if "completion" in model.capabilities:
                     tool_calls = clean(view.tool_calls) or "tested when the model loads"
                     print_wrapped(f"Tool calls: {tool_calls}")
@@ -187,36 +194,39 @@ def show_model(
         print_wrapped(" ".join(filter(None, (PRECEDENCE, unread_note(view)))))
 
 
-def _details(model: StoredModel) -> str:
+def _format_details(model: StoredModel) -> str:
     details = model.details
-    count = details.parameters
-    facts = (
-        details.family,
-        count
-        and (f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.3g}M") + " parameters",
-        f"{details.format} {details.precision}".strip(),
-        model.max_context and f"context up to {model.max_context:,}",
-        ", ".join(model.capabilities),
-        model.source not in ("", model.name) and f"from {model.source}",
+    facts = [details.family]
+    if details.parameters >= 1e9:
+        facts.append(f"{details.parameters / 1e9:.1f}B parameters")
+    elif details.parameters:
+        facts.append(f"{details.parameters / 1e6:.3g}M parameters")
+    facts.append(f"{details.format} {details.precision}".strip())
+    if model.max_context:
+        facts.append(f"context up to {model.max_context:,}")
+    facts.append(", ".join(model.capabilities))
+    if model.source not in ("", model.name):
+        facts.append(f"from {model.source}")
+    return clean(" · ".join(fact for fact in facts if fact))
+
+
+def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
+    lines = [f"Updated {clean(change.model)}. {confirmed_by(change.confirmations)}".strip()]
+    lines += (
+        f"{clean(new)} no longer refers to {clean(old)}." for new, old in change.moved.items()
     )
-    return clean(" · ".join(each for each in facts if each))
-
-
-def _changed(done: SettingsChange, *, has_new_alias: bool) -> str:
-    lines = [f"Updated {clean(done.model)}. {confirmed_by(done.confirmations)}".strip()]
-    lines += (f"{clean(new)} no longer refers to {clean(old)}." for new, old in done.moved.items())
     if has_new_alias:
-        lines.append(f"{_aliases(done.aliases, 'Aliases: ')}.")
+        lines.append(f"{_format_aliases(change.aliases, 'Aliases: ')}.")
     return "\n".join(lines)
 
 
-def _word(field: str) -> str:
+def _option_name(field: str) -> str:
     return field.replace("_", "-")
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= 60 else f"{text[:59]}…"
 
 
-def _aliases(aliases: list[str], before: str) -> str:
-    return before + ", ".join(map(clean, aliases)) if aliases else ""
+def _format_aliases(aliases: list[str], prefix: str) -> str:
+    return prefix + ", ".join(map(clean, aliases)) if aliases else ""
