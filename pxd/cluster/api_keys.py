@@ -23,7 +23,7 @@ KeyModels = Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_KEY_MO
 
 
 class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """What the members know of a key. Whoever reads it cannot use the key."""
+    """What the members store about an API key: its hash and its limits, but not the secret."""
 
     revoked: bool
     created: Count
@@ -63,7 +63,7 @@ ApiKeyList = Annotated[tuple[ApiKey, ...], msgspec.Meta(max_length=MAX_API_KEYS)
 
 
 def hash_of(secret: str) -> bytes:
-    """A plain hash is enough, as keys are random and long."""
+    """Return the SHA-256 of a key. Keys are long and random, so a fast hash is safe."""
     return hashlib.sha256(secret.encode(errors="replace")).digest()
 
 
@@ -76,21 +76,21 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
         return {key.hash: key for key in self.entries}
 
     def valid(self, now: float) -> list[ApiKey]:
-        """The keys that can be used at `now`, in seconds since the epoch."""
+        """Return the keys that can be used at `now`, in seconds since the epoch."""
         return [key for key in self.entries if _is_valid(key, now)]
 
     def find(self, secret: str, now: float) -> ApiKey | None:
-        """The valid key with that text."""
+        """Return the key for `secret`, or None if it is unknown, revoked or expired."""
         key = self._keys.get(hash_of(secret))
         return key if key and _is_valid(key, now) else None
 
     def ends_with_next(self, now: float) -> ApiKey | None:
-        """The valid key that one more key would push out."""
+        """Return the valid key that adding one more key would evict, if there is one."""
         entries = self.entries
         return entries[0] if len(entries) == MAX_API_KEYS and _is_valid(entries[0], now) else None
 
     def merge(self, others: Iterable[ApiKey], max_stamp: int = MAX_COUNT) -> "ApiKeyTable":
-        """See `replicated.merge`."""
+        """Return a new table that also has `others`; see `replicated.merge`."""
         return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
 
 

@@ -36,14 +36,14 @@ BanList = Annotated[tuple[Ban, ...], msgspec.Meta(max_length=MAX_BANS)]
 
 
 class BanTable:
-    """At most `MAX_BANS` entries. It drops pardons before bans, and the oldest first."""
+    """Holds at most `MAX_BANS` entries. Evicts pardons before bans, and the oldest first."""
 
     def __init__(self, bans: Iterable[Ban] = ()) -> None:
         self._bans = {ban.peer: ban for ban in bans}
 
     @property
     def entries(self) -> tuple[Ban, ...]:
-        """In order of peer id, so that equal tables look the same."""
+        """All entries, sorted by peer id so that equal tables have the same digest."""
         return tuple(self._bans[peer] for peer in sorted(self._bans))
 
     @property
@@ -64,15 +64,17 @@ class BanTable:
 
     def next(self, peer: str, *, banned: bool, by: str, name: str = "") -> Ban:
         """Make an entry that replaces the present one about `peer`."""
-        return Ban(peer, min(self._greatest() + 1, MAX_COUNT), banned, by, name)
+        return Ban(peer, min(self._max_stamp() + 1, MAX_COUNT), banned, by, name)
 
     def merge(self, others: Iterable[Ban], ceiling: int = MAX_COUNT) -> "BanTable":
-        """Return a new table with the entries of both. Ignores stamps above `ceiling`, for which
-        see `max_count`."""
+        """Return a new table that also has `others`.
+
+        Entries with a stamp above `ceiling` are ignored; see `max_count`.
+        """
         merged = dict(self._bans)
         for ban in others:
-            held = merged.get(ban.peer)
-            if ban.stamp <= ceiling and (held is None or ban.order > held.order):
+            current = merged.get(ban.peer)
+            if ban.stamp <= ceiling and (current is None or ban.order > current.order):
                 merged[ban.peer] = ban
         kept = sorted(merged.values(), key=lambda ban: (ban.banned, ban.stamp, ban.peer))
         return BanTable(kept[-MAX_BANS:])
@@ -82,5 +84,5 @@ class BanTable:
 
     __hash__ = None  # type: ignore[assignment]
 
-    def _greatest(self) -> int:
+    def _max_stamp(self) -> int:
         return max((ban.stamp for ban in self._bans.values()), default=0)

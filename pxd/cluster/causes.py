@@ -23,7 +23,8 @@ StageCondition = Literal[
     "testing",
     "ready",
 ]
-"""The worst first. The first three are those of the stage's node; it is `drained` by force."""
+"""Ordered from worst to best. The first three describe the stage's node, and `drained` means
+drained by force."""
 
 
 class StageStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -45,8 +46,9 @@ class Support(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     software: Annotated[str, msgspec.Meta(max_length=64)]
     problem: Literal["", "text-only", "refused", "other-cuts", "no-answer"] = ""
-    """Their executor runs `text-only`, has `refused` the model, or allows only `other-cuts` than
-    those of other nodes. With `no-answer`, they could not describe it, and are asked again."""
+    """`text-only`: their executor runs the model without images. `refused`: it rejects the model.
+    `other-cuts`: it cannot split the model where other nodes can. `no-answer`: the nodes could not
+    describe the model, and will be asked again."""
     detail: Reason = ""
     """What the executor or the failed call said."""
 
@@ -87,13 +89,13 @@ NO_MEMORY: frozenset[CauseCode] = frozenset({"no-executor", "no-memory", "crowde
 
 
 class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A code with its arguments."""
+    """A reason as data: a `code`, and the fields that its comment in `CauseCode` names."""
 
     code: CauseCode
     models: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_NAMED)] = ()
     shortage: Shortage | None = None
     support: Supports = ()
     pipelines: Annotated[tuple[Stages, ...], msgspec.Meta(max_length=MAX_NAMED)] = ()
-    """The stages of each that are not ready."""
+    """For each pipeline, the stages that are not ready."""
     detail: Reason = ""
     """What an executor or a library said. It is shown, and never compared."""

@@ -24,9 +24,9 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int = 0
     """The context that its requests need, or that the last ones needed."""
     used_at: float = -math.inf
-    """When a node last began or ended to have requests for it."""
+    """When a node last started or stopped having requests for the model."""
     keep_alive: float = 0.0
-    """What that node said; infinite for no limit."""
+    """The idle seconds before unloading that this node asked for; infinite for no limit."""
     stops: frozenset[tuple[str, int]] = frozenset()
     """The commands that have just stopped it, each by its node and number."""
 
@@ -39,38 +39,57 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
         return self.running or self.waiting
 
 
+def _update_use(
+    before: ModelUse, demands: dict[str, ModelDemand], changed: list[ModelDemand], now: float
+) -> ModelUse:
+    """Return a model's new use, from its `demands` by node and those of them that `changed`."""
+    waiting_since = None
+    if any(demand.waiting for demand in demands.values()):
+        waiting_since = now if before.waiting_since is None else before.waiting_since
+    busy = [demand for demand in demands.values() if demand.running or demand.waiting]
+    use = msgspec.structs.replace(
+        before,
+        waiting_since=waiting_since,
+        running=any(demand.running for demand in demands.values()),
+        tokens=max((demand.tokens for demand in busy or demands.values()), default=0),
+        stops=frozenset((node, demand.stop) for node, demand in demands.items() if demand.stop),
+    )
+    # Requests also end when their node dies.
+    if changed or use.busy != before.busy:
+        keep_alives = [
+            math.inf if demand.keep_alive is None else demand.keep_alive for demand in changed
+        ]
+        keep_alive = max(keep_alives, default=before.keep_alive)
+        use = msgspec.structs.replace(use, used_at=now, keep_alive=keep_alive)
+    return use
+
+
 class DemandTracker:
-    """Every node has one, so that a new leader knows as much as its predecessor."""
+    """Sums up the demand for each model.
+
+    Every node has a tracker, so that a new leader knows as much as its predecessor.
+    """
 
     def __init__(self) -> None:
         self._seen: dict[tuple[str, str], ModelDemand] = {}
         self._uses: dict[str, ModelUse] = {}
 
     def observe(self, records: Iterable[NodeRecord], now: float) -> dict[str, ModelUse]:
-        """Take the records of all live members; return the models used lately, the latest last."""
-        seen = {(record.id, each.name): each for record in records for each in record.demands}
+        """Update from the records of all live members, and return the recently used models.
+
+        Idle models come before busy ones, and within each group the most recently used is last.
+        """
+        seen = {(record.id, demand.name): demand for record in records for demand in record.demands}
         if seen == self._seen:
             return self._uses
         uses = dict(self._uses)
         for name in sorted({name for _, name in (*seen, *self._seen)}):
-            demands = {key: each for key, each in seen.items() if key[1] == name}
-            changed = [each for key, each in demands.items() if each != self._seen.get(key)]
-            before = uses.get(name, ModelUse())
-            since = now if before.waiting_since is None else before.waiting_since
-            busy = [each for each in demands.values() if each.running or each.waiting]
-            use = msgspec.structs.replace(
-                before,
-                waiting_since=since if any(each.waiting for each in demands.values()) else None,
-                running=any(each.running for each in demands.values()),
-                tokens=max((each.tokens for each in busy or demands.values()), default=0),
-                stops=frozenset((node, e.stop) for (node, _), e in demands.items() if e.stop),
-            )
-            # Requests also end when their node dies.
-            if changed or use.busy != before.busy:
-                times = [math.inf if e.keep_alive is None else e.keep_alive for e in changed]
-                keep_alive = max(times, default=before.keep_alive)
-                use = msgspec.structs.replace(use, used_at=now, keep_alive=keep_alive)
-            uses[name] = use
+            demands = {node: demand for (node, model), demand in seen.items() if model == name}
+            changed = [
+                demand for node, demand in demands.items() if demand != self._seen.get((node, name))
+            ]
+            uses[name] = _update_use(uses.get(name, ModelUse()), demands, changed, now)
         ranked = sorted(uses.items(), key=lambda pair: (pair[1].busy, pair[1].used_at))
-        self._seen, self._uses = seen, dict(ranked[-MAX_REMEMBERED:])
+        self._seen = seen
+        self._uses = dict(ranked[-MAX_REMEMBERED:])
         return self._uses

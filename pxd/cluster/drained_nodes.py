@@ -7,23 +7,22 @@ from pxd.planning.model import node_and_device
 
 
 def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
-    """The models that stay on a drained node, because no others are about to take over."""
-    record, models = members[node].record, plan.models if plan else ()
+    """Return the models that stay on a drained node because nothing is about to take over."""
+    record = members[node].record
+    models = plan.models if plan else ()
     if not record.drained or record.drain_forced:
         return []
-    return [
-        model.name
-        for model in models
-        if any(node in line.nodes for line in model.retiring)
-        and model.state != "stopped"
-        # Such a model is soon unloaded if it does not fit.
-        and not model.on_demand
+    blocking = []
+    for model in models:
+        is_on_node = any(node in pipeline.nodes for pipeline in model.retiring)
+        # An on-demand model is soon unloaded if it does not fit.
+        if not is_on_node or model.state == "stopped" or model.on_demand:
+            continue
         # An outgoing model stays until another one serves.
-        and not any(
-            _gets_pipeline(each, members)
-            for each in (models if model.state == "outgoing" else [model])
-        )
-    ]
+        successors = models if model.state == "outgoing" else (model,)
+        if not any(_gets_pipeline(successor, members) for successor in successors):
+            blocking.append(model.name)
+    return blocking
 
 
 def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
@@ -31,15 +30,18 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
     useless."""
     if model.all_pipelines or _gets_pipeline(model, members):
         return False
-    forced = {node for node, each in members.items() if each.live and each.record.drain_forced}
+    forced = {
+        node for node, member in members.items() if member.live and member.record.drain_forced
+    }
     placements = model.basis.previous if model.basis else ()
-    before = {
+    previous_nodes = {
         node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
     }
-    return bool(forced & before if before else forced)
+    return bool(forced & previous_nodes if previous_nodes else forced)
 
 
 def _gets_pipeline(model: ModelPlan, members: Members) -> bool:
-    return (model.cause is not None and model.cause.code == "unload") or any(
-        not pipeline_status(line, members).has_failed for line in model.pipelines
-    )
+    """Return whether the model has a viable pipeline, or gets one once others are unloaded."""
+    if model.cause is not None and model.cause.code == "unload":
+        return True
+    return any(not pipeline_status(pipeline, members).has_failed for pipeline in model.pipelines)

@@ -1,4 +1,4 @@
-"""Lists the kinds of executor, and says whose sizes a plan counts on for a device."""
+"""Lists the kinds of executor, and picks the one whose memory use a plan assumes on a device."""
 
 import msgspec
 
@@ -24,7 +24,7 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     for_one_model: bool = False  # whether a process that has described a model can run no other
     skips_layers: bool = True  # whether it supports `Engine.skip_to`
     gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
-    expands_quantized: bool = False  # whether quantised weights take as much memory as plain ones
+    expands_quantized: bool = False  # whether quantized weights take as much memory as plain ones
     offloads_experts: bool = False  # whether routed experts can stay in the memory of a GPU's host
     images_need: str = ""  # a distribution without which it takes no images
     encoders: tuple[str, ...] = ()
@@ -70,19 +70,21 @@ KINDS = {
 
 
 def executors_for(device: Device, cost: ModelCost) -> tuple[str, ...]:
-    """A device's executors for a model's format that have not refused it, the preferred first."""
-    refused = {each.executor for each in cost.refusals}
+    """Return the device's executors that can run a model, the preferred one first."""
+    refused = {refusal.executor for refusal in cost.refusals}
     return tuple(kind for kind in device.executors_of(cost.gguf) if kind not in refused)
 
 
 def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCost) -> str:
-    """The executor whose sizes a plan counts on for a device; empty if the record names none."""
+    """Return the executor whose memory use a plan assumes on a device; empty if there is none."""
     offered = record.devices[device]
     kinds = executors_for(offered, cost) or offered.executors_of(cost.gguf)
     running = {
-        each.executor for each in record.stages if (each.model, each.device) == (model, device)
+        stage.executor for stage in record.stages if (stage.model, stage.device) == (model, device)
     }
     if not kinds:
         return ""
-    downgraded = kinds[-1] in running or any(each.model == model for each in record.downgrades)
+    downgraded = kinds[-1] in running or any(
+        downgrade.model == model for downgrade in record.downgrades
+    )
     return kinds[-1 if downgraded else 0]

@@ -26,6 +26,7 @@ _RANK: dict[FormerState, int] = {"unseen": 0, "dead": 1, "left": 2, "forgotten":
 def former_member(
     record: NodeRecord, state: FormerState, incarnation: int, at: float
 ) -> FormerMember:
+    """Build the entry for a node that has gone, from its last record. `at` is Unix time."""
     device = record.devices[0] if record.devices else None
     described = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
     models = (
@@ -39,12 +40,13 @@ def former_member(
         name=record.name,
         device=described,
         memory=record.memory,
-        machine=_machine(record),
+        machine=_machine_digest(record),
         models=tuple(models),
     )
 
 
 def forgotten(member: FormerMember, now: float) -> FormerMember:
+    """Return the tombstone that hides a former member on all nodes."""
     return FormerMember(member.id, member.incarnation, "forgotten", now)
 
 
@@ -57,17 +59,24 @@ def merge(
     forgotten. At most `MAX_FORMER_MEMBERS` machines are kept, the dead before those that were
     stopped, and as many forgotten ones; the latest of each.
     """
-    present, merged = {record.id for record in live}, dict[str, FormerMember]()
-    for each in known:
-        held = merged.get(each.id)
-        if each.id in present or each.id in banned or (held and _order(held) >= _order(each)):
+    live_ids = {record.id for record in live}
+    merged: dict[str, FormerMember] = {}
+    for entry in known:
+        if entry.id in live_ids or entry.id in banned:
             continue
-        merged[each.id] = each if each.at <= now else msgspec.structs.replace(each, at=now)
-    machines = {_machine(record) for record in live} - {""} if merged else set()
-    entries = [forgotten(e, now) if e.machine in machines else e for e in merged.values()]
-    entries.sort(key=lambda each: (each.state != "left", each.at, each.id))
-    shown = [each for each in entries if each.state != "forgotten"][-MAX_FORMER_MEMBERS:]
-    hidden = [each for each in entries if each.state == "forgotten"][-MAX_FORMER_MEMBERS:]
+        current = merged.get(entry.id)
+        if current is None or _order(entry) > _order(current):
+            merged[entry.id] = entry if entry.at <= now else msgspec.structs.replace(entry, at=now)
+    if not merged:
+        return ()
+    live_machines = {_machine_digest(record) for record in live} - {""}
+    entries = [
+        forgotten(entry, now) if entry.machine in live_machines else entry
+        for entry in merged.values()
+    ]
+    entries.sort(key=lambda entry: (entry.state != "left", entry.at, entry.id))
+    shown = [entry for entry in entries if entry.state != "forgotten"][-MAX_FORMER_MEMBERS:]
+    hidden = [entry for entry in entries if entry.state == "forgotten"][-MAX_FORMER_MEMBERS:]
     return (*shown, *hidden)
 
 
@@ -75,8 +84,8 @@ def _order(member: FormerMember) -> tuple[int, int]:
     return member.incarnation, _RANK[member.state]
 
 
-def _machine(record: NodeRecord) -> str:
-    """A digest of a node's name and addresses; empty without addresses."""
+def _machine_digest(record: NodeRecord) -> str:
+    """Return a digest of a node's name and addresses; empty without addresses."""
     addresses = sorted(listen_addresses(record))
     digest = hashlib.sha256(msgspec.msgpack.encode((record.name, addresses))).hexdigest()
     return digest[:12] if addresses else ""

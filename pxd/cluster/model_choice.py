@@ -17,8 +17,10 @@ class ChoiceError(Exception):
 
 
 def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
-    """The latest whose stamp is at most `max_stamp`; see `max_count`. At first, nothing is
-    pinned."""
+    """Return the latest choice, or an empty one if nothing was ever pinned.
+
+    Choices with a stamp above `max_stamp` are ignored; see `max_count`.
+    """
     credible = (choice for choice in choices if choice and choice.stamp <= max_stamp)
     return max(credible, default=ModelChoice(0, "", ()))
 
@@ -26,21 +28,26 @@ def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> Mode
 def use(
     current: ModelChoice, by: str, name: str, source: str = "", *, only: bool = False
 ) -> ModelChoice:
-    """Return a choice that supersedes `current`, or `current` itself if it already says the same.
-    A model keeps the `source` with which it was first chosen.
+    """Return the choice after node `by` pins a model; `current` itself if nothing changes.
 
-    With `only`, the models chosen before end once `name` is served. Raises `ChoiceError`.
+    A model keeps the `source` with which it was first chosen. With `only`, the models pinned before
+    become outgoing: they stop once `name` is served.
+
+    Raises `ChoiceError` if too many models would be pinned.
     """
     before = tuple(dict.fromkeys(current.names))
-    names = (name,) if only else (*(other for other in before if other != name), name)
-    if name in before and (not only or before == names) and current.stamp > 0:
+    names = before
+    if only:
+        names = (name,)
+    elif name not in before:
+        names = (*before, name)
+    if names == before and current.stamp > 0:
         return current
-    if not only and name in before:
-        names = before
     if len(names) > MAX_CHOSEN:
         message = f"at most {MAX_CHOSEN} models can be pinned; `pxd unpin` one of them"
         raise ChoiceError("full", message)
-    ending = dict.fromkeys((*(before if only else ()), *current.outgoing))
+    replaced = before if only else ()
+    ending = dict.fromkeys((*replaced, *current.outgoing))
     outgoing = tuple(other for other in ending if other not in names)[:MAX_CHOSEN]
     return _with_source(_with_models(current, by, names, outgoing), name, source)
 
@@ -63,13 +70,16 @@ def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
 
 
 def stop(current: ModelChoice, by: str, name: str) -> ModelChoice:
-    """Return a choice without a model; `called` says how it may be named. Raises `ChoiceError`."""
-    found = called(name, served(current))
-    if found is None:
+    """Return the choice after node `by` unpins a model.
+
+    `name` is resolved by `called`. Raises `ChoiceError` if it matches no served model.
+    """
+    stopped = called(name, served(current))
+    if stopped is None:
         message = f"the cluster does not serve {name!r}; {others(name, served(current))}"
         raise ChoiceError("unknown_model", message)
-    names = tuple(other for other in current.names if other != found)
-    outgoing = tuple(other for other in current.outgoing if other != found) if names else ()
+    names = tuple(other for other in current.names if other != stopped)
+    outgoing = tuple(other for other in current.outgoing if other != stopped) if names else ()
     return _with_models(current, by, names, outgoing)
 
 
@@ -85,5 +95,5 @@ def without_source(current: ModelChoice, by: str, name: str) -> ModelChoice:
 
 
 def served(choice: ModelChoice) -> dict[str, str]:
-    """The models that are served or about to be, with their sources."""
+    """Return the models that are served or about to be, with their sources."""
     return {name: choice.source_of(name) for name in (*choice.names, *choice.outgoing)}

@@ -11,7 +11,10 @@ from difflib import SequenceMatcher
 
 from pxd.settings import GGUF
 
-MAX_NEAREST, MAX_LISTED, MAX_COMPARED, MIN_PART = 3, 8, 128, 3
+MAX_NEAREST = 3
+MAX_LISTED = 8
+MAX_COMPARED = 128
+MIN_PART = 3
 MIN_LIKENESS, MAX_WORSE = 0.65, 0.5
 """Likeness is from 0 to 1, and 1 more for each contained part. Names that are much worse than the
 best are left out."""
@@ -40,7 +43,7 @@ _TAGGED = re.compile(r"[\w.-]+/[\w.-]+:.+")
 
 
 def without_affixes(asked: str) -> str:
-    """A model's name as Ollama's clients or a browser write it, without what pxd need not know."""
+    """Strip the hub's address and `:latest` from a name. A file's URL becomes `repo:file`."""
     if address := _WEB_ADDRESS.fullmatch(asked):
         file = address["shown"] or address["path"] or ""
         file = re.sub(r"%([2-7][0-9A-Fa-f])", lambda escape: chr(int(escape[1], 16)), file)
@@ -49,10 +52,10 @@ def without_affixes(asked: str) -> str:
 
 
 def quantization_of(file: str) -> str:
-    """The part of a GGUF file's name that people choose it by, such as Q4_K_M, or all of it."""
+    """Return the quantization in a GGUF file's name, such as Q4_K_M, or else the name's stem."""
     stem = _FILE_END.sub("", file.rpartition("/")[2])
-    found = _QUANTIZATION.search(stem)
-    return found[1] if found else stem
+    match = _QUANTIZATION.search(stem)
+    return match[1] if match else stem
 
 
 def is_quantization(text: str) -> bool:
@@ -70,48 +73,53 @@ def is_gguf_source(source: str) -> bool:
 
 
 def gguf_commit(source: str) -> str:
-    """The commit of a GGUF file in the cache of Hugging Face; empty for any other source."""
+    """Return the commit of a GGUF file in the cache of Hugging Face; empty for any other source."""
     is_cached = _GGUF.fullmatch(source)
     return source.rpartition("/snapshots/")[2].partition("/")[0][:40] if is_cached else ""
 
 
 def full_name(source: str) -> str:
-    """What the hub's client and Ollama call a file in their stores; for others, the last part."""
+    """Return the name that the hub or Ollama uses for a cached model, or else the last part."""
     stored = any(form.fullmatch(source) for form in (_SNAPSHOT, _GGUF, _OLLAMA))
     return "/".join(_parts(source)).removeprefix("library/") if stored else name_for(source)
 
 
 def with_adapter(model: str, adapter: str) -> str:
-    """The source of a model with an adapter, which is a directory or a hub id."""
+    """Return the source of a model with an adapter, which is a directory or a hub id."""
     return f"{model}{_WITH_ADAPTER}{adapter}"
 
 
 def split_adapter(source: str) -> tuple[str, str]:
-    """The model and the adapter in a source; both are empty if it has no adapter."""
+    """Return the model and the adapter in a source; both are empty if it has no adapter."""
     model, _, adapter = source.rpartition(_WITH_ADAPTER)
     return (model, adapter) if model and "/" in adapter else ("", "")
 
 
 def name_for(source: str, taken: Collection[str] = ()) -> str:
-    """The last part of a source, with as many parts before it as tell it apart from the names that
-    are `taken`."""
+    """Return the shortest run of a source's last parts that is not among the `taken` names."""
     lower = {name.lower() for name in taken}
     parts = _parts(source)
     names = ("/".join(parts[-count:]) for count in range(1, len(parts) + 1))
     return next((name for name in names if name and name.lower() not in lower), source)
 
 
-def is_same_source(one: str, other: str) -> bool:
-    """The case of a hub id does not matter; that of a path does."""
-    (model, adapter), (other_model, other_adapter) = split_adapter(one), split_adapter(other)
+def is_same_source(source: str, other: str) -> bool:
+    """Return whether two sources are the same model. Case matters in paths, not in hub ids."""
+    model, adapter = split_adapter(source)
+    other_model, other_adapter = split_adapter(other)
     if adapter and other_adapter:
         return is_same_source(model, other_model) and is_same_source(adapter, other_adapter)
-    one, other = (full_name(each) if _GGUF.fullmatch(each) else each for each in (one, other))
-    return one == other or ("/" not in (one[:1], other[:1]) and one.lower() == other.lower())
+    if _GGUF.fullmatch(source):
+        source = full_name(source)
+    if _GGUF.fullmatch(other):
+        other = full_name(other)
+    if source.startswith("/") or other.startswith("/"):
+        return source == other
+    return source.lower() == other.lower()
 
 
 def called(asked: str, models: Mapping[str, str]) -> str | None:
-    """Find the one model that `asked` means, among names with their sources.
+    """Resolve `asked` among `models` (name to source); None if it is unknown or ambiguous.
 
     The case does not matter, nor does Ollama's `:latest`. The owner may be given or left out, but
     another owner's model is another model. A directory that needs more than its last part to be
@@ -120,49 +128,53 @@ def called(asked: str, models: Mapping[str, str]) -> str | None:
     wanted = without_affixes(asked.rstrip("/"))
     if wanted in models:
         return wanted
-    found = [name for name, source in models.items() if is_same_source(source, wanted)]
-    found = found or [name for name in models if name.lower() == wanted.lower()]
-    owner, _, last = wanted.lower().rpartition("/")
-    if not owner and not found and len(may_mean(wanted, models)) < 2:
+    matches = [name for name, source in models.items() if is_same_source(source, wanted)]
+    matches = matches or [name for name in models if name.lower() == wanted.lower()]
+    owner, _, last_part = wanted.lower().rpartition("/")
+    if not owner and not matches and len(may_mean(wanted, models)) < 2:
         from_hub = (name for name, source in models.items() if _owner(source))
-        found = [name for name in from_hub if name_for(models[name]).lower() == last]
-    if owner and "/" not in owner and not found:
+        matches = [name for name in from_hub if name_for(models[name]).lower() == last_part]
+    if owner and "/" not in owner and not matches:
         alike = may_mean(wanted, models)
-        found = [name for name in alike if name.lower() == last and not _owner(models[name])]
-        found = found if len(alike) == 1 else []
-    return found[0] if len(found) == 1 else None
+        matches = [name for name in alike if name.lower() == last_part and not _owner(models[name])]
+        matches = matches if len(alike) == 1 else []
+    return matches[0] if len(matches) == 1 else None
 
 
 def may_mean(asked: str, names: Iterable[str]) -> list[str]:
-    """The names that end like `asked`."""
+    """Return the names that end like `asked`."""
     return [name for name in names if _last(name) == _last(without_affixes(asked))]
 
 
 def nearest(asked: str, names: Iterable[str]) -> list[str]:
-    """The few names that are most like `asked`, whatever their owner, case and punctuation: to
-    Ollama's `llama3.2:1b`, Llama-3.2-1B-Instruct is near."""
-    if alike := may_mean(asked, names := list(names)):
+    """Return the few names most similar to `asked`, ignoring owner, case and punctuation.
+
+    For example, Ollama's `llama3.2:1b` finds Llama-3.2-1B-Instruct.
+    """
+    names = list(names)
+    if alike := may_mean(asked, names):
         return alike
     wanted = _letters(without_affixes(asked)[:MAX_COMPARED])
     family = _letters(without_affixes(asked).partition(":")[0])
 
     def likeness(name: str) -> float:
-        own = _letters(name[:MAX_COMPARED])
-        whole, start = (SequenceMatcher(None, wanted, b).ratio() for b in (own, own[: len(wanted)]))
-        # A name may go on with a size, a variant or a quantisation.
-        contained = [len(part) >= MIN_PART and part in own for part in (wanted, family)]
-        return max(whole, (whole + 3 * start) / 4 if len(wanted) >= MIN_PART else 0) + sum(
-            contained
-        )
+        letters = _letters(name[:MAX_COMPARED])
+        score = SequenceMatcher(None, wanted, letters).ratio()
+        if len(wanted) >= MIN_PART:
+            # A name may go on with a size, a variant or a quantization.
+            prefix_score = SequenceMatcher(None, wanted, letters[: len(wanted)]).ratio()
+            score = max(score, (score + 3 * prefix_score) / 4)
+        contained = [part for part in (wanted, family) if len(part) >= MIN_PART and part in letters]
+        return score + len(contained)
 
     scores = {name: likeness(name) for name in names}
-    least = max(MIN_LIKENESS, max(scores.values(), default=0) - MAX_WORSE)
-    near = (name for name in names if scores[name] >= least)
+    min_score = max(MIN_LIKENESS, max(scores.values(), default=0) - MAX_WORSE)
+    near = (name for name in names if scores[name] >= min_score)
     return sorted(near, key=lambda name: -scores[name])[:MAX_NEAREST]
 
 
 def others(asked: str, names: Collection[str]) -> str:
-    """Say which of `names` may have been meant by `asked`, which is none of them."""
+    """Return a hint for an unknown model name: the closest matches, or else what is available."""
     if alike := nearest(asked, names):
         return f"closest match: {' or '.join(alike)}"
     shown = list(names)[:MAX_LISTED]
@@ -171,6 +183,7 @@ def others(asked: str, names: Collection[str]) -> str:
 
 
 def _letters(name: str) -> str:
+    """Return the last part of a name in lower case, without punctuation."""
     return re.sub(r"[\W_]+", "", _last(name))
 
 
@@ -179,27 +192,28 @@ def _last(name: str) -> str:
 
 
 def _owner(source: str) -> str:
-    """The owner in a hub id; empty for a directory, whose files may be anybody's."""
+    """Return the owner in a hub id; empty for a directory, whose files may be anybody's."""
     source = split_adapter(source)[1] or source
     parts = _parts(source)
     from_hub = _SNAPSHOT.fullmatch(source) or _GGUF.fullmatch(source)
-    known = len(parts) == 2 and (source[:1] != "/" or from_hub)
-    return parts[0].lower() if known else ""
+    has_owner = len(parts) == 2 and (source[:1] != "/" or from_hub)
+    return parts[0].lower() if has_owner else ""
 
 
 def _parts(source: str) -> list[str]:
+    """Split a source into the components that model names are made of, the most specific last."""
     source = split_adapter(source)[1] or source
-    if found := _GGUF.fullmatch(source):
-        owner, _, name = found[1].partition("--")
-        return [owner, f"{name}:{quantization_of(found[2] + GGUF)}"]
+    if match := _GGUF.fullmatch(source):
+        owner, _, name = match[1].partition("--")
+        return [owner, f"{name}:{quantization_of(match[2] + GGUF)}"]
     if _TAGGED.fullmatch(source):
         return source.split("/", 1)
-    if found := _OLLAMA.fullmatch(source):
-        owner, name, version = found.groups()
+    if match := _OLLAMA.fullmatch(source):
+        owner, name, version = match.groups()
         return [owner, without_affixes(f"{name}:{version}")]
     source = _FILE_END.sub("", source.rstrip("/"))
-    if found := _SNAPSHOT.fullmatch(source):
-        return found[1].split("--")
-    if found := _STORED.fullmatch(source):
-        source = found[1]
+    if match := _SNAPSHOT.fullmatch(source):
+        return match[1].split("--")
+    if match := _STORED.fullmatch(source):
+        source = match[1]
     return source.lstrip("/").split("/")

@@ -34,7 +34,7 @@ MAX_STOPS, MAX_STOP_LENGTH = 64, 1024
 MIN_CONTEXT = 256
 MAX_CONFIGURED = MAX_ALIASES = 256
 MAX_SETTINGS_BYTES = 2 << 20
-"""Of all models together. The table travels in one message."""
+"""The limit for all models together. The table travels in one message."""
 
 MAX_OFFLINE = 32
 
@@ -129,7 +129,7 @@ class SettingField(msgspec.Struct, frozen=True):
 
     @property
     def allowed(self) -> str:
-        """Its values, for help and errors."""
+        """The allowed values in words, for help texts and errors."""
         match self.type:
             case msgspec.inspect.LiteralType(values=values):
                 *others, last = map(str, values)
@@ -145,10 +145,15 @@ class SettingField(msgspec.Struct, frozen=True):
         return f"{allowed}; {self.setting.note}" if self.setting.note else allowed
 
 
+def _read_field(hint: Any) -> SettingField:
+    """Take apart a type hint of the form `Annotated[T | None, Setting(...)]`."""
+    optional, setting = get_args(hint)
+    return SettingField(setting, msgspec.inspect.type_info(get_args(optional)[0]))
+
+
 FIELDS = {
-    name: SettingField(setting, msgspec.inspect.type_info(get_args(optional)[0]))
+    name: _read_field(hint)
     for name, hint in get_type_hints(ModelSettings, include_extras=True).items()
-    for optional, setting in [get_args(hint)]
 }
 
 
@@ -175,7 +180,7 @@ class SettingsEntry(msgspec.Struct, frozen=True):
     """When each field was last set or unset, in milliseconds since the epoch."""
 
     def register(self, field: str) -> tuple[int, bytes, Any]:
-        """A field's stamp, what breaks ties, and its value."""
+        """Return a field's last-writer-wins register: (stamp, tie-breaker, value)."""
         value = getattr(self.values, field)
         return self.stamps.get(field, UNTOUCHED), msgspec.msgpack.encode(value), value
 
@@ -192,15 +197,16 @@ class SettingsEntry(msgspec.Struct, frozen=True):
         return self.values != ModelSettings(), self.stamp
 
     def later(self, other: "SettingsEntry") -> "SettingsEntry":
-        won = {
-            field: max(self.register(field), other.register(field), key=lambda each: each[:2])
-            for field in FIELDS
-        }
-        return SettingsEntry(
-            self.model,
-            ModelSettings(**{field: value for field, (_, _, value) in won.items()}),
-            {field: stamp for field, (stamp, _, _) in won.items() if stamp != UNTOUCHED},
-        )
+        """Merge two entries for one model, taking the later value of each field."""
+        values = {}
+        stamps = {}
+        for field in FIELDS:
+            registers = self.register(field), other.register(field)
+            stamp, _, value = max(registers, key=lambda register: register[:2])
+            values[field] = value
+            if stamp != UNTOUCHED:
+                stamps[field] = stamp
+        return SettingsEntry(self.model, ModelSettings(**values), stamps)
 
 
 class AliasEntry(msgspec.Struct, frozen=True, order=True):
@@ -268,66 +274,74 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         return *self.entries, *self.aliases, *self.revisions
 
     def revision_of(self, model: str) -> Revision:
-        """The files that were last pulled or chosen by that name; empty if any will do."""
-        return next((each.revision for each in self.revisions if each.model == model), Revision())
+        """Return the files that were last pulled or chosen by that name; empty if any will do."""
+        return next(
+            (entry.revision for entry in self.revisions if entry.model == model), Revision()
+        )
 
     def with_revision(
         self, now: float, model: str, revision: Revision, offline: tuple[str, ...] = ()
     ) -> "SettingsTable":
-        """The table after a model was pulled or chosen, or with an empty `revision` removed."""
+        """Return the table with a model's new revision. An empty one marks the model as removed."""
         entry = RevisionEntry(next_stamp(now, self.revisions), model, revision, offline)
         return self.merge(SettingsTable(revisions=(entry,)))
 
     def of(self, model: str) -> ModelSettings:
-        """The settings of the model with exactly that name."""
+        """Return the settings of the model with exactly that name."""
         return self.models.get(model, ModelSettings())
 
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.targets.items() if target == model]
 
     def alias_called(self, asked: str) -> str | None:
-        """The alias that `asked` means. As with models, case and `:latest` do not matter."""
+        """Return the alias that `asked` means. As with models, case and `:latest` do not matter."""
         return next((alias for alias in self.targets if _key(alias) == _key(asked)), None)
 
     def changed(
         self, now: float, model: str, values: Mapping[str, Any], aliases: Mapping[str, str]
     ) -> "SettingsTable":
-        """Return the table with new `values` for a model, where None unsets one, and with new
-        targets of `aliases`, where an empty one removes it. `now` is in seconds since the epoch.
-        Raises `ValueError` if that would push out what is set for other models."""
+        """Return the table with new `values` for a model and new targets for `aliases`.
+
+        A value of None unsets a field, and an empty target removes an alias. `now` is Unix time.
+        Raises `ValueError` if the result would exceed the table's limits.
+        """
         stamp = next_stamp(now, self.all_entries)
         old = next((entry for entry in self.entries if entry.model == model), SettingsEntry(model))
         stamps = old.stamps | dict.fromkeys(values, stamp)
         entry = SettingsEntry(model, msgspec.structs.replace(old.values, **values), stamps)
-        named = tuple(AliasEntry(stamp, alias, target) for alias, target in aliases.items())
-        table = self.merge(SettingsTable((entry,), named))
-        in_use = {name for name, own in self.models.items() if own != ModelSettings()}
-        sets = any(value is not None for value in values.values())
-        if (in_use | {model} if sets else in_use - {model}) - table.models.keys():
+        alias_entries = tuple(AliasEntry(stamp, alias, target) for alias, target in aliases.items())
+        table = self.merge(SettingsTable((entry,), alias_entries))
+        in_use = {name for name, settings in self.models.items() if settings != ModelSettings()}
+        if any(value is not None for value in values.values()):
+            in_use.add(model)
+        else:
+            in_use.discard(model)
+        if in_use - table.models.keys():
             raise ValueError(
                 f"the settings of all models may take {MAX_SETTINGS_BYTES >> 20} MiB, for at most "
                 f"{MAX_CONFIGURED} models"
             )
         wanted = {_key(alias): target for alias, target in (self.targets | dict(aliases)).items()}
-        if sum(map(bool, wanted.values())) > MAX_ALIASES:
+        if sum(1 for target in wanted.values() if target) > MAX_ALIASES:
             raise ValueError(f"at most {MAX_ALIASES} aliases are allowed")
         return table
 
     def as_newcomer(self) -> "SettingsTable":
-        """The table of a node that was alone and joins a cluster. It then counts only for models
-        and aliases of which the cluster knows nothing."""
+        """Return the table of a node that was alone and joins a cluster. It then counts only for
+        models and aliases of which the cluster knows nothing."""
         stamps = dict.fromkeys(FIELDS, JOINED)
         entries = tuple(msgspec.structs.replace(entry, stamps=stamps) for entry in self.entries)
-        aliases = tuple(msgspec.structs.replace(each, stamp=JOINED) for each in self.aliases)
-        revisions = tuple(msgspec.structs.replace(each, stamp=JOINED) for each in self.revisions)
+        aliases = tuple(msgspec.structs.replace(entry, stamp=JOINED) for entry in self.aliases)
+        revisions = tuple(msgspec.structs.replace(entry, stamp=JOINED) for entry in self.revisions)
         return SettingsTable(entries, aliases, revisions)
 
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
-        """See `replicated.merge`."""
+        """Return both tables merged, within the limits; see `replicated.merge`."""
         entries = replicated.merge(self.entries, other.entries, MAX_CONFIGURED, max_stamp)
         sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in reversed(entries))
+        num_evicted = sum(1 for size in sizes if size > MAX_SETTINGS_BYTES)
         return SettingsTable(
-            entries[sum(size > MAX_SETTINGS_BYTES for size in sizes) :],
+            entries[num_evicted:],
             replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp),
             replicated.merge(self.revisions, other.revisions, MAX_CONFIGURED, max_stamp),
         )

@@ -21,7 +21,7 @@ class Revision(msgspec.Struct, frozen=True, array_like=True, order=True):
     fingerprint: Digest = ""
     """A digest of the weights."""
     commit: Digest = ""
-    """The hub's; empty if the files do not come from there."""
+    """The commit on the hub; empty if the files do not come from there."""
     files_digest: Digest = ""
     """A digest of the weights and the tokenizer."""
 
@@ -64,14 +64,14 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_vision_encoder(self) -> bool:
-        """Whether pxd has found one in the files, whether or not it can run."""
+        """Whether the files have a vision encoder that pxd knows, even if it cannot run."""
         return self.why_no_images is None or self.why_no_images.code == "vision-refused"
 
     def support_for(self, *, images: bool) -> tuple[Support, ...]:
-        """Which nodes run it. With `images`, all stages must take them."""
+        """Return which nodes run the model. With `images`, text-only nodes count as refusing it."""
         return tuple(
-            Support(each.software, "refused", each.detail)
-            if images and each.problem == "text-only"
-            else each
-            for each in self.support
+            Support(support.software, "refused", support.detail)
+            if images and support.problem == "text-only"
+            else support
+            for support in self.support
         )

@@ -35,28 +35,30 @@ class ModelStatus(msgspec.Struct, frozen=True):
 
 
 def model_status(model: ModelPlan, members: Members) -> ModelStatus:
-    """The status of a model of the plan in force."""
-    pipelines = {line.id: pipeline_status(line, members) for line in model.all_pipelines}
-    states = pipelines.values()
+    """Return the status of a model of the plan in force."""
+    pipelines = {
+        pipeline.id: pipeline_status(pipeline, members) for pipeline in model.all_pipelines
+    }
+    statuses = pipelines.values()
     if model.state == "stopped":
         return ModelStatus("stopping", None, pipelines)
-    if any(each.ready for each in states):
+    if any(status.ready for status in statuses):
         return ModelStatus("serving", model.cause, pipelines)
     if not model.pipelines and model.cause is not None:
         state = _state_for(model.cause)
-        return ModelStatus(
-            "interrupted" if state == "waiting" and pipelines else state, model.cause, pipelines
-        )
-    cause = Cause("stages", pipelines=tuple(each.unready for each in states)[:MAX_NAMED])
-    if not all(pipelines[line.id].is_broken for line in model.pipelines):
+        if state == "waiting" and pipelines:
+            state = "interrupted"
+        return ModelStatus(state, model.cause, pipelines)
+    cause = Cause("stages", pipelines=tuple(status.unready for status in statuses)[:MAX_NAMED])
+    if not all(pipelines[pipeline.id].is_broken for pipeline in model.pipelines):
         return ModelStatus("loading", cause, pipelines)
-    if all(each.has_failed and not each.lost for each in states):
+    if all(status.has_failed and not status.lost for status in statuses):
         return ModelStatus("failed", cause, pipelines)
     return ModelStatus("interrupted", cause, pipelines)
 
 
 def unplanned_status(name: str, plan: Plan | None) -> ModelStatus:
-    """The status of a model that is wanted, and that the plan in force does not have."""
+    """Return the status of a model that is wanted, and that the plan in force does not have."""
     cause = (plan.pending.get(name) if plan else None) or Cause("planning")
     return ModelStatus(_state_for(cause), cause)
 

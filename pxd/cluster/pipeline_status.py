@@ -16,19 +16,19 @@ _STATES = get_args(StageCondition)
 
 
 class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """`states` has the worst state of each stage's ranks, and `unready` the details. `lost` means
-    that a node or GPU is gone, or a node is drained by force, so that only another plan helps.
-
-    `warning` is what
-    looks wrong with the model, though it serves."""
+    """The state of a pipeline, derived from the reports of its stages."""
 
     ready: bool
     lost: bool
+    """A node or GPU is gone, or a node is drained by force. Only a new plan helps."""
     states: tuple[StageCondition, ...]
+    """For each stage, the worst state among its ranks."""
     unready: tuple[StageStatus, ...]
+    """The details of the stages that are not ready."""
     capabilities: Capabilities
-    """Of all stages and ranks together, within the nodes' `--max-requests`. Empty unless ready."""
+    """Combined over all ranks, within the nodes' `--max-requests`. Empty unless ready."""
     warning: str
+    """What looks wrong with the model, although it serves."""
 
     @property
     def has_failed(self) -> bool:
@@ -51,7 +51,9 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stage_report(record: NodeRecord, pipeline: str, device: int) -> StageReport | None:
-    reports = (each for each in record.stages if (each.pipeline, each.device) == (pipeline, device))
+    reports = (
+        report for report in record.stages if (report.pipeline, report.device) == (pipeline, device)
+    )
     return next(reports, None)
 
 
@@ -60,8 +62,9 @@ def has_leaving_node(pipeline: PipelinePlan, members: Members) -> bool:
 
 
 def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:
-    """The report of the pipeline's first stage."""
-    head, device = members.get(pipeline.head), pipeline.stages[0].device
+    """Return the report of the pipeline's first stage."""
+    head = members.get(pipeline.head)
+    device = pipeline.stages[0].device
     return stage_report(head.record, pipeline.id, device) if head else None
 
 
@@ -71,10 +74,10 @@ def _stage_state(
     """Return (state, the ranks to blame if it is not ready, the reports of all ranks if it is)."""
     ranks = [_rank_state(stage, rank, pipeline, members, tested=tested) for rank in stage.ranks]
     first, *others = (status for status, _ in ranks)
-    unready = [each for each in others if each.state != "ready"]
+    unready = [status for status in others if status.state != "ready"]
     if not unready or first.state in (*_LOST, "failed"):
         unready.append(first)  # Otherwise it may only be waiting for the others.
-    worst = min(unready, key=lambda each: _STATES.index(each.state))
+    worst = min(unready, key=lambda status: _STATES.index(status.state))
     if worst.state == "ready":
         return "ready", [], [report for _, report in ranks if report]
     # The first one's failure may be why the others load again.
@@ -85,6 +88,7 @@ def _stage_state(
 def _rank_state(
     stage: StagePlan, rank: RankPlan, pipeline: str, members: Members, *, tested: bool
 ) -> tuple[StageStatus, StageReport | None]:
+    """Return the status of one rank, and its report if the rank is ready."""
     member = members.get(rank.node)
     name = member.record.name if member else ""
     status = partial(StageStatus, machine=name, start=stage.start, end=stage.end)
@@ -116,25 +120,26 @@ def _has_lost_gpu(pipeline: PipelinePlan, members: Members) -> bool:
 def pipeline_status(
     pipeline: PipelinePlan, members: Members, *, tested: bool = True
 ) -> PipelineStatus:
-    """Whether a pipeline takes requests or, without `tested`, the requests of its self-test."""
+    """Return a pipeline's status. With `tested=False`, it can be ready before its self-test."""
     stages = [_stage_state(stage, pipeline.id, members, tested=tested) for stage in pipeline.stages]
     states = tuple(state for state, *_ in stages)
-    reports = [report for *_, ranks in stages for report in ranks]
-    firsts = [ranks[0] for *_, ranks in stages if ranks]
-    ready = len(firsts) == len(stages)
+    reports = [report for *_, rank_reports in stages for report in rank_reports]
+    ready = all(rank_reports for *_, rank_reports in stages)  # Only a ready stage has reports here.
     has_lost_gpu = not ready and _has_lost_gpu(pipeline, members)
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return PipelineStatus(
         ready=ready,
         lost=any(state in _LOST for state in states) or has_lost_gpu,
         states=states,
-        unready=tuple(each for _, unready, _ in stages for each in unready)[:MAX_NAMED],
-        capabilities=_combine(reports, pipeline, members) if ready else Capabilities(),
+        unready=tuple(status for _, unready, _ in stages for status in unready)[:MAX_NAMED],
+        capabilities=_combine_capabilities(reports, pipeline, members) if ready else Capabilities(),
         warning="; ".join(warnings) if ready else "",
     )
 
 
-def _combine(reports: list[StageReport], pipeline: PipelinePlan, members: Members) -> Capabilities:
+def _combine_capabilities(
+    reports: list[StageReport], pipeline: PipelinePlan, members: Members
+) -> Capabilities:
     stages = Capabilities.combine([report.capabilities for report in reports])
     limits = (members[node].record.max_requests for node in pipeline.nodes)
     max_requests = lowest_limit((stages.max_requests, *limits))

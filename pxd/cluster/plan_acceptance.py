@@ -42,16 +42,17 @@ def later_source(
     the last time, is the last resort. Plans that were `refused`, or that are not `credible`, do
     not count.
     """
-    later = [
-        (plan, peer != unreachable, peer)
-        for peer, member in members.items()
-        if member.state in ("alive", "suspect")
-        and (plan := member.record.plan) is not None
-        and plan != refused
-        and credible(plan)
-        and (held is None or plan > held)
-    ]
-    return max(later)[2] if later else None
+    candidates = []
+    for peer, member in members.items():
+        epoch = member.record.plan
+        if member.state not in ("alive", "suspect") or epoch is None or epoch == refused:
+            continue
+        if credible(epoch) and (held is None or epoch > held):
+            candidates.append((epoch, peer != unreachable, peer))
+    if not candidates:
+        return None
+    _, _, best_peer = max(candidates)
+    return best_peer
 
 
 def flaw(plan: Plan) -> str:
@@ -63,11 +64,14 @@ def flaw(plan: Plan) -> str:
     names = [model.name for model in plan.models]
     if len(set(names)) < len(names):
         return "it plans a model twice"
-    return next((f"{m.name}: {found}" for m in plan.models if (found := model_flaw(m))), "")
+    for model in plan.models:
+        if problem := model_flaw(model):
+            return f"{model.name}: {problem}"
+    return ""
 
 
 def model_flaw(model: ModelPlan) -> str:
-    """The same for one model."""
+    """Say what is wrong with one model's plan; empty if nothing is."""
     if (model.state == "planned") != bool(model.pipelines):
         return f"its state is {model.state} with {len(model.pipelines)} pipelines"
     devices = [device for pipeline in model.pipelines for device in _devices(pipeline)]
@@ -82,8 +86,8 @@ def model_flaw(model: ModelPlan) -> str:
     if len(set(ids)) < len(ids):
         return "a pipeline is in it twice"
     for pipeline in model.all_pipelines:
-        if found := _pipeline_flaw(model, pipeline):
-            return found
+        if problem := _pipeline_flaw(model, pipeline):
+            return problem
     for spare in model.spares:
         if spare.other_ranks:
             return "a spare is a group"
@@ -105,10 +109,12 @@ def _devices(pipeline: PipelinePlan) -> list[str]:
 
 def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
     stages = pipeline.stages
-    if len(set(devices := _devices(pipeline))) < len(devices):
+    devices = _devices(pipeline)
+    if len(set(devices)) < len(devices):
         return "a pipeline goes through a device twice"
-    for reached, stage in zip((0, *(each.end for each in stages)), stages, strict=False):
-        if stage.other_ranks and (stage.host_layers or stage.start != reached):
+    previous_ends = (0, *(stage.end for stage in stages))
+    for previous_end, stage in zip(previous_ends, stages, strict=False):
+        if stage.other_ranks and (stage.host_layers or stage.start != previous_end):
             return "a group skips layers, or leaves experts to its host"
     if pipeline.id != pipeline_id(model.name, model.variant_id, stages):
         return f"{pipeline.id} is not the id of that pipeline"

@@ -23,8 +23,9 @@ Reservations = Counter[str]
 
 
 def sizes_of(model: ModelPlan) -> StageSizes | None:
-    """None if the plan does not state the model's sizes, or states nonsense."""
-    if model.basis is None or (cost := model.cost) is None or not cost.is_consistent:
+    """Return the sizes of a model's stages; None if its cost is unknown or inconsistent."""
+    cost = model.cost
+    if model.basis is None or cost is None or not cost.is_consistent:
         return None
     return StageSizes(cost, model.basis.inputs.settings.min_kv_tokens)
 
@@ -32,56 +33,64 @@ def sizes_of(model: ModelPlan) -> StageSizes | None:
 def rank_sizes(
     model: ModelPlan, sizes: StageSizes | None, stage: StagePlan
 ) -> list[tuple[StagePlan, StageSizes | None]]:
-    """Each rank of a stage as a stage of its own, with the sizes of its part of the model. `sizes`
-    are those of the whole."""
+    """Return each rank of a stage as a stage of its own, with the sizes of its shard.
+
+    `sizes` are those of the unsharded model.
+    """
     if not stage.other_ranks:
         return [(stage, sizes)]
     devices = {rank.offer for rank in stage.ranks}
     offers = model.basis.inputs.offers if model.basis else ()
     executor = next((offer.executor for offer in offers if offer.id in devices), "")
     return [
-        (stage.on_rank(rank), sizes and sizes.of_rank(stage.shard(rank), executor))
+        (stage.on_rank(rank), sizes.of_rank(stage.shard(rank), executor) if sizes else None)
         for rank in range(len(stage.ranks))
     ]
 
 
 def as_reserved(model: ModelPlan, stage: StagePlan) -> StagePlan:
-    """A stage with only the KV that it reserves."""
+    """Return a stage with only the KV that it reserves."""
     ranks = rank_sizes(model, sizes_of(model), stage)
     return stage.with_kv([reserved_kv(sizes, rank) for rank, sizes in ranks])
 
 
 def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
-    """A model whose pipelines have KV for at least so many tokens."""
-    whole = sizes_of(model)
+    """Return the model's plan with every pipeline's KV cache grown to hold at least `tokens`."""
+    unsharded = sizes_of(model)
 
-    def raised(stage: StagePlan) -> StagePlan:
+    def grow_kv(stage: StagePlan) -> StagePlan:
         return stage.with_kv(
             [
                 max(rank.kv_bytes, sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
-                for rank, sizes in rank_sizes(model, whole, stage)
+                for rank, sizes in rank_sizes(model, unsharded, stage)
             ]
         )
 
-    lines = (replace(line, stages=tuple(map(raised, line.stages))) for line in model.pipelines)
-    return replace(model, pipelines=tuple(lines))
+    pipelines = (
+        replace(pipeline, stages=tuple(map(grow_kv, pipeline.stages)))
+        for pipeline in model.pipelines
+    )
+    return replace(model, pipelines=tuple(pipelines))
 
 
 def planned_context(model: ModelPlan) -> int:
-    """The most tokens for which the plan gives a pipeline of the model KV; 0 without any."""
-    tokens = (min(n for _, n in planned_tokens(model, line)) for line in model.all_pipelines)
-    return min(model.max_context, max(tokens, default=0))
+    """Return the longest context that a pipeline has KV planned for; 0 without pipelines."""
+    contexts = (
+        min(tokens for _, tokens in planned_tokens(model, pipeline))
+        for pipeline in model.all_pipelines
+    )
+    return min(model.max_context, max(contexts, default=0))
 
 
 def planned_tokens(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
-    """Each stage or rank of a pipeline, with the tokens that its `kv_bytes` hold."""
+    """Yield each stage or rank of a pipeline, with the number of tokens that its KV cache holds."""
     for stage in pipeline.stages:
         whole = sizes_of(model) if stage.other_ranks else None
         for rank, sizes in rank_sizes(model, whole, stage):
-            yield rank, rank.context or _tokens(sizes.model if sizes else model.cost, rank)
+            yield rank, rank.context or _kv_tokens(sizes.model if sizes else model.cost, rank)
 
 
-def _tokens(cost: ModelCost | None, stage: StagePlan) -> int:
+def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
     if cost is None or not stage.kv_bytes or cost.encoder:
         return MAX_CONTEXT
     layers = slice(stage.start, stage.end)
@@ -103,7 +112,7 @@ def overcommitted(plan: Plan, record: NodeRecord) -> bool:
 
 
 def reserved_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
-    """The bytes of its KV cache that a stage or rank does not give back."""
+    """Return the bytes of its KV cache that a stage or rank does not give back."""
     if sizes is None or not _is_within(sizes, stage):
         return stage.kv_bytes
     return min(stage.kv_bytes, sizes.min_kv(stage.start, stage.end))
@@ -112,12 +121,14 @@ def reserved_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
 def reservations_of(
     model: ModelPlan, pipelines: Iterable[PipelinePlan], *, whole_cache: bool = False
 ) -> Reservations:
-    """The memory that these pipelines of the model reserve or, with `whole_cache`, may fill. Only
-    KV counts if the model's sizes are unknown."""
-    reservations, whole = Reservations(), sizes_of(model)
+    """Return the memory that these pipelines of the model reserve or, with `whole_cache`, may fill.
+    Only KV counts if the model's sizes are unknown."""
+    reservations = Reservations()
+    unsharded = sizes_of(model)
     offers = {offer.id: offer for offer in model.basis.inputs.offers} if model.basis else {}
     stages = (stage for pipeline in pipelines for stage in pipeline.stages)
-    for stage, sizes in (rank for each in stages for rank in rank_sizes(model, whole, each)):
+    ranks = (rank for stage in stages for rank in rank_sizes(model, unsharded, stage))
+    for stage, sizes in ranks:
         reservations[stage.offer] += stage.kv_bytes if whole_cache else reserved_kv(sizes, stage)
         if model.basis is None or sizes is None or not _is_within(sizes, stage):
             continue
@@ -132,18 +143,18 @@ def reservations_of(
 
 
 def all_reservations(models: Iterable[ModelPlan], *, whole_cache: bool = False) -> Reservations:
-    """The same for all stages of these models."""
-    found = (
+    """Sum `reservations_of` over all pipelines and spares of these models."""
+    per_model = (
         reservations_of(
             model, (*model.all_pipelines, *spare_stages(model)), whole_cache=whole_cache
         )
         for model in models
     )
-    return sum(found, Reservations())
+    return sum(per_model, Reservations())
 
 
 def usable_bytes(records: Iterable[NodeRecord]) -> Reservations:
-    """How many bytes all stages on each device of these nodes may take together."""
+    """Return how many bytes all stages on each device of these nodes may take together."""
     return Reservations(
         {
             offer_id(record.id, index): max(0, device.offer - record.reserved_on(index))

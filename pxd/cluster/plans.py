@@ -60,7 +60,10 @@ class RankPlan(msgspec.Struct, frozen=True):
 
 
 class StagePlan(msgspec.Struct, frozen=True):
-    """Decoder layers [start, end) on one device of a node, or on a group whose rank 0 that is."""
+    """Decoder layers [start, end) on one device, or on a tensor-parallel group.
+
+    In a group, `node`, `device`, `kv_bytes` and `share` describe rank 0.
+    """
 
     node: Identifier
     start: Count
@@ -84,15 +87,22 @@ class StagePlan(msgspec.Struct, frozen=True):
         return RankPlan(self.node, self.device, self.share or 1, self.kv_bytes), *self.other_ranks
 
     def on_rank(self, rank: int) -> "StagePlan":
-        """The same layers with a rank's node, device and `kv_bytes`, and without the others."""
-        own = self.ranks[rank]
+        """Return one rank as a stage of its own, with its node, device and `kv_bytes`."""
+        target = self.ranks[rank]
         return msgspec.structs.replace(
-            self, node=own.node, device=own.device, kv_bytes=own.kv_bytes, share=0, other_ranks=()
+            self,
+            node=target.node,
+            device=target.device,
+            kv_bytes=target.kv_bytes,
+            share=0,
+            other_ranks=(),
         )
 
     def shard(self, rank: int) -> Shard | None:
-        """What a rank loads; None unless it is a group."""
-        return Shard(rank, tuple(each.share for each in self.ranks)) if self.other_ranks else None
+        """Return the shard that a rank loads; None unless the stage is a tensor-parallel group."""
+        if not self.other_ranks:
+            return None
+        return Shard(rank, tuple(member.share for member in self.ranks))
 
     @property
     def offer(self) -> str:
@@ -106,7 +116,7 @@ class StagePlan(msgspec.Struct, frozen=True):
         return group_id(ranks) if self.other_ranks else self.offer
 
     def with_kv(self, sizes: Sequence[int]) -> "StagePlan":
-        """The same with these `kv_bytes`, one for each rank."""
+        """Return a copy with these `kv_bytes`, one value for each rank."""
         replace = msgspec.structs.replace
         others = zip(self.other_ranks, sizes[1:], strict=True)
         ranks = tuple(replace(rank, kv_bytes=size) for rank, size in others)
@@ -114,7 +124,7 @@ class StagePlan(msgspec.Struct, frozen=True):
 
     @classmethod
     def on(cls, offer: str, start: int, end: int, kv_bytes: int = 0) -> "StagePlan":
-        """A stage on the device that the planner calls `offer`."""
+        """Return a stage on the device that the planner calls `offer`."""
         node, device = node_and_device(offer)
         return cls(node, start, end, kv_bytes, device)
 
@@ -144,9 +154,12 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return frozenset(rank.node for stage in self.stages for rank in stage.ranks)
 
     def stage_on(self, node: str, device: int) -> int:
-        """The index of the stage that has a rank on a device. Raises `ValueError` if none has."""
-        on = [[(rank.node, rank.device) for rank in stage.ranks] for stage in self.stages]
-        return [(node, device) in ranks for ranks in on].index(True)
+        """Return the index of the stage that has a rank on a device. Raises `ValueError` if none
+        has."""
+        devices_by_stage = [
+            [(rank.node, rank.device) for rank in stage.ranks] for stage in self.stages
+        ]
+        return [(node, device) in devices for devices in devices_by_stage].index(True)
 
     @property
     def placement(self) -> Placement:
@@ -217,14 +230,14 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cost(self) -> ModelCost | None:
-        """That of `variant`; None if it is not known."""
+        """The cost of the planned `variant`; None if it is not known."""
         if self.variant.vision and self.spec.cost_with_vision:
             return self.spec.cost_with_vision
         return self.spec.cost if self.spec.is_known else None
 
     @property
     def encoder(self) -> EncoderTask:
-        """What it is for, if it is known to be an encoder."""
+        """The model's task if it is an encoder; otherwise empty."""
         return self.spec.cost.encoder
 
     @property
@@ -251,6 +264,8 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
+    """The leader's decision on where every model runs."""
+
     epoch: Epoch
     models: Annotated[tuple[ModelPlan, ...], msgspec.Meta(max_length=64)]
     pending: Annotated[dict[Name, Cause], msgspec.Meta(max_length=MAX_PENDING)] = {}
@@ -259,7 +274,7 @@ class Plan(msgspec.Struct, frozen=True):
     """The nodes that the leader could reach. All others keep the plan that they hold."""
 
     def model(self, name: str) -> ModelPlan | None:
-        """The model with exactly that name."""
+        """Return the model with exactly that name."""
         return next((model for model in self.models if model.name == name), None)
 
     def pipeline(self, pipeline_id: str) -> tuple[ModelPlan, PipelinePlan] | None:
@@ -285,7 +300,7 @@ def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> s
 
 
 def spare_stages(model: ModelPlan) -> Iterator[PipelinePlan]:
-    """The model's spares, each as a pipeline of its own that never gets a request."""
+    """Yield each of the model's spares as a one-stage pipeline that never gets a request."""
     for spare in model.spares:
         digest = pipeline_id(model.name, model.variant_id, (spare,))
         yield PipelinePlan(SPARE_PREFIX + digest, (spare,))

@@ -9,7 +9,7 @@ import msgspec
 from pxd.cluster.plans import Epoch
 from pxd.engine.capabilities import Capabilities
 from pxd.planning.links import GroupPath
-from pxd.units import MAX_LAYERS
+from pxd.units import MAX_LAYERS, cdiv
 from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
 
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
@@ -63,7 +63,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     """The bytes of `memory` that an executor takes beside its model: its process, or on a GPU with
     memory of its own its context."""
     gguf_overhead: Count = 0
-    """The same for llama.cpp."""
+    """The `overhead` of llama.cpp."""
     gpu: Count | None = None
     """Its number among the node's GPUs."""
     offer: Count = 0
@@ -71,7 +71,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     integrated: bool = False
     """Whether it is one of `GPU_KINDS` that uses the host's memory, as in a DGX Spark."""
     uuid: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    """Of a GPU, or its PCI address: to ask NVIDIA's driver how much is free. It is not gossiped."""
+    """A GPU's UUID or PCI address, to ask NVIDIA's driver for free memory. Not gossiped."""
     free: Count | None = None
     """The bytes that llama.cpp found free on a GPU when the node started. It is not gossiped."""
     lost: bool = False
@@ -88,7 +88,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind in GPU_KINDS and not self.integrated
 
     def executors_of(self, gguf: bool) -> tuple[str, ...]:
-        """Its executors for GGUF, or for safetensors."""
+        """Return the device's executors for GGUF, or those for safetensors."""
         return tuple(kind for kind in self.executors if (kind == LLAMA_CPP) == gguf)
 
     def runs(self, gguf: bool) -> bool:
@@ -99,12 +99,16 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def device_labels(devices: Sequence[Device]) -> list[str]:
-    """What people call a node's devices: `cuda:1`, `cpu`, or `cpu:1` of several."""
-    kinds, labels = [device.kind for device in devices], []
+    """Return a label for each device: `cuda:1`, `cpu`, or `cpu:1` if there are several CPUs."""
+    kinds = [device.kind for device in devices]
+    labels = []
     for index, device in enumerate(devices):
-        number = str(kinds[:index].count(device.kind)) if kinds.count(device.kind) > 1 else ""
-        number = number if device.gpu is None else str(device.gpu)
-        labels.append(f"{device.kind}:{number}" if number else device.kind)
+        if device.gpu is not None:
+            labels.append(f"{device.kind}:{device.gpu}")
+        elif kinds.count(device.kind) > 1:
+            labels.append(f"{device.kind}:{kinds[:index].count(device.kind)}")
+        else:
+            labels.append(device.kind)
     return labels
 
 
@@ -180,7 +184,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     kv_bytes: Count = 0
     """The planned size that its `kv_tokens` result from. It lags behind a new plan."""
     context: Count = 0
-    """The same for `StagePlan.context`."""
+    """The `StagePlan.context` that is in effect. It also lags behind a new plan."""
     restarts: Count = 0
     """How often its executor died."""
     hangs: Count = 0
@@ -194,7 +198,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     reason: Reason = ""
     """Why the stage is in this state, for people."""
     fast_paths: Annotated[tuple[FastPath, ...], msgspec.Meta(max_length=32)] = ()
-    """Those that apply to its device and model."""
+    """The fast paths that apply to the stage's device and model."""
     requests: Count | None = None
     """Stage 0 of a retiring pipeline: the requests that are still running."""
     kv_pressure: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
@@ -263,7 +267,7 @@ class ModelDetails(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The `model_type` of its configuration."""
     parameters: Count = 0
     precision: _Word = ""
-    """Of most weights, such as BF16 or 4-bit."""
+    """The precision of most weights, such as BF16 or 4-bit."""
     hidden_size: Count = 0
     modified: Annotated[int, msgspec.Meta(ge=0, le=MAX_DATE)] = 0
     """When its files were written, in Unix time on that node's clock."""
@@ -291,7 +295,7 @@ class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
     context: Count = 0
     """The context length that its configuration gives; 0 if there is none."""
     capabilities: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
-    """As Ollama names them."""
+    """What the model can do, in Ollama's terms."""
     own: Count = 0
     """The bytes on this disk that pxd has downloaded, fetched or made, and may delete."""
     external: Count = 0
@@ -363,7 +367,8 @@ class Downgrade(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 FaultKind = Literal["health-check", "model-file", "kv-file"]
-MAX_FAULTS, MAX_FAULT_REASON = 4, 200
+MAX_FAULTS = 4
+MAX_FAULT_REASON = 200
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True):
@@ -517,10 +522,10 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     drained_until: Timestamp = 0.0
     """When the drain ends by itself, by the node's own clock; 0 if it does not."""
     quarantined: Annotated[tuple[Quarantine, ...], msgspec.Meta(max_length=MAX_QUARANTINED)] = ()
+    """Models that the node cannot run for now, so that their plans leave it out."""
     rejected_cuts: Annotated[
         tuple[RejectedCut, ...], msgspec.Meta(max_length=MAX_REJECTED_CUTS)
     ] = ()
-    """Models that it cannot run for now, so that their plans leave it out."""
     downgrades: Annotated[tuple[Downgrade, ...], msgspec.Meta(max_length=MAX_DOWNGRADES)] = ()
     """Models whose plans must count on the sizes of its last executor."""
     faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=MAX_FAULTS)] = ()
@@ -529,7 +534,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         tuple[FormerMember, ...], msgspec.Meta(max_length=2 * MAX_FORMER_MEMBERS)
     ] = ()
     lost_answers: LostAnswers | None = None
-    """Of its own clients."""
+    """The answers to this node's clients that were lost recently."""
     slow: Measure = 0.0
     """How many times slower than usual it works; 0 if it is normal. It remains for a while after
     the slow stage has gone."""
@@ -546,21 +551,21 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         return sum(device.offer for device in self.devices)
 
     def offers(self, model: str) -> bool:
-        """Whether it can send files of a model."""
+        """Return whether the node can send files of a model."""
         return any(held.name == model and held.readable for held in self.models)
 
     def reserved_on(self, device: int) -> int:
-        """The part of a device's offer that is not for stages. The devices that use the host's
-        memory share `reserved`, and what the executors of the others take there."""
+        """Return the part of a device's offer that is not for stages. The devices that use the
+        host's memory share `reserved`, and what the executors of the others take there."""
         if self.devices[device].has_own_memory:
             return 0
-        gpus = sum(each.has_own_memory for each in self.devices)
-        total = self.reserved + gpus * self.devices[device].overhead
-        return -(-total // (len(self.devices) - gpus))
+        num_gpus = sum(1 for other in self.devices if other.has_own_memory)
+        total = self.reserved + num_gpus * self.devices[device].overhead
+        return cdiv(total, len(self.devices) - num_gpus)
 
     def is_fallback(self, device: int, gguf: bool) -> bool:
         """Whether a device is a CPU beside a GPU that runs this format."""
-        gpus = (each for each in self.devices if each.kind != "cpu" and each.runs(gguf))
+        gpus = (other for other in self.devices if other.kind != "cpu" and other.runs(gguf))
         return self.devices[device].kind == "cpu" and any(gpus)
 
     def has_lost(self, device: int, model: str) -> bool:

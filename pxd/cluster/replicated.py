@@ -13,8 +13,8 @@ import msgspec
 from pxd.wire import MAX_COUNT
 
 JOINED, UNTOUCHED = 0, 1
-"""The stamps below those of changes: of what a node brought into the cluster, and of what nobody
-has set."""
+"""Two stamps that lose against any change: `JOINED` marks what a node brought into the cluster,
+and `UNTOUCHED` what nobody has set."""
 
 
 class Entry(Protocol):
@@ -27,7 +27,7 @@ class Entry(Protocol):
 
     @property
     def rank(self) -> tuple[bool, int]:
-        """If there are too many entries, the lowest go."""
+        """The eviction order: if a map is full, the entries with the lowest rank are dropped."""
 
     def later(self, other: Self) -> Self:
         """Merge two entries with the same key."""
@@ -39,8 +39,10 @@ EntryT = TypeVar("EntryT", bound=Entry)
 def merge(
     ours: Iterable[EntryT], theirs: Iterable[EntryT], limit: int, max_stamp: int = MAX_COUNT
 ) -> tuple[EntryT, ...]:
-    """At most `limit` entries, in the order of their ranks. Ignores those of `theirs` that changed
-    after `max_stamp`, for which see `max_count`."""
+    """Merge two maps, and return the `limit` entries with the highest rank, in ascending order.
+
+    Entries of `theirs` with a stamp above `max_stamp` are ignored; see `max_count`.
+    """
     merged = {entry.key: entry for entry in ours}
     for entry in theirs:
         if entry.stamp <= max_stamp:
@@ -49,7 +51,7 @@ def merge(
 
 
 def next_stamp(now: float, entries: Iterable[Entry]) -> int:
-    """For a change at `now`, in seconds since the epoch, that wins over all `entries`."""
+    """Return a stamp for a change at `now` (Unix time) that wins over all `entries`."""
     latest = max((entry.stamp for entry in entries), default=UNTOUCHED)
     return min(max(int(now * 1000), latest + 1, UNTOUCHED + 1), MAX_COUNT)
 
