@@ -18,14 +18,17 @@ from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
 from pxd.planning.model import Experts, ModelCost, Sharding
 
 RECURRENT_MATRICES, RECURRENT_STATE_BYTES = 6, 1024
-"""A block such as Mamba has so many square matrices, and state for each hidden value."""
+"""Estimates for a block such as Mamba: its square matrices, and state bytes per hidden value."""
 _LETTERS = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 """Nemotron-H's layers have either a block that mixes positions or an MLP."""
 
 
 class _Mixer(NamedTuple):
-    """What mixes positions in a layer. `kv` are values for each position, `state` is in bytes, and
-    `flops` are for each token and attended position."""
+    """A layer's attention or recurrent block.
+
+    `kv` counts the cached values per token, `state` is in bytes, and `flops` are per token and
+    attended position.
+    """
 
     parameters: int = 0
     kv: int = 0
@@ -35,40 +38,47 @@ class _Mixer(NamedTuple):
 
 
 def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
-    """The cost of the model that a Hugging Face config.json describes. It is within a tenth
+    """Return the cost of the model that a Hugging Face config.json describes. It is within a tenth
     for current families, and errs upwards for some older ones.
 
     Raises ValueError, in one line that names the field.
     """
     fields = ConfigFields(config)
     formats = WeightSizes(fields)
-    count, hidden = fields.count("num_hidden_layers"), fields.count("hidden_size")
-    table = fields.count("vocab_size") * hidden
+    num_layers = fields.count("num_hidden_layers")
+    hidden = fields.count("hidden_size")
+    embedding_parameters = fields.count("vocab_size") * hidden
     context = fields.maybe("max_position_embeddings") or 0
-    kinds = _layer_types(fields, count)
+    kinds = _layer_types(fields, num_layers)
     has_one_block = (
         not {"mlp", "moe"}.isdisjoint(kinds) or fields.raw("num_attention_heads") is None
     )
-    mixers, weights, experts = [], [], []
+    mixers = []
+    weights = []
+    experts = []
     for index, kind in enumerate(kinds):
         layer = fields.at(index)
-        mixers.append(mixer := _mixer(layer, kind))
-        dense, routed = _mlp(layer, kind) if kind in ("mlp", "moe") or not has_one_block else (0, 0)
+        mixer = _mixer(layer, kind)
+        mixers.append(mixer)
+        has_mlp = kind in ("mlp", "moe") or not has_one_block
+        dense, routed = _mlp(layer, kind) if has_mlp else (0, 0)
         weights.append(_weights(formats, mixer.parameters + dense, routed))
         experts.append(_experts(layer) if routed else None)
     cost = ModelCost(
         layer_bytes=(),
-        embedding_bytes=formats.ends.size(table),
-        lm_head_bytes=formats.ends.size(table),
+        embedding_bytes=formats.ends.size(embedding_parameters),
+        lm_head_bytes=formats.ends.size(embedding_parameters),
         tied=fields.flag("tie_word_embeddings", default=True),
         kv_bytes_per_token=tuple(mixer.kv * fields.element_bytes for mixer in mixers),
-        splits=tuple(range(1, count)),
+        splits=tuple(range(1, num_layers)),
         attention_flops=tuple(mixer.flops for mixer in mixers),
         # A window as long as the context is no window.
-        windows=tuple(m.window if m.window < (context or MAX_POSITIONS) else 0 for m in mixers),
+        windows=tuple(
+            mixer.window if mixer.window < (context or MAX_POSITIONS) else 0 for mixer in mixers
+        ),
         state_bytes=tuple(mixer.state for mixer in mixers),
         experts=tuple(experts),
-        lm_head_flops=2 * table,
+        lm_head_flops=2 * embedding_parameters,
         hidden_size=hidden,
         activation_bytes=fields.element_bytes,
         context=context,
@@ -82,20 +92,24 @@ def with_windows_as_state(cost: ModelCost) -> ModelCost:
     if not cost.windows:
         return cost
     states = cost.state_bytes or (0,) * cost.layers
-    layers = zip(cost.kv_bytes_per_token, states, cost.windows, strict=True)
-    kv, state = zip(
-        *(
-            (0, state + kv * window) if 0 < window <= MAX_STATE_WINDOW else (kv, state)
-            for kv, state, window in layers
-        ),
-        strict=True,
+    kv_bytes = []
+    state_bytes = []
+    for kv, state, window in zip(cost.kv_bytes_per_token, states, cost.windows, strict=True):
+        if 0 < window <= MAX_STATE_WINDOW:
+            kv_bytes.append(0)
+            state_bytes.append(state + kv * window)
+        else:
+            kv_bytes.append(kv)
+            state_bytes.append(state)
+    return msgspec.structs.replace(
+        cost, kv_bytes_per_token=tuple(kv_bytes), state_bytes=tuple(state_bytes)
     )
-    return msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
 
 
 def _layer_types(fields: ConfigFields, layers: int) -> list[str]:
-    """Each layer's name in `layer_types`, also where the configuration has only a pattern."""
-    names, letters = fields.names("layer_types"), fields.raw("hybrid_override_pattern")
+    """Return each layer's type, from `layer_types` or from a pattern in the config."""
+    names = fields.names("layer_types")
+    letters = fields.raw("hybrid_override_pattern")
     if isinstance(letters, str):
         names = tuple(_LETTERS.get(letter, "attention") for letter in letters[:layers])
     if names:
@@ -105,7 +119,8 @@ def _layer_types(fields: ConfigFields, layers: int) -> list[str]:
     if period := fields.maybe("full_attention_interval"):
         other = "linear_attention"
     elif slides and fields.maybe("sliding_window"):
-        other, period = "sliding_attention", fields.maybe("sliding_window_pattern")
+        other = "sliding_attention"
+        period = fields.maybe("sliding_window_pattern")
     else:
         other = "mamba" if fields.raw("num_attention_heads") is None else "attention"
     return ["attention" if period and (n + 1) % period == 0 else other for n in range(layers)]
@@ -119,7 +134,8 @@ def _mixer(fields: ConfigFields, kind: str) -> _Mixer:
         return _Mixer(RECURRENT_MATRICES * hidden**2, state=RECURRENT_STATE_BYTES * hidden)
     heads = fields.count("num_attention_heads")
     if latent := fields.maybe("kv_lora_rank"):
-        head_dim, kv = fields.count("v_head_dim"), latent + fields.count("qk_rope_head_dim")
+        head_dim = fields.count("v_head_dim")
+        kv = latent + fields.count("qk_rope_head_dim")
     else:
         head_dim = fields.count("head_dim", max(1, hidden // heads))
         kv = 2 * fields.count("num_key_value_heads", heads) * head_dim
@@ -133,24 +149,26 @@ def _mixer(fields: ConfigFields, kind: str) -> _Mixer:
 
 
 def _mlp(fields: ConfigFields, kind: str) -> tuple[int, int]:
-    """The parameters that every token uses, and those of all routed experts."""
-    hidden, total = fields.count("hidden_size"), fields.maybe("num_experts") or 0
+    """Return the parameters that every token uses, and those of all routed experts."""
+    hidden = fields.count("hidden_size")
+    num_experts = fields.maybe("num_experts") or 0
     is_gated = not str(fields.raw("hidden_act")).startswith(("relu", "gelu_new"))
     per_width = (3 if is_gated else 2) * hidden
     width = fields.maybe("intermediate_size") or 4 * hidden
     # One expert is no choice: some configurations write dense models like that.
-    is_dense = total <= 1 or fields.layer < (fields.maybe("first_k_dense_replace") or 0)
+    is_dense = num_experts <= 1 or fields.layer < (fields.maybe("first_k_dense_replace") or 0)
     if kind == "mlp" or is_dense or (fields.layer + 1) % fields.count("decoder_sparse_step", 1):
         return per_width * width, 0
     width = fields.maybe("moe_intermediate_size") or width
     shared = fields.maybe("shared_expert_intermediate_size")
     shared = shared or width * (fields.maybe("n_shared_experts") or 0)
-    return per_width * shared, per_width * width * total
+    return per_width * shared, per_width * width * num_experts
 
 
 def _experts(fields: ConfigFields) -> Experts:
-    """Without their bytes yet."""
-    total, active = fields.count("num_experts"), fields.count("num_experts_per_tok")
+    """Return a layer's expert counts. `with_weights` fills in their size later."""
+    total = fields.count("num_experts")
+    active = fields.count("num_experts_per_tok")
     if active > total:
         raise ValueError("config.json says more num_experts_per_tok than num_experts")
     return Experts(total, active, 0)
@@ -169,8 +187,9 @@ def _weights(formats: WeightSizes, dense: int, routed: int) -> LayerWeights:
 
 
 def _assumed_sharding(fields: ConfigFields) -> Sharding:
-    """By its heads alone. Only an executor knows whether it shards the family."""
-    heads, is_latent = fields.maybe("num_attention_heads") or 0, bool(fields.maybe("kv_lora_rank"))
+    """Guess the sharding from the head counts. Only an executor knows if it shards the family."""
+    heads = fields.maybe("num_attention_heads") or 0
+    is_latent = bool(fields.maybe("kv_lora_rank"))
     units = heads if is_latent else fields.maybe("num_key_value_heads") or heads
     if not 2 <= units <= 1024:
         return Sharding(refusal="it has no KV heads to shard")

@@ -9,7 +9,7 @@ MAX_VOCABULARY = 1 << 26
 MAX_POSITIONS = 1 << 40
 
 _TEXT_CONFIGS = ("text_config", "llm_config", "language_config", "language_model")
-# What counts may be called; the first name stands for all of them in errors.
+# The other names of each field. The key stands for all of them in errors.
 _ALIASES: dict[str, tuple[str, ...]] = {
     "num_hidden_layers": ("n_layers", "n_layer", "num_layers", "num_transformer_layers"),
     "hidden_size": ("n_embd", "d_model", "model_dim", "dim"),
@@ -60,18 +60,20 @@ _LIMITS = {
 
 
 class ConfigFields:
-    """A configuration: that of the language model, where it is nested, before the outer one.
+    """Reads fields of a config.json by their standard names.
 
-    The defaults of the model's family come last. A list where a count
-    belongs holds one per layer: `at` picks one, and `layer` is -1 before that. Every method raises
-    ValueError, in one line that names the field, for what cannot be right.
+    A field is looked up in the nested text config, then in the outer config, then in the defaults
+    of the model's family. A count may be a list with one value per layer: `at` selects the layer,
+    and `layer` is -1 until then. Invalid values raise a one-line ValueError that names the field.
     """
 
     def __init__(self, config: Mapping[str, Any], layer: int = -1) -> None:
         self._config = config
         self.layer = layer
         nested = (config.get(key) for key in _TEXT_CONFIGS)
-        text: Mapping[str, Any] = next((one for one in nested if isinstance(one, Mapping)), {})
+        text: Mapping[str, Any] = next(
+            (section for section in nested if isinstance(section, Mapping)), {}
+        )
         names = [_name(source.get("model_type")) for source in (text, config)]
         families = [name.removesuffix("_text") for name in names]
         implied = next((_IMPLIED[family] for family in families if family in _IMPLIED), {})
@@ -81,27 +83,27 @@ class ConfigFields:
         return ConfigFields(self._config, layer)
 
     def raw(self, name: str) -> Any:
-        """The first value that is not null, by any of the field's names."""
+        """Return the first value that is not null, by any of the field's names."""
         return self._find(name)[1]
 
     def maybe(self, name: str) -> int | None:
-        """A count of zero or more; None where the configuration does not say."""
-        found, value = self._find(name)
+        """Return a count of zero or more; None where the configuration does not say."""
+        key, value = self._find(name)
         if isinstance(value, list | tuple) and self.layer >= 0:
             if self.layer >= len(value):
-                raise ValueError(f"config.json lists {found} for {len(value)} layers only")
+                raise ValueError(f"config.json lists {key} for {len(value)} layers only")
             value = value[self.layer]
-        return None if value is None else _count(found, value, _LIMITS.get(name, MAX_SIZE))
+        return None if value is None else _check_count(key, value, _LIMITS.get(name, MAX_SIZE))
 
     def count(self, name: str, default: int | None = None) -> int:
-        """A count of one or more."""
+        """Return a count of one or more."""
         value = self.maybe(name)
         if value is None:
             value = default
         if value is None:
             raise ValueError(f"config.json does not specify {name}")
         if value < 1:
-            raise _wrong(self._find(name)[0], value)
+            raise _field_error(self._find(name)[0], value)
         return value
 
     def flag(self, name: str, default: bool = False) -> bool:
@@ -109,23 +111,24 @@ class ConfigFields:
         return default if value is None else bool(value)
 
     def names(self, name: str) -> tuple[str, ...]:
-        """A list of strings; empty where there is none."""
+        """Return a list of strings; empty where there is none."""
         value = self._typed(name, list | tuple, "which is not a list of names, one per layer") or ()
         if not all(isinstance(item, str) for item in value):
-            raise _wrong(name, value, "which is not a list of names, one per layer")
+            raise _field_error(name, value, "which is not a list of names, one per layer")
         return tuple(value)
 
     def mapping(self, name: str) -> Mapping[str, Any]:
         return self._typed(name, Mapping, "which is not an object") or {}
 
     def _typed(self, name: str, kind: Any, otherwise: str) -> Any:
-        found, value = self._find(name)
-        endless = isinstance(value, list | tuple) and len(value) > 2 * MAX_LAYERS
-        if endless or not isinstance(value, kind | None):
-            raise _wrong(found, value, otherwise)
+        key, value = self._find(name)
+        is_too_long = isinstance(value, list | tuple) and len(value) > 2 * MAX_LAYERS
+        if is_too_long or not isinstance(value, kind | None):
+            raise _field_error(key, value, otherwise)
         return value
 
     def _find(self, name: str) -> tuple[str, Any]:
+        """Return the key under which a field was found, and its value; None as value if absent."""
         for source in self._sources:
             for alias in (name, *_ALIASES.get(name, ())):
                 value = source.get(alias)
@@ -135,38 +138,40 @@ class ConfigFields:
 
     @property
     def element_bytes(self) -> int:
-        """Bytes of an element that is not quantised."""
+        """Bytes of an element that is not quantized."""
         return 4 if dtype_of(self._config, *self._sources) == "float32" else 2
 
 
 def dtype_of(*configs: Mapping[str, Any]) -> str:
-    """bfloat16, float16 or float32, by the first of `configs` that names a dtype. In transformers,
-    that of the whole model overrides that of its language model."""
-    names = (each.get("dtype") or each.get("torch_dtype") for each in configs)
+    """Return bfloat16, float16 or float32, from the first of `configs` that names a dtype.
+
+    In transformers, the whole model's dtype overrides that of its language model.
+    """
+    names = (config.get("dtype") or config.get("torch_dtype") for config in configs)
     name = _name(next(filter(None, names), "")).removeprefix("torch.")
     return name if name in ("float16", "float32") else "bfloat16"
 
 
-def _count(name: str, value: Any, limit: int) -> int:
+def _check_count(name: str, value: Any, limit: int) -> int:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if not isinstance(value, int) or isinstance(value, bool):
-        raise _wrong(name, value, "which is not a whole number")
+        raise _field_error(name, value, "which is not a whole number")
     if not 0 <= value <= limit:
-        raise _wrong(name, value)
+        raise _field_error(name, value)
     return value
 
 
-def _wrong(name: str, value: Any, why: str = "which is invalid") -> ValueError:
-    return ValueError(f"config.json says {name} = {_short(value)}, {why}")
+def _field_error(name: str, value: Any, why: str = "which is invalid") -> ValueError:
+    return ValueError(f"config.json says {name} = {_abbreviate(value)}, {why}")
 
 
 def _name(value: Any) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _short(value: Any) -> str:
-    """At most 40 characters; an int of many digits cannot even be printed."""
+def _abbreviate(value: Any) -> str:
+    """Format a value for an error in at most 40 characters. A huge int cannot even be printed."""
     if isinstance(value, int) and value.bit_length() > 100:
         return "a number of more than 30 digits"
     if isinstance(value, Mapping | list | tuple):

@@ -1,4 +1,4 @@
-"""Counts bytes per weight, scales included, in each quantisation."""
+"""Counts bytes per weight, scales included, in each quantization."""
 
 import math
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ _FLOAT8 = frozenset({"fp8", "fbgemm_fp8", "finegrained_fp8"})
 
 
 class WeightSize(NamedTuple):
-    """`bits` of a weight, and `overhead`: bytes of scales and zero points per weight."""
+    """The storage of one weight: its `bits`, and the `overhead` bytes of scales and zero points."""
 
     bits: float
     overhead: float = 0.0
@@ -21,13 +21,16 @@ class WeightSize(NamedTuple):
 
 
 class WeightSizes:
-    """The formats of a model's weights: `default` of its layers, or of `only_experts`; `ends` of
-    the embedding and `lm_head`; `plain` of everything not quantised."""
+    """The formats of a model's weights.
+
+    `default` applies to the layers, or just to their experts if `only_experts` is set. `ends`
+    applies to the embedding and `lm_head`, and `plain` to everything that is not quantized.
+    """
 
     def __init__(self, fields: ConfigFields) -> None:
-        """Raises ValueError for a quantisation that cannot be right.
+        """Read the quantization config. Raises ValueError if it is invalid.
 
-        A method that is not known counts as none, so that no memory is promised that is not there.
+        An unknown method counts as unquantized, so that memory is not underestimated.
         """
         self.plain = WeightSize(8 * fields.element_bytes)
         self.default = self.ends = self.plain
@@ -41,7 +44,7 @@ class WeightSizes:
             self._read(other)
 
     def bits_of(self, module: str) -> float:
-        """The bits of a quantised module's weights. MLX may give each module its own."""
+        """Return the bits of a quantized module's weights. MLX may give each module its own."""
         override = self._overrides.get(module)
         has_bits = isinstance(override, Mapping) and "bits" in override
         return _bits(self._overrides[module], "bits") if has_bits else self.default.bits
@@ -87,24 +90,24 @@ def _by_method(method: Any, config: Mapping[str, Any]) -> WeightSize | None:
         area = math.prod(side for side in sides if isinstance(side, int) and 0 < side < _MAX_GROUP)
         return WeightSize(8, 4 / area if sides else 0.0)
     algorithm = str(config.get("quant_algo", ""))[:40].upper()
+    if "FP4" in algorithm:
+        return WeightSize(4, 1 / 16)
     if algorithm:
-        return (
-            WeightSize(4, 1 / 16)
-            if "FP4" in algorithm
-            else WeightSize(4 if "W4" in algorithm else 8)
-        )
+        return WeightSize(4 if "W4" in algorithm else 8)
     return _grouped(_bits(config, "bits"), config, 4.0) if "bits" in config else None
 
 
-def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 0) -> WeightSize:
-    """A format with `scale` bytes for each group; rows without groups have next to none."""
-    group = config.get("group_size")
-    group = usual if group is None else group
-    if not isinstance(group, int) or not -1 <= group <= _MAX_GROUP:
+def _grouped(
+    bits: float, config: Mapping[str, Any], scale_bytes: float, default_group_size: int = 0
+) -> WeightSize:
+    """Return a format with `scale_bytes` per group. Without groups, the scales are negligible."""
+    group_size = config.get("group_size")
+    group_size = default_group_size if group_size is None else group_size
+    if not isinstance(group_size, int) or not -1 <= group_size <= _MAX_GROUP:
         raise ValueError("config.json says a quantization group_size that is invalid")
     if config.get("type") == "float" and bits == 4:
-        scale = 1.0
-    return WeightSize(bits, scale / group) if group > 0 else WeightSize(bits)
+        scale_bytes = 1.0
+    return WeightSize(bits, scale_bytes / group_size) if group_size > 0 else WeightSize(bits)
 
 
 def _bits(config: Mapping[str, Any], name: str) -> float:

@@ -62,7 +62,7 @@ class CostFields(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_cost_fields(data: Any) -> CostFields:
-    """Fields from a JSON object; those it does not know are ignored.
+    """Read the fields from a JSON object, ignoring unknown keys.
 
     Raises ValueError, in one line that names the field.
     """
@@ -73,32 +73,34 @@ def read_cost_fields(data: Any) -> CostFields:
 
 
 def to_model_cost(fields: CostFields, *, mlx: bool = False) -> ModelCost:
-    """The model for pxd's planner.
+    """Convert the fields to the planner's `ModelCost`.
 
-    `mlx` says that the nodes hold the weights as `mlx_param_bytes_per_element` tells. Raises
-    ValueError for a model that is larger than any.
+    With `mlx`, weights take `mlx_param_bytes_per_element`. Raises ValueError if the model is
+    impossibly large.
     """
-    layers, hidden, heads = fields.num_layers, fields.hidden_dim, fields.num_attention_heads
-    stored = fields.param_bytes_per_element
-    factor = fields.mlx_param_bytes_per_element / stored if mlx else 1.0
-    kept = fields.num_kv_heads * (fields.key_size + fields.value_size)
-    attention = hidden * (2 * heads * fields.value_size + kept)
+    layers = fields.num_layers
+    hidden = fields.hidden_dim
+    heads = fields.num_attention_heads
+    bytes_per_weight = fields.param_bytes_per_element
+    factor = fields.mlx_param_bytes_per_element / bytes_per_weight if mlx else 1.0
+    kv_elements = fields.num_kv_heads * (fields.key_size + fields.value_size)
+    attention = hidden * (2 * heads * fields.value_size + kv_elements)
     width = fields.moe_intermediate_dim or fields.intermediate_dim
-    # Of one expert, or of the whole where there are none.
+    # The parameters of one expert, or of the whole MLP in a dense model.
     ffn = fields.ffn_num_projections * hidden * width
-    total = fields.num_local_experts or 1
-    active = fields.num_experts_per_tok or total
-    experts = Experts(total, active, round(stored * ffn * factor))
-    layer_bytes = round(stored * attention + stored * ffn * total)
-    ends = round(fields.embedding_bytes_per_element * fields.vocab_size * hidden)
+    num_experts = fields.num_local_experts or 1
+    num_active = fields.num_experts_per_tok or num_experts
+    experts = Experts(num_experts, num_active, round(bytes_per_weight * ffn * factor))
+    layer_bytes = round(bytes_per_weight * attention + bytes_per_weight * ffn * num_experts)
+    embedding_bytes = round(fields.embedding_bytes_per_element * fields.vocab_size * hidden)
     cost = ModelCost(
         layer_bytes=(round(layer_bytes * factor),) * layers,
-        embedding_bytes=ends,
-        lm_head_bytes=ends,
+        embedding_bytes=embedding_bytes,
+        lm_head_bytes=embedding_bytes,
         tied=fields.tie_embedding,
-        kv_bytes_per_token=(math.ceil(fields.cache_bytes_per_element * kept),) * layers,
+        kv_bytes_per_token=(math.ceil(fields.cache_bytes_per_element * kv_elements),) * layers,
         splits=tuple(range(1, layers)),
-        layer_flops=(2 * (attention + ffn * active),) * layers,
+        layer_flops=(2 * (attention + ffn * num_active),) * layers,
         attention_flops=(2 * heads * (fields.key_size + fields.value_size),) * layers,
         experts=(experts if fields.num_local_experts else None,) * layers,
         lm_head_flops=2 * hidden * fields.vocab_size,

@@ -12,6 +12,7 @@ from pxd.planning.cost.fields import ConfigFields
 from pxd.planning.cost.formats import WeightSizes
 from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
 from pxd.planning.model import ModelCost
+from pxd.units import cdiv
 
 _LAYER = re.compile(r"(?P<prefix>(?:[\w-]+\.)*?)(?P<layer>\d{1,5})\.")
 IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|mm_projector|connector|image|mtp)")
@@ -27,7 +28,7 @@ EMBEDDING = re.compile(
 LM_HEAD = re.compile(r"(^|\.)(lm_head|output|embed_out|head|ff_out)\.")
 _EXPERTS = re.compile(r"\.(experts|switch_mlp|switch_glu)\.")
 _SCALES = re.compile(r"[._](scales?|scale_inv|scale_2|biases|qzeros|zero_point|g_idx|shape)$")
-"""What a quantisation stores beside the weights."""
+"""What a quantization stores beside the weights."""
 
 
 class StoredTensor(NamedTuple):
@@ -39,7 +40,7 @@ class StoredTensor(NamedTuple):
 
 
 class TensorSizes(msgspec.Struct, frozen=True):
-    """Bytes. `lm_head` counts a tied projection too."""
+    """The bytes of a model's parts. `lm_head` includes the embedding if the two are tied."""
 
     layers: tuple[int, ...]
     embedding: int
@@ -48,9 +49,9 @@ class TensorSizes(msgspec.Struct, frozen=True):
 
 
 def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
-    """Tell a language model's tensors apart by their names; those of other towers do not count.
+    """Sum tensor sizes into layers, embedding and `lm_head`, leaving out vision and audio towers.
 
-    Where the names do not number `layers` layers, all of them get an equal part.
+    If the names do not number all `layers`, each layer gets an equal share.
     """
     prefix, _ = find_layers(tensors, layers)
     layer_bytes = [0] * layers
@@ -59,18 +60,20 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     for name, size in tensors.items():
         number = layer_number(name, prefix)
         if number is not None:
-            if number < layers:  # those behind are for drafting, not loaded
+            if number < layers:  # Later ones are draft layers, which are not loaded.
                 layer_bytes[number] += size
             continue
         if VISION.search(name) or (IGNORED.search(name) and not EMBEDDING.search(name)):
             continue
-        tied = tied and not (LM_HEAD.search(name) and not IGNORED.search(name))
+        if LM_HEAD.search(name) and not IGNORED.search(name):
+            tied = False
         if EMBEDDING.search(name):
             embedding += size
         else:
             other += size
     if prefix is None:
-        layer_bytes, other = [-(-other // layers)] * layers, 0
+        layer_bytes = [cdiv(other, layers)] * layers
+        other = 0
     lm_head = other + (embedding if tied else 0)
     return TensorSizes(tuple(layer_bytes), embedding, lm_head, tied)
 
@@ -87,10 +90,12 @@ def with_tensors(
         number = layer_number(name, prefix)
         if number is None or number >= estimate.layers:
             continue
-        layer, parameters = layers[number], count_parameters(name, tensor, formats)
+        layer = layers[number]
+        parameters = count_parameters(name, tensor, formats)
         layer.size += tensor.size
         layer.parameters += parameters
-        layer.quantized += parameters * (tensor.size < 2 * parameters)
+        if tensor.size < 2 * parameters:  # Fewer than 16 bits per weight.
+            layer.quantized += parameters
         if _EXPERTS.search(name):
             layer.expert_size += tensor.size
             layer.expert_parameters += parameters
@@ -106,7 +111,7 @@ def with_tensors(
 
 
 def count_parameters(name: str, tensor: StoredTensor, formats: WeightSizes) -> int:
-    """How many weights a tensor holds. Integers may each pack several. Raises ValueError."""
+    """Return how many weights a tensor holds. Integers may each pack several. Raises ValueError."""
     if _SCALES.search(name):
         return 0
     if tensor.dtype[:1] in ("U", "I"):
@@ -115,10 +120,11 @@ def count_parameters(name: str, tensor: StoredTensor, formats: WeightSizes) -> i
 
 
 def find_layers(tensors: Iterable[str], layers: int | None) -> tuple[str | None, int | None]:
-    """(what stands before the number of a decoder layer, how many layers there are).
+    """Return the prefix before the layer number in tensor names, and the number of layers.
 
-    The prefix with most tensors among those that number all layers: towers for images or sound and
-    draft layers have prefixes of their own. None where the names do not tell.
+    Vision towers, audio towers and draft layers have prefixes of their own. So among the prefixes
+    that number all layers, the one with the most tensors wins. What the names do not reveal is
+    None.
     """
     numbers: defaultdict[str, set[int]] = defaultdict(set)
     counts: Counter[str] = Counter()
@@ -139,7 +145,7 @@ def find_layers(tensors: Iterable[str], layers: int | None) -> tuple[str | None,
 
 
 def layer_number(tensor: str, prefix: str | None) -> int | None:
-    """The number behind `prefix` in a tensor's name; None for tensors outside the layers."""
+    """Return the number behind `prefix` in a tensor's name; None for tensors outside the layers."""
     if prefix is None or not tensor.startswith(prefix):
         return None
     number = tensor[len(prefix) :].partition(".")[0]

@@ -10,6 +10,7 @@ from typing import Any
 
 from pxd.planning.cost.fields import ConfigFields
 from pxd.planning.model import MAX_SIZE, VisionCost
+from pxd.units import cdiv
 
 MAX_IMAGE_TOKENS = 4096
 """Larger images are scaled down where the processor has a limit of pixels, as Qwen's has. It is
@@ -29,11 +30,16 @@ _FLOAT32 = 4
 def vision_cost(
     config: Mapping[str, Any], processor: Mapping[str, Any], stored: int = 0, deepstack: int = 0
 ) -> VisionCost:
-    """The cost of the encoder in a config.json, for the largest image that the image `processor`
-    with these settings makes. `stored` are the bytes of its plain tensors, if they are known, and
-    `deepstack` is the number of its DeepStack embeddings. Raises ValueError."""
-    fields, encoder = ConfigFields(config), config["vision_config"]
-    element, text = fields.element_bytes, fields.count("hidden_size")
+    """Estimate the memory of the vision encoder in a config.json, for the largest possible image.
+
+    `processor` has the image processor's settings. `stored` is the size of the encoder's
+    unquantized tensors in bytes, or 0 if unknown. `deepstack` is its number of DeepStack
+    embeddings. Raises ValueError for an invalid config.
+    """
+    fields = ConfigFields(config)
+    encoder = config["vision_config"]
+    element_bytes = fields.element_bytes
+    text_hidden = fields.count("hidden_size")
     hidden, inner = _widths(encoder)
     patch = _number(encoder, "patch_size", 16)
     pixels = 3 * patch**2 * _number(encoder, "temporal_patch_size", 1)
@@ -41,21 +47,24 @@ def vision_cost(
     if tiles > 1:
         pixels += 2 * patch**2  # a mask of int64
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
-    activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element
+    activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element_bytes
     if config.get("model_type") in ("mistral3", "gemma4"):
         activations += patches**2 * _FLOAT32  # Their attention has a mask.
-    embeddings = (1 + deepstack) * tokens * text * _FLOAT32
+    embeddings = (1 + deepstack) * tokens * text_hidden * _FLOAT32
     cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
     return VisionCost(
-        weight_bytes=min(stored or vision_weights(config, text, deepstack) * element, MAX_SIZE),
+        weight_bytes=min(
+            stored or vision_weights(config, text_hidden, deepstack) * element_bytes, MAX_SIZE
+        ),
         working_bytes=min(BASE_BYTES + inputs + activations + embeddings + cache, MAX_SIZE),
         cache_bytes=min(cache, MAX_SIZE),
     )
 
 
 def vision_weights(config: Mapping[str, Any], text_hidden: int, deepstack: int = 0) -> int:
-    """The number of weights in the matrices of the encoder and its projector."""
-    encoder, family = config["vision_config"], str(config.get("model_type"))
+    """Return the number of weights in the matrices of the encoder and its projector."""
+    encoder = config["vision_config"]
+    family = str(config.get("model_type"))
     hidden, inner = _widths(encoder)
     matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
     layers = _number(encoder, "depth", _number(encoder, "num_hidden_layers", 27))
@@ -71,7 +80,7 @@ def vision_weights(config: Mapping[str, Any], text_hidden: int, deepstack: int =
 
 
 def _widths(encoder: Mapping[str, Any]) -> tuple[int, int]:
-    """Of a patch's hidden state, and inside the MLP."""
+    """Return the encoder's hidden size and the intermediate size of its MLP."""
     hidden = _number(encoder, "embed_dim", _number(encoder, "hidden_size", 1152))
     return hidden, _number(encoder, "intermediate_size", 4 * hidden)
 
@@ -79,16 +88,17 @@ def _widths(encoder: Mapping[str, Any]) -> tuple[int, int]:
 def _largest_image(
     config: Mapping[str, Any], processor: Mapping[str, Any], patch: int
 ) -> tuple[int, int, int]:
-    """Its tiles, which are encoded one by one; the patches of a tile; and its tokens."""
-    encoder, size = config["vision_config"], processor.get("size")
+    """Return (tiles, patches per tile, tokens) of the largest image. Tiles are encoded singly."""
+    encoder = config["vision_config"]
+    size = processor.get("size")
     size = size if isinstance(size, dict) else {}
     side = _number(encoder, "image_size", 896)
     match config.get("model_type"):
         case "idefics3" | "smolvlm":
             patches = max(1, side // patch) ** 2
-            across = -(-_number(size, "longest_edge", 4 * side) // side)
+            across = cdiv(_number(size, "longest_edge", 4 * side), side)
             tiles = across**2 + 1 if processor.get("do_image_splitting", True) else 1
-            return tiles, patches, -(-tiles * patches // _number(config, "scale_factor", 2) ** 2)
+            return tiles, patches, cdiv(tiles * patches, _number(config, "scale_factor", 2) ** 2)
         case "gemma3":
             return 1, max(1, side // patch) ** 2, _number(config, "mm_tokens_per_image", 256)
         case "gemma4":
@@ -96,11 +106,11 @@ def _largest_image(
             return 1, tokens * _number(encoder, "pooling_kernel_size", 3) ** 2, tokens
         case "mistral3":
             patches = max(1, _number(size, "longest_edge", side) // patch) ** 2
-            return 1, patches, -(-patches // _number(config, "spatial_merge_size", 2) ** 2)
+            return 1, patches, cdiv(patches, _number(config, "spatial_merge_size", 2) ** 2)
     merged = _number(encoder, "spatial_merge_size", 2) ** 2
     limit = processor.get("max_pixels") or size.get("longest_edge")
-    own = limit // (merged * patch**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS
-    tokens = max(1, min(own, MAX_IMAGE_TOKENS))
+    processor_limit = limit // (merged * patch**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS
+    tokens = max(1, min(processor_limit, MAX_IMAGE_TOKENS))
     return 1, tokens * merged, tokens
 
 
