@@ -24,7 +24,7 @@ _STEPS_BEYOND_A_WALK = 500
 def dynamic(
     model: ModelCost, offers: Sequence[NodeOffer], settings: PlanSettings
 ) -> tuple[Placement, ...]:
-    """Node-disjoint pipelines with the largest k²/s that was found, never below that of `greedy`.
+    """Return node-disjoint pipelines with the largest k²/s found, at least that of `greedy`.
 
     The order of `offers` does not matter. Raises ValueError for two offers of one node.
     """
@@ -41,41 +41,48 @@ def dynamic(
 
 
 def balance(pipelines: Sequence[Sequence[object]]) -> Fraction:
-    """k²/s: pipelines times pipelines per stage; 0 without any."""
+    """Return the score k²/s of k pipelines with s stages in total; 0 without pipelines."""
     stages = sum(len(pipeline) for pipeline in pipelines)
     return Fraction(len(pipelines) ** 2, stages) if stages else Fraction(0)
 
 
 def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
-    """Groups of nodes that each hold a model of `pieces`, with the largest k²/s."""
-    packing = PipelinePacker(capacities, pieces)
+    """Return the groups of nodes with the largest k²/s. Each group holds all `pieces`."""
+    packer = PipelinePacker(capacities, pieces)
     best: Groups = []
-    for pipelines in range(packing.max_pipelines, 0, -1):
-        stages = packing.fewest_stages(pipelines)
-        while stages <= len(capacities) and Fraction(pipelines**2, stages) >= balance(best):
-            if (found := packing.build(pipelines, stages)) is not None:
-                best = found
+    for num_pipelines in range(packer.max_pipelines, 0, -1):
+        num_stages = packer.fewest_stages(num_pipelines)
+        best_score = balance(best)
+        while (
+            num_stages <= len(capacities) and Fraction(num_pipelines**2, num_stages) >= best_score
+        ):
+            groups = packer.build(num_pipelines, num_stages)
+            if groups is not None:
+                best = groups
                 break
-            stages += 1
+            num_stages += 1
     return best
 
 
 def bounded_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
-    """As `exact_groups`, but with the largest k²/s that is found in a few steps."""
-    packing, nodes = PipelinePacker(capacities, pieces), len(capacities)
+    """Approximate `exact_groups`: best fit first, then a search limited by `SEARCH_STEPS`."""
+    packer = PipelinePacker(capacities, pieces)
+    num_nodes = len(capacities)
     best: Groups = []
     for pairs in (False, True):
         groups = sorted(fit(capacities, pieces, pairs=pairs), key=len)
-        some = [groups[: count + 1] for count in range(len(groups))]
-        best = max([best, *some], key=balance)
-    for pipelines in range(packing.max_pipelines, 0, -1):
-        stages = packing.fewest_stages(pipelines)
+        prefixes = [groups[: count + 1] for count in range(len(groups))]
+        best = max([best, *prefixes], key=balance)
+    for num_pipelines in range(packer.max_pipelines, 0, -1):
+        num_stages = packer.fewest_stages(num_pipelines)
         # With more stages these pipelines are no better than what they have to beat.
-        max_stages = min(nodes, ceil(pipelines**2 / balance(best)) - 1) if best else nodes
-        while stages <= max_stages and packing.steps < SEARCH_STEPS:
-            found = packing.build(pipelines, stages, limit=nodes + _STEPS_BEYOND_A_WALK)
-            if found is not None:
-                best = found
+        max_stages = (
+            min(num_nodes, ceil(num_pipelines**2 / balance(best)) - 1) if best else num_nodes
+        )
+        while num_stages <= max_stages and packer.steps < SEARCH_STEPS:
+            better = packer.build(num_pipelines, num_stages, limit=num_nodes + _STEPS_BEYOND_A_WALK)
+            if better is not None:
+                best = better
                 break
-            stages += max(1, (max_stages - stages) // 3)
+            num_stages += max(1, (max_stages - num_stages) // 3)
     return best

@@ -24,14 +24,14 @@ _Chain = tuple[int, tuple[str, ...]]
 def farthest_placement(
     sizes: StageSizes, budgets: Mapping[str, Budget]
 ) -> tuple[int, tuple[str, ...]]:
-    """The farthest layer that a chain of these nodes can reach, and such a chain.
+    """Return the farthest layer that a chain of these nodes can reach, and such a chain.
 
     Every node of the chain holds at least one layer. Deterministic for a given mapping,
     whatever its order. The model fits if the first value is its number of layers.
     """
     kinds = sorted(set(budgets.values()), reverse=True)
-    supply = [sorted(node for node in budgets if budgets[node] == kind) for kind in kinds]
-    beam = max(_MIN_BEAM, _EXTENSIONS // max(1, len(budgets) * len(kinds)))
+    nodes_by_kind = [sorted(node for node in budgets if budgets[node] == kind) for kind in kinds]
+    beam_width = max(_MIN_BEAM, _EXTENSIONS // max(1, len(budgets) * len(kinds)))
     reach = functools.cache(lambda kind, position: sizes.reach(kinds[kind], position))
     farthest: _Chain = (0, ())
     chains: dict[_Counts, _Chain] = {(0,) * len(kinds): farthest}
@@ -42,15 +42,19 @@ def farthest_placement(
         return -chains[counts][0], spent, counts
 
     while chains and farthest[0] < len(sizes.cuts) - 1:
-        shorter, chains = chains, {}
+        shorter = chains
+        chains = {}
         for used, (position, nodes) in shorter.items():
-            for kind, alike in enumerate(supply):
-                if used[kind] == len(alike) or (reached := reach(kind, position)) == position:
+            for kind, alike in enumerate(nodes_by_kind):
+                if used[kind] == len(alike):
+                    continue
+                reached = reach(kind, position)
+                if reached == position:
                     continue
                 counts = (*used[:kind], used[kind] + 1, *used[kind + 1 :])
                 if counts not in chains or reached > chains[counts][0]:
                     chains[counts] = (reached, (*nodes, alike[used[kind]]))
-        if len(chains) > beam:
-            chains = {counts: chains[counts] for counts in sorted(chains, key=rank)[:beam]}
+        if len(chains) > beam_width:
+            chains = {counts: chains[counts] for counts in sorted(chains, key=rank)[:beam_width]}
         farthest = max([farthest, *chains.values()], key=lambda chain: chain[0])
     return sizes.cuts[farthest[0]], farthest[1]

@@ -20,7 +20,7 @@ Ranges = list[tuple[int, int]]
 def water_fill(
     capacities: Sequence[int], compute: Sequence[float], layers: int, minimum: int = 0
 ) -> list[int] | None:
-    """Whole layers per node, summing to `layers`.
+    """Return how many layers each node gets. The counts sum to `layers`.
 
     They are the shares min(capacity, max(minimum, λ·compute)) rounded by largest remainder, where
     ties go to the node that comes first. A node's minimum is never more than its capacity. None
@@ -38,7 +38,9 @@ def water_fill(
         ]
 
     low = 0.0
-    high = max((c / f for c, f in zip(capacities, compute, strict=True)), default=0.0)
+    high = max(
+        (capacity / speed for capacity, speed in zip(capacities, compute, strict=True)), default=0.0
+    )
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
         if sum(shares(middle)) >= layers:
@@ -59,13 +61,15 @@ def water_fill(
 def cut_placement(
     sizes: StageSizes, budgets: Sequence[Budget], compute: Sequence[float]
 ) -> Ranges | None:
-    """Layer ranges for nodes in this order: all of [0, L), at least one layer each.
+    """Return layer ranges that cover the model, at least one layer for each node in this order.
 
-    As near to proportional to compute as byte sizes and allowed cuts permit: of all cuts the one
-    with the smallest squared distance from what water-filling gives for layers of mean size. None
-    only if no cut of the model fits this order. Takes len(budgets) * len(cuts)^2 steps at most.
+    The ranges are as proportional to `compute` as sizes and allowed cuts permit: they minimize
+    the squared distance from water-filling with layers of mean size. Returns None only if no cut
+    fits this order. Takes at most len(budgets) * len(cuts)^2 steps.
     """
-    model, cuts, last = sizes.model, sizes.cuts, len(budgets) - 1
+    model = sizes.model
+    cuts = sizes.cuts
+    last = len(budgets) - 1
     kv_bytes = sizes.min_kv(0, model.layers)
     capacities = []
     for index, budget in enumerate(budgets):
@@ -77,12 +81,13 @@ def cut_placement(
     # For each cut that the stages so far can reach: the distance, and where they end.
     best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, (0,))}
     for budget, target in zip(budgets, targets, strict=True):
-        before, best = best, {}
+        before = best
+        best = {}
         for start, (distance, ends_before) in before.items():
             for end in range(start + 1, sizes.reach(budget, start) + 1):
-                farther = distance + (cuts[end] - cuts[start] - target) ** 2
-                if end not in best or farther < best[end][0]:
-                    best[end] = farther, (*ends_before, end)
+                new_distance = distance + (cuts[end] - cuts[start] - target) ** 2
+                if end not in best or new_distance < best[end][0]:
+                    best[end] = new_distance, (*ends_before, end)
     if len(cuts) - 1 not in best:
         return None
     _, indices = best[len(cuts) - 1]
@@ -90,24 +95,27 @@ def cut_placement(
 
 
 def clamp(sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]) -> Ranges | None:
-    """Layer ranges that end near `targets` (indices of cuts), at least one piece for each node.
+    """Return layer ranges that end near `targets` (indices of cuts), at least one piece per node.
 
-    None if this does not come out, which may happen although a cut exists where some pieces are
-    too large for some nodes.
+    Returns None on failure. If some pieces are too large for some nodes, that can happen even
+    though a valid cut exists.
     """
-    cuts, goal = sizes.cuts, len(sizes.cuts) - 1
-    # The earliest begin of each stage from which it and those after it reach the end.
-    begins = [goal]
+    cuts = sizes.cuts
+    goal = len(sizes.cuts) - 1
+    # The earliest start of each stage from which it and those after it reach the end.
+    earliest_starts = [goal]
     for stage in reversed(range(len(budgets))):
-        budget, end = budgets[stage], begins[0]
+        budget = budgets[stage]
+        end = earliest_starts[0]
         fitting = (at for at in range(stage, end) if sizes.fits(budget, cuts[at], cuts[end]))
-        begin = next(fitting, None)
-        if begin is None:
+        earliest = next(fitting, None)
+        if earliest is None:
             return None
-        begins.insert(0, begin)
-    ranges, start = [], 0
+        earliest_starts.insert(0, earliest)
+    ranges = []
+    start = 0
     for stage, budget in enumerate(budgets):
-        min_end = max(start + 1, begins[stage + 1])
+        min_end = max(start + 1, earliest_starts[stage + 1])
         max_end = min(sizes.reach(budget, start), goal - (len(budgets) - 1 - stage))
         if min_end > max_end:
             return None

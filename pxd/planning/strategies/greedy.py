@@ -14,35 +14,36 @@ from pxd.planning.strategies.input_order import SortedNodes
 def greedy(
     model: ModelCost, offers: Sequence[NodeOffer], settings: PlanSettings
 ) -> tuple[Placement, ...]:
-    """Node-disjoint pipelines, as few stages as possible in each as it is built.
+    """Build node-disjoint pipelines one after another, each with as few stages as possible.
 
     The order of `offers` does not matter. Raises ValueError for two offers of one node.
     """
     inputs = SortedNodes(model, offers, settings)
-    left = list(range(len(inputs.nodes)))
+    unused = list(range(len(inputs.nodes)))
     placements: list[Placement] = []
-    while (built := _next_pipeline(inputs, left)) is not None:
+    while (built := _next_pipeline(inputs, unused)) is not None:
         members, placement = built
         placements.append(placement)
-        left = [node for node in left if node not in members]
+        unused = [node for node in unused if node not in members]
     return tuple(placements)
 
 
-def _next_pipeline(inputs: SortedNodes, left: Sequence[int]) -> tuple[set[int], Placement] | None:
-    if sum(inputs.capacities[node].plain for node in left) < inputs.pieces:
+def _next_pipeline(inputs: SortedNodes, unused: Sequence[int]) -> tuple[set[int], Placement] | None:
+    """Build one pipeline from `unused` nodes. Return their indices and its placement, or None."""
+    if sum(inputs.capacities[node].plain for node in unused) < inputs.pieces:
         return None
-    alone = _alone(inputs, left)
+    alone = _alone(inputs, unused)
     if alone is not None and (placement := inputs.cut([alone])) is not None:
         return {alone}, placement
     members: list[int] = []
     missing = inputs.pieces
-    for node in left:
-        size = inputs.capacities[node]
-        closes = (size.lm_head if members else size.both) >= missing
+    for node in unused:
+        capacity = inputs.capacities[node]
+        closes = (capacity.lm_head if members else capacity.both) >= missing
         if closes and (placement := inputs.cut([*members, node])) is not None:
             return {*members, node}, placement
         # One piece always stays for the node that will hold `lm_head`.
-        still_missing = max(1, missing - (size.plain if members else size.embedding))
+        still_missing = max(1, missing - (capacity.plain if members else capacity.embedding))
         if closes or still_missing < missing:
             members.append(node)
             missing = still_missing
@@ -51,11 +52,12 @@ def _next_pipeline(inputs: SortedNodes, left: Sequence[int]) -> tuple[set[int], 
     return None
 
 
-def _alone(inputs: SortedNodes, left: Sequence[int]) -> int | None:
-    """The smallest node that holds the whole model and leaves enough for one more pipeline."""
-    pieces, sizes = inputs.pieces, inputs.capacities
-    total = sum(sizes[node].plain for node in left)
+def _alone(inputs: SortedNodes, unused: Sequence[int]) -> int | None:
+    """Return the smallest node that holds the model and leaves enough for another pipeline."""
+    pieces = inputs.pieces
+    sizes = inputs.capacities
+    total = sum(sizes[node].plain for node in unused)
     if total - pieces < pieces + 1:
         return None
-    fitting = [n for n in left if sizes[n].both >= pieces and total - sizes[n].both >= pieces]
+    fitting = [n for n in unused if sizes[n].both >= pieces and total - sizes[n].both >= pieces]
     return fitting[-1] if fitting else None

@@ -1,6 +1,6 @@
 """Sorts nodes canonically and computes their capacities for the classic layer allocators.
 
-Capacities count pieces: what lies between neighbouring cuts, so a layer where a model may be cut
+Capacities count pieces: what lies between neighboring cuts, so a layer where a model may be cut
 anywhere. They are exact for equal pieces. For unequal ones there are two estimates: by the mean
 piece, which may promise too much, and by the largest, which never does.
 """
@@ -17,9 +17,10 @@ from pxd.planning.strategies.given_order import clamp, cut_placement, water_fill
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """Pieces that a node holds alone, beside the embedding, beside `lm_head`, beside both.
+    """How many pieces a node holds as a middle stage, with the embedding, `lm_head`, or both.
 
-    They may be more than the model has: the larger node comes first even if both hold all of it.
+    The counts may exceed the model's pieces, so that the larger of two sufficient nodes sorts
+    first.
     """
 
     plain: int
@@ -49,18 +50,19 @@ class SortedNodes:
         self.pieces = len(self._sizes.cuts) - 1
         whole = _whole_model(self._sizes, cautious=cautious)
         budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
-        found = {
+        capacities = {
             node: _capacity(budget, model, self.pieces, whole) for node, budget in budgets.items()
         }
-        usable = [offer for offer in offers if found[offer.id].plain > 0]
-        usable.sort(key=lambda offer: (-found[offer.id].plain, offer.id))
+        usable = [offer for offer in offers if capacities[offer.id].plain > 0]
+        usable.sort(key=lambda offer: (-capacities[offer.id].plain, offer.id))
         self.nodes = tuple(offer.id for offer in usable)
-        self.capacities = tuple(found[node] for node in self.nodes)
+        self.capacities = tuple(capacities[node] for node in self.nodes)
         self._budgets = [budgets[node] for node in self.nodes]
         self._tflops = [tflops for tflops, _ in known_speeds(usable)]
 
     def cut(self, members: Sequence[int]) -> Placement | None:
-        """The nodes with these indices as one pipeline in this order, water-filled by compute.
+        """Return the nodes with these indices as one pipeline in this order, water-filled by
+        compute.
 
         None if no cut of the model fits them, each with at least one layer.
         """
@@ -74,10 +76,11 @@ class SortedNodes:
         return tuple((self.nodes[i], *span) for i, span in zip(members, ranges, strict=True))
 
     def _targets(self, members: Sequence[int], speeds: Sequence[float]) -> list[int]:
-        """The ends of the stages if all pieces were equal, as indices of cuts."""
+        """Return the ends of the stages if all pieces were equal, as indices of cuts."""
         sizes = [self.capacities[node] for node in members]
         capacities = [size.plain for size in sizes]
-        capacities[0], capacities[-1] = sizes[0].embedding, sizes[-1].lm_head
+        capacities[0] = sizes[0].embedding
+        capacities[-1] = sizes[-1].lm_head
         if len(sizes) == 1:
             capacities = [sizes[0].both]
         capacities = [min(capacity, self.pieces) for capacity in capacities]
@@ -90,12 +93,13 @@ class SortedNodes:
 
 
 def _whole_model(sizes: StageSizes, *, cautious: bool) -> Budget:
-    """All pieces together, without the ends; with `cautious` as if all were as large as can be."""
+    """Return what all pieces need, without the ends. `cautious` counts each as the largest."""
     pieces = list(pairwise(sizes.cuts)) if cautious else [(0, sizes.model.layers)]
     return Budget(
-        weights=len(pieces) * max(1, *(sum(sizes.model.layer_bytes[a:b]) for a, b in pieces)),
-        kv=len(pieces) * max(sizes.min_kv(a, b) for a, b in pieces),
-        layers=len(pieces) * max(b - a for a, b in pieces),
+        weights=len(pieces)
+        * max(1, *(sum(sizes.model.layer_bytes[start:end]) for start, end in pieces)),
+        kv=len(pieces) * max(sizes.min_kv(start, end) for start, end in pieces),
+        layers=len(pieces) * max(end - start for start, end in pieces),
     )
 
 
@@ -106,7 +110,8 @@ def _capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> C
 
     def beside(*, embedding: bool, lm_head: bool) -> int:
         ends = model.ends_bytes(embedding=embedding, lm_head=lm_head)
-        ends += embedding * int(model.vision_bytes / budget.expansion)
+        if embedding:
+            ends += int(model.vision_bytes / budget.expansion)
         by_weights = (budget.weights - ends) * pieces // whole.weights
         by_total = (budget.total - ends * budget.expansion) * pieces
         by_total //= whole.weights * budget.expansion + whole.kv

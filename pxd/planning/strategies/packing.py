@@ -1,6 +1,6 @@
 """Finds groups of nodes that each hold a whole model: k of them on as few nodes as possible.
 
-The dynamic programme of Parallax v0.1.2: nodes in canonical order, each skipped, given to an open
+The dynamic program of Parallax v0.1.2: nodes in canonical order, each skipped, given to an open
 pipeline or starting one. It is walked depth first for a given number of stages, states that have
 failed are remembered, and those that the largest nodes left cannot complete are cut off.
 """
@@ -21,8 +21,11 @@ _Open = tuple[int, list[int]]
 
 
 class _State(NamedTuple):
-    """`opened` is sorted by the pieces still needed. `stages` is how many nodes may still be
-    used."""
+    """A state of the search, in which `node` is the next node to assign.
+
+    `opened` has the incomplete pipelines, sorted by the pieces that they still need, and `closed`
+    the complete ones. `unstarted` more must be built, and `stages` more nodes may be used.
+    """
 
     node: int
     opened: list[_Open]
@@ -39,62 +42,68 @@ class PipelinePacker:
     """Builds pipelines from nodes in canonical order. `steps` counts the states visited."""
 
     def __init__(self, capacities: Sequence[Capacity], pieces: int) -> None:
-        self._nodes, self._pieces = capacities, pieces
+        self._nodes = capacities
+        self._pieces = pieces
         useful = [min(node.plain, pieces) for node in capacities]
-        self._largest = list(accumulate(useful, initial=0))
+        self._cumulative_pieces = list(accumulate(useful, initial=0))
         embedding = _min_loss(useful, [node.embedding for node in capacities])
         both = _min_loss(useful, [node.both for node in capacities])
-        self._lm_head = _min_loss(useful, [node.lm_head for node in capacities])
-        self._ends = min(embedding + self._lm_head, both)
+        self._lm_head_loss = _min_loss(useful, [node.lm_head for node in capacities])
+        self._ends_loss = min(embedding + self._lm_head_loss, both)
         self.steps = 0
 
     @property
     def max_pipelines(self) -> int:
-        return min(len(self._nodes), self._largest[-1] // (self._pieces + self._ends))
+        return min(
+            len(self._nodes), self._cumulative_pieces[-1] // (self._pieces + self._ends_loss)
+        )
 
     def fewest_stages(self, pipelines: int) -> int:
-        """Fewer nodes than this are not enough; more than there are if all are not."""
-        needed = pipelines * (self._pieces + self._ends)
-        return max(pipelines, bisect_left(self._largest, needed))
+        """Return a lower bound on the nodes needed; more than there are if all are not enough."""
+        needed = pipelines * (self._pieces + self._ends_loss)
+        return max(pipelines, bisect_left(self._cumulative_pieces, needed))
 
     def build(self, pipelines: int, stages: int, limit: int | None = None) -> Groups | None:
-        """Groups on at most `stages` nodes, if there are any; with `limit`, if so many steps do.
+        """Return `pipelines` groups that use at most `stages` nodes; None if none are found.
 
-        Without a limit they are the first in the order of the tie rules: rather skip a node, then
-        give it to the open pipeline that needs least, then start one. With one it is the other way
-        round, so that all pipelines close at the same time.
+        Without a `limit`, the search is exhaustive. It prefers to skip a node, then to give it to
+        the open pipeline that needs least, then to start a pipeline. With a `limit` on the states
+        visited, the order is reversed, so that all pipelines close at about the same time.
         """
         failed: dict[tuple[int, tuple[int, ...], int], int] = {}
         root = _State(0, [], pipelines, stages, [])
-        walk = [(root, self._successors(root, balanced=limit is not None))]
+        stack = [(root, self._successors(root, balanced=limit is not None))]
         stop = None if limit is None else self.steps + limit
-        while walk and (stop is None or self.steps < stop):
-            state, successors = walk[-1]
-            after = next(successors, None)
-            if after is None:
+        while stack and (stop is None or self.steps < stop):
+            state, successors = stack[-1]
+            successor = next(successors, None)
+            if successor is None:
                 failed[state.key] = max(state.stages, failed.get(state.key, 0))
-                walk.pop()
+                stack.pop()
                 continue
             self.steps += 1
-            if not after.opened and not after.unstarted:
-                return after.closed
-            if not self._hopeless(after) and failed.get(after.key, -1) < after.stages:
-                walk.append((after, self._successors(after, balanced=limit is not None)))
+            if not successor.opened and not successor.unstarted:
+                return successor.closed
+            if (
+                not self._is_hopeless(successor)
+                and failed.get(successor.key, -1) < successor.stages
+            ):
+                stack.append((successor, self._successors(successor, balanced=limit is not None)))
         return None
 
-    def _hopeless(self, state: _State) -> bool:
+    def _is_hopeless(self, state: _State) -> bool:
         """Whether even the largest nodes left are too small, or too few."""
         if state.stages < len(state.opened) + state.unstarted:
             return True
-        needed = sum(needs + self._lm_head for needs, _ in state.opened)
-        needed += state.unstarted * (self._pieces + self._ends)
+        needed = sum(needs + self._lm_head_loss for needs, _ in state.opened)
+        needed += state.unstarted * (self._pieces + self._ends_loss)
         last = min(len(self._nodes), state.node + state.stages)
-        return self._largest[last] - self._largest[state.node] < needed
+        return self._cumulative_pieces[last] - self._cumulative_pieces[state.node] < needed
 
     def _successors(self, state: _State, *, balanced: bool) -> Iterator[_State]:
-        """The states after the next node, each with it in another pipeline, or skipped."""
+        """Yield a state for each way to use the next node: in some pipeline, or not at all."""
         new: list[_Open] = [(self._pieces, [])] if state.unstarted else []
-        # Of those that need as much the first gets the node.
+        # Among pipelines with equal needs, only the first is tried.
         distinct = {pipeline[0]: pipeline for pipeline in reversed(state.opened)}
         options = [*new, *distinct.values(), None]
         size = self._nodes[state.node]
@@ -103,15 +112,15 @@ class PipelinePacker:
                 yield state._replace(node=state.node + 1)
                 continue
             needs, members = pipeline
-            closing, beginning = (
-                (size.lm_head, size.plain) if members else (size.both, size.embedding)
-            )
+            pieces_if_last = size.lm_head if members else size.both
+            pieces_otherwise = size.plain if members else size.embedding
             # One piece always stays for the node that will hold `lm_head`.
-            left = 0 if closing >= needs else max(1, needs - beginning)
+            left = 0 if pieces_if_last >= needs else max(1, needs - pieces_otherwise)
             if left >= needs:
                 continue
             opened = [other for other in state.opened if other is not pipeline]
-            closed, group = state.closed, [*members, state.node]
+            closed = state.closed
+            group = [*members, state.node]
             if left:
                 insort(opened, (left, group), key=itemgetter(0))
             else:
@@ -121,14 +130,14 @@ class PipelinePacker:
 
 
 def _min_loss(useful: Sequence[int], beside: Sequence[int]) -> int:
-    """The fewest useful pieces that an end costs, whichever node has it."""
+    """Return the fewest useful pieces that an end costs, whichever node has it."""
     return min(
         (max(0, whole - rest) for whole, rest in zip(useful, beside, strict=True)), default=0
     )
 
 
 def fit(capacities: Sequence[Capacity], pieces: int, *, pairs: bool) -> Groups:
-    """Groups of nodes (indices, in canonical order) that hold a model of `pieces` each.
+    """Greedily form groups of nodes (indices, in canonical order) that each hold all `pieces`.
 
     Largest nodes first, until one more closes the pipeline: then the smallest that does (best-fit
     decreasing), or with `pairs` the two that together waste less.
@@ -144,16 +153,17 @@ def fit(capacities: Sequence[Capacity], pieces: int, *, pairs: bool) -> Groups:
 def _next_group(
     capacities: Sequence[Capacity], pieces: int, left: Sequence[int], *, pairs: bool
 ) -> list[int]:
-    """The nodes of one more pipeline; none if those left cannot hold it."""
+    """Return the nodes of one more pipeline; none if those left cannot hold it."""
     first = next((node for node in left if capacities[node].embedding > 0), None)
     if first is None:
         return []
     if capacities[first].both >= pieces:
         return [max(node for node in left if capacities[node].both >= pieces)]
-    members, missing = [first], max(1, pieces - capacities[first].embedding)
+    members = [first]
+    missing = max(1, pieces - capacities[first].embedding)
     others = [node for node in left if node > first]
     for index, node in enumerate(others):
-        closing = _closing(capacities, missing, others[index:], pairs=pairs)
+        closing = _closing_nodes(capacities, missing, others[index:], pairs=pairs)
         if closing:
             return members + closing
         still_missing = max(1, missing - capacities[node].plain)
@@ -163,10 +173,10 @@ def _next_group(
     return []
 
 
-def _closing(
+def _closing_nodes(
     capacities: Sequence[Capacity], missing: int, nodes: Sequence[int], *, pairs: bool
 ) -> list[int]:
-    """The one node, or the two, that hold what is missing and the least beyond it."""
+    """Return the one node, or the two, that hold what is missing and the least beyond it."""
     alone = next((node for node in reversed(nodes) if capacities[node].lm_head >= missing), None)
     best = [] if alone is None else [alone]
     waste = 0 if alone is None else capacities[alone].lm_head - missing
@@ -180,6 +190,7 @@ def _closing(
             small -= 1
             continue
         if size < missing and (not best or over < waste):
-            best, waste = [nodes[large], nodes[small]], over
+            best = [nodes[large], nodes[small]]
+            waste = over
         large += 1
     return best
