@@ -1,0 +1,2 @@
+"""Builds what a node reports about the cluster: its status, events, link measurements and model
+recommendations."""

@@ -29,9 +29,10 @@ log = logging.getLogger("pxd.serving.prober")
 MAX_PEERS = 8
 """How many of the nearest nodes one node times."""
 CHECK_EVERY_S = (0.3, 0.7)
-SILENCE_S, TIMEOUT_S = 5.0, 30.0
+SILENCE_S = 5.0
+TIMEOUT_S = 30.0
 SOON_S, BLOCKED_S = 2.0, 30.0
-"""When to try again, and when if neither node reaches the other's data port."""
+"""The delay before a retry, and the extra delay if neither node reaches the other's data port."""
 
 
 class TimingRequest(msgspec.Struct, frozen=True):
@@ -46,19 +47,23 @@ TIME: Method[TimingRequest, bool] = Method("pxd.link.time", TimingRequest, bool,
 
 @dataclass
 class _Timing:
-    """Of the connection between two IP addresses, `hosts`, to the process that `started` then."""
+    """The timing of the path to a peer. It is valid for one pair of IP addresses, `hosts`, and for
+    the peer's process that began at `started`."""
 
     hosts: tuple[str, str]
     started: float
     path: GroupPath = field(default_factory=GroupPath)
     addresses: object = None
-    """Those of both nodes when it was timed: a new one may be a better cable."""
+    """The addresses of both nodes at the last timing: a new one may be a better cable."""
     was_idle: bool = False
     not_before: float = -math.inf
 
 
 class AllReduceProber:
-    """`publish` puts what `path_to` returns into this node's record."""
+    """Times all-reduces with nearby nodes, and takes part when they do.
+
+    `publish` must put what `path_to` returns into this node's record.
+    """
 
     def __init__(
         self,
@@ -76,8 +81,9 @@ class AllReduceProber:
         network.serve(TIME, self._serve_time)
 
     def path_to(self, peer: str) -> GroupPath:
-        """The path to a member. Without a connection, the last one counts."""
-        timing, hosts = self._timings.get(peer), self._network.hosts_of(peer)
+        """Return the path to a member. Without a connection, the last one counts."""
+        timing = self._timings.get(peer)
+        hosts = self._network.hosts_of(peer)
         started = self._cluster.members[peer].record.started
         if timing is not None and hosts in (None, timing.hosts) and started == timing.started:
             return timing.path
@@ -102,7 +108,7 @@ class AllReduceProber:
         self._publish()
 
     def _needs_timings(self) -> bool:
-        """Whether its groups span machines. Only a timed link is known to be trusted."""
+        """Return whether this node's groups span machines. Only a timed link counts as trusted."""
         cluster = self._cluster
         has_models = bool(cluster.choice.names or (cluster.plan and cluster.plan.models))
         return has_models and cluster.record.tensor_parallel > max(1, len(cluster.record.devices))
@@ -115,25 +121,32 @@ class AllReduceProber:
 
     def _addresses(self, peer: str) -> object:
         member = self._cluster.members.get(peer)
-        return self._cluster.record.addresses, member and member.record.addresses
+        return self._cluster.record.addresses, member.record.addresses if member else None
 
     def _rtt(self, peer: str) -> float:
         member = self._cluster.members.get(peer)
-        return (member and member.rtt) or math.inf
+        return member.rtt if member and member.rtt else math.inf
 
     def _current_timings(self) -> dict[str, _Timing]:
-        """Those of the nodes that this one is to time. A new path or process is timed anew."""
-        cluster, network = self._cluster, self._network
+        """Return the timings of the peers that this node must time, the nearest first.
+
+        A peer with a new path or a new process gets a fresh entry.
+        """
+        cluster = self._cluster
+        network = self._network
         current: dict[str, _Timing] = {}
         wireless = {
             record.id
             for record in cluster.live_records()
             if any(link.peer == cluster.me and link.group.wireless for link in record.links)
         }
-        self._timings = {p: each for p, each in self._timings.items() if p in cluster.members}
-        for record in sorted(cluster.live_records(), key=lambda each: self._rtt(each.id)):
+        self._timings = {
+            peer: timing for peer, timing in self._timings.items() if peer in cluster.members
+        }
+        for record in sorted(cluster.live_records(), key=lambda record: self._rtt(record.id)):
             peer = record.id
-            hosts, path = network.hosts_of(peer), network.group_path(peer)
+            hosts = network.hosts_of(peer)
+            path = network.group_path(peer)
             if not (peer > cluster.me and hosts and record.devices and cluster.record.devices):
                 continue
             if not path.direct or path.wireless or peer in wireless or len(current) == MAX_PEERS:
@@ -145,29 +158,34 @@ class AllReduceProber:
         return current
 
     async def _time(self, peer: str, timing: _Timing, *, urgent: bool) -> None:
+        """Time the path to a peer, and store the result, or when to retry, in `timing`."""
         addresses = self._addresses(peer)
-        request, paths, busy = TimingRequest(new_link_id(), urgent), [], [self._is_busy()]
+        request = TimingRequest(new_link_id(), urgent)
+        paths: list[GroupPath] = []
+        busy = [self._is_busy()]
         errors: list[Exception] = []
 
-        async def here() -> None:
+        async def run_here() -> None:
             paths.append(await self._take_part(request.link_id, (self._cluster.me, peer), 0))
 
-        async def there() -> None:
+        async def run_on_peer() -> None:
             busy.append(await self._network.call(peer, TIME, request, timeout=TIMEOUT_S))
 
         try:
             async with self._turn, trio.open_nursery() as nursery:
-                nursery.start_soon(here)
-                nursery.start_soon(there)
+                nursery.start_soon(run_here)
+                nursery.start_soon(run_on_peer)
         except* (NetworkError, GroupBroken) as group:
             errors += group.exceptions
-        timing.not_before = trio.current_time() + SOON_S * bool(errors)
+        timing.not_before = trio.current_time() + (SOON_S if errors else 0.0)
         if not errors:
             log.debug("timed all-reduces with %s: %s", peer, paths[0])
             is_idle = not (any(busy) or self._is_busy())
             # Other work can only make a path seem slower.
             if is_idle or addresses != timing.addresses or paths[0].p90 < timing.path.p90:
-                timing.path, timing.addresses, timing.was_idle = paths[0], addresses, is_idle
+                timing.path = paths[0]
+                timing.addresses = addresses
+                timing.was_idle = is_idle
             return
         log.debug("did not time all-reduces with %s: %s", peer, errors[0])
         code = errors[0].code if isinstance(errors[0], CallFailed) else ""
@@ -175,7 +193,8 @@ class AllReduceProber:
         if is_blocked and peer in self._network.peers():
             timing.not_before += BLOCKED_S
             # One failure does not end the group on a path that has worked.
-            timing.path = timing.path if timing.path.p90 else GroupPath(direct=False)
+            if not timing.path.p90:
+                timing.path = GroupPath(direct=False)
 
     async def _serve_time(self, peer: str, request: TimingRequest) -> bool:
         busy = self._is_busy()
@@ -189,7 +208,7 @@ class AllReduceProber:
         return busy or self._is_busy()
 
     async def _take_part(self, link_id: bytes, nodes: tuple[str, str], rank: int) -> GroupPath:
-        """Raises `NetworkError` and `GroupBroken`."""
+        """Open the link as `rank` and time all-reduces. Raises `NetworkError` or `GroupBroken`."""
         link = await open_link(self._network, link_id, nodes, rank)
         here, there = link.spec.peers[0].here, link.spec.peers[0].there
         collective = SocketCollective(*link, timeout=SILENCE_S)
@@ -199,9 +218,11 @@ class AllReduceProber:
                     time_all_reduces, collective, abandon_on_cancel=True
                 )
                 return GroupPath(
-                    True,
-                    here.wireless or there.wireless,
-                    *times,
+                    direct=True,
+                    wireless=here.wireless or there.wireless,
+                    median=times.median,
+                    p90=times.p90,
+                    bandwidth=times.bandwidth,
                     trusted=bool(here.host),
                     rdma=bool(here.rdma_device and there.rdma_device),
                 )

@@ -29,7 +29,7 @@ MAX_FILE_BYTES = 16 << 20
 
 
 def read_history(path: Path) -> tuple[EventHistory, float]:
-    """The history, and when its node last ran. It is empty if the file cannot be used."""
+    """Return the history and when its node last ran; an empty one if the file is unusable."""
     try:
         with path.open("rb") as file:
             history = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=EventHistory)
@@ -52,16 +52,21 @@ class EventLog:
         path: Path,
         on_event: Callable[[Event], None],
     ) -> None:
-        self._cluster, self._status, self._path, self._on_event = cluster, status, path, on_event
+        self._cluster = cluster
+        self._status = status
+        self._path = path
+        self._on_event = on_event
         self.history, self._alive_at = read_history(path)
         self._observation: Observation | None = None
-        self._saved, self._saved_at = self.history, -TOUCH_EVERY_S
+        self._saved = self.history
+        self._saved_at = -TOUCH_EVERY_S
         self._saving = trio.Lock()
         self._failing = False
 
     async def run(self, *, expects_peers: bool) -> None:
-        """Until cancelled."""
-        status, now = self._status(), self._cluster.now()
+        """Record and save events until cancelled or closed."""
+        status = self._status()
+        now = self._cluster.now()
         self._take(events.begin(self.history, status, now, self._alive_at, joins=expects_peers))
         while self._observation:
             changed = self._cluster.changed.event
@@ -74,12 +79,12 @@ class EventLog:
                 await changed.wait()
 
     def current(self) -> tuple[Event, ...]:
-        """All events up to this moment, oldest first."""
+        """Return all events up to this moment, oldest first."""
         self._observe()
         return self.history.events
 
     def joining(self) -> None:
-        """Call it before this node enters another cluster."""
+        """Note that this node is about to enter another cluster."""
         if self._observation:
             self._observation = events.join(self._observation, self._status())
 
@@ -99,7 +104,9 @@ class EventLog:
                 log.exception("events are not recorded; this is a bug in pxd")
 
     def _take(self, observation: Observation) -> None:
-        before, self._observation = self.history.events, observation
+        """Adopt a new observation, and pass its new events to `on_event`."""
+        before = self.history.events
+        self._observation = observation
         self.history = observation.history
         if self.history.events is not before:
             known = set(map(id, before))
@@ -109,7 +116,8 @@ class EventLog:
 
     async def _save(self) -> None:
         async with self._saving:
-            history, self._saved_at = self.history, trio.current_time()
+            history = self.history
+            self._saved_at = trio.current_time()
             try:
                 await trio.to_thread.run_sync(self._write, history)
             except OSError as error:
@@ -117,7 +125,8 @@ class EventLog:
                     log.warning("cannot store events in %s: %s", self._path, error.strerror)
                 self._failing = True
             else:
-                self._saved, self._failing = history, False
+                self._saved = history
+                self._failing = False
 
     def _write(self, history: EventHistory) -> None:
         # A full disk still allows this.

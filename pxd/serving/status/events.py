@@ -24,21 +24,25 @@ from pxd.views.status_types import (
 SEARCH_S = 30.0
 """How long a node looks for the others before it calls them missing."""
 SETTLE_S = 3.0
-"""From the first contact until it has heard of all members."""
+"""How long a node waits after its first contact, to hear of all members."""
 PAUSE_S = 60.0
 """A node observes more often than this, unless it is asleep."""
 BRIEF_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
 MERGE_S = 60.0
 """Answers that are resumed or lost within this time make one event."""
-MAX_NOTABLE, MAX_ROUTINE = 300, 100
+MAX_NOTABLE = 300
+MAX_ROUTINE = 100
 MAX_MACHINES = 1024
 MAX_REASON = 300
 
 
 class SeenMachine(msgspec.Struct, frozen=True):
-    """`started` and the numbers of answers are as in `NodeView`. `offline_at` is None if it is
-    online, or if this node has not seen it go."""
+    """A machine as it was last seen.
+
+    `started` is as in `NodeView`; `resumed` and `lost` count answers. `offline_at` is None if the
+    machine is online, or if this node did not see it go.
+    """
 
     name: str
     online: bool
@@ -50,7 +54,7 @@ class SeenMachine(msgspec.Struct, frozen=True):
 
 
 class SeenModel(msgspec.Struct, frozen=True):
-    """`nodes` run it, by peer id. `down_at` is since when it has not been serving."""
+    """A model as it was last seen: the peer ids that run it, and since when it has been down."""
 
     state: Literal["loaded", "interrupted", "failed"]
     nodes: tuple[str, ...] = ()
@@ -76,7 +80,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     seeks_cluster: bool
     """Whether it expects other nodes, and has had no contact yet."""
     resumes_at: float
-    """The uptime until which it only learns."""
+    """Until this uptime, the node reports no changes of machines or models."""
     machines_known: bool = False
     """Whether `history.machines` is from a moment ago, and not from before a restart."""
     models_known: bool = False
@@ -87,11 +91,14 @@ def begin(
 ) -> Observation:
     """Note that this node has started. It last ran at `alive_at`; `joins` means that it expects
     other nodes."""
-    own, ran = _own(status), bool(history.events) and alive_at <= now
-    crash = [Event(at=alive_at, kind="crashed", nodes=own)] if ran and history.running else []
-    start = Event(at=now, kind="started", nodes=own, since=alive_at if ran else None)
-    history = replace(_with(history, [*crash, start]), running=True)
-    resumes_at = status.uptime + SEARCH_S * joins
+    this_node = _this_node(status)
+    ran_before = bool(history.events) and alive_at <= now
+    crash = []
+    if ran_before and history.running:
+        crash.append(Event(at=alive_at, kind="crashed", nodes=this_node))
+    start = Event(at=now, kind="started", nodes=this_node, since=alive_at if ran_before else None)
+    history = replace(_append_events(history, [*crash, start]), running=True)
+    resumes_at = status.uptime + (SEARCH_S if joins else 0.0)
     return Observation(history=history, at=now, seeks_cluster=joins, resumes_at=resumes_at)
 
 
@@ -103,40 +110,43 @@ def join(before: Observation, status: ClusterStatus) -> Observation:
 
 def end(before: Observation, status: ClusterStatus, now: float) -> EventHistory:
     """Note that this node was stopped."""
-    stop = Event(at=now, kind="stopped", nodes=_own(status))
-    return replace(_with(before.history, [stop]), running=False)
+    stop = Event(at=now, kind="stopped", nodes=_this_node(status))
+    return replace(_append_events(before.history, [stop]), running=False)
 
 
 def observe(before: Observation, status: ClusterStatus, now: float) -> Observation:
     """Add the events that lead from `before` to `status`."""
-    after, found = replace(before, at=now), []
+    after = replace(before, at=now)
+    events = []
     if now - before.at > PAUSE_S:
-        found.append(Event(at=now, kind="woke", nodes=_own(status), since=before.at))
-        resumes_at = status.uptime + SEARCH_S * (len(status.nodes) > 1)
+        events.append(Event(at=now, kind="woke", nodes=_this_node(status), since=before.at))
+        resumes_at = status.uptime + (SEARCH_S if len(status.nodes) > 1 else 0.0)
         after = replace(after, resumes_at=resumes_at, machines_known=False)
-    if after.seeks_cluster and any(n.live and n.id != status.self_id for n in status.nodes):
+    if after.seeks_cluster and any(
+        node.live and node.id != status.self_id for node in status.nodes
+    ):
         resumes_at = status.uptime + SETTLE_S
         after = replace(after, seeks_cluster=False, resumes_at=resumes_at, machines_known=False)
     history = before.history
     if status.uptime >= after.resumes_at:
-        machines, of_machines = _machines(after, status, now)
-        models, of_models = _models(after, status, now)
-        found += [*of_machines, *of_models]
-        found += _answers(after, status, now)
+        machines, machine_events = _observe_machines(after, status, now)
+        models, model_events = _observe_models(after, status, now)
+        events += [*machine_events, *model_events]
+        events += _answer_events(after, status, now)
         history = replace(history, machines=machines, models=models)
         # Whoever has never met the cluster would take all its members for newcomers.
         seeks = after.seeks_cluster and len(machines) == 1
         planned = after.models_known or status.epoch is not None
         after = replace(after, seeks_cluster=seeks, machines_known=True, models_known=planned)
-    return replace(after, history=_with(history, found))
+    return replace(after, history=_append_events(history, events))
 
 
-def _with(history: EventHistory, found: Iterable[Event]) -> EventHistory:
+def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventHistory:
+    """Return the history with `new_events` added, repeats merged, and the oldest dropped."""
     events = history.events
-    for event in found:
+    for event in new_events:
         last = events[-1] if events else None
-        is_same = last and event.count and (last.kind, last.nodes) == (event.kind, event.nodes)
-        if last and is_same and event.at - last.at < MERGE_S:
+        if last and _can_merge(last, event):
             events = (*events[:-1], replace(last, count=last.count + event.count))
         else:
             events = (*events, event)
@@ -145,45 +155,64 @@ def _with(history: EventHistory, found: Iterable[Event]) -> EventHistory:
     return replace(history, events=latest(events, MAX_NOTABLE, MAX_ROUTINE))
 
 
-def _own(status: ClusterStatus) -> dict[str, str]:
+def _can_merge(last: Event, event: Event) -> bool:
+    if not event.count or (last.kind, last.nodes) != (event.kind, event.nodes):
+        return False
+    return event.at - last.at < MERGE_S
+
+
+def _this_node(status: ClusterStatus) -> dict[str, str]:
     return {node.id: node.name for node in status.nodes if node.id == status.self_id}
 
 
-def _machines(
+def _observe_machines(
     before: Observation, status: ClusterStatus, now: float
 ) -> tuple[dict[str, SeenMachine], list[Event]]:
-    seen, found, watched = dict(before.history.machines), [], before.machines_known
+    """Return the machines as they are now, and the events that lead there."""
+    seen = dict(before.history.machines)
+    events = []
+    watched = before.machines_known
     listed = {node.id for node in status.nodes}
     for peer, old in before.history.machines.items():
         if old.online and peer not in listed:
             seen[peer] = replace(old, online=False)
             kind: EventKind = "removed" if watched else "missing"
-            found.append(Event(at=now, kind=kind, nodes={peer: old.name}))
+            events.append(Event(at=now, kind=kind, nodes={peer: old.name}))
     for node in status.nodes:
-        known, online = seen.get(node.id), node.live
-        kinds = [] if node.id == status.self_id else _presence(known, node, watched=watched)
+        known = seen.get(node.id)
+        online = node.live
+        kinds = [] if node.id == status.self_id else _presence_changes(known, node, watched=watched)
         if online and node.drained != bool(known and known.drained):
             kinds.append("drained" if node.drained else "undrained")
         offline_at = known.offline_at if known and watched else None
         for kind in kinds:
             since = offline_at if kind == "returned" else None
-            found.append(Event(at=now, kind=kind, nodes={node.id: node.name}, since=since))
+            events.append(Event(at=now, kind=kind, nodes={node.id: node.name}, since=since))
         if online:
             seen[node.id] = SeenMachine(
-                node.name, True, node.drained, node.started, node.resumed_answers, _lost(node)
+                name=node.name,
+                online=True,
+                drained=node.drained,
+                started=node.started,
+                resumed=node.resumed_answers,
+                lost=_num_lost_answers(node),
             )
         elif known and known.online:
             seen[node.id] = replace(known, online=False, offline_at=now if watched else None)
     surplus = [peer for peer in seen if peer not in listed][: max(0, len(seen) - MAX_MACHINES)]
-    return {peer: seen[peer] for peer in seen if peer not in surplus}, found
+    return {peer: seen[peer] for peer in seen if peer not in surplus}, events
 
 
-def _presence(known: SeenMachine | None, node: NodeView, *, watched: bool) -> list[EventKind]:
-    """What has happened to another machine. Unless it was `watched`, that may be long ago."""
+def _presence_changes(
+    known: SeenMachine | None, node: NodeView, *, watched: bool
+) -> list[EventKind]:
+    """Return what happened to another machine. Unless it was `watched`, that may be long ago."""
     if not node.live:
         if known is None or not known.online:
             return []
-        return ["missing" if not watched else "left" if node.state == "left" else "died"]
+        if not watched:
+            return ["missing"]
+        return ["left" if node.state == "left" else "died"]
     if known is None:
         return ["joined" if watched else "met"]
     if not known.online:
@@ -191,42 +220,50 @@ def _presence(known: SeenMachine | None, node: NodeView, *, watched: bool) -> li
     return ["restarted"] if watched and known.started != node.started else []
 
 
-def _lost(node: NodeView) -> int:
+def _num_lost_answers(node: NodeView) -> int:
     return node.lost_answers.count if node.lost_answers else 0
 
 
-def _answers(before: Observation, status: ClusterStatus, now: float) -> Iterator[Event]:
+def _answer_events(before: Observation, status: ClusterStatus, now: float) -> Iterator[Event]:
+    """Yield events for the answers that were resumed or lost since `before`."""
     for node in status.nodes:
         if not node.live or (not before.machines_known and node.id != status.self_id):
             continue
-        old, who = before.history.machines.get(node.id), {node.id: node.name}
+        old = before.history.machines.get(node.id)
+        who = {node.id: node.name}
         resumed, lost = (old.resumed, old.lost) if old and old.started == node.started else (0, 0)
         if node.resumed_answers > resumed:
             yield Event(at=now, kind="resumed", nodes=who, count=node.resumed_answers - resumed)
-        if node.lost_answers and _lost(node) != lost:
+        lost_now = _num_lost_answers(node)
+        if node.lost_answers and lost_now != lost:
             # A node counts from 0 again some time after a loss.
-            count = _lost(node) - lost if _lost(node) > lost else _lost(node)
+            count = lost_now - lost if lost_now > lost else lost_now
             yield Event(
                 at=now, kind="lost", nodes=who, count=count, reason=node.lost_answers.reason
             )
 
 
-def _models(
+def _observe_models(
     before: Observation, status: ClusterStatus, now: float
 ) -> tuple[dict[str, SeenModel], list[Event]]:
-    known, watched = before.history.models, before.models_known
+    """Return the models as they are now, and the events that lead there."""
+    known = before.history.models
+    watched = before.models_known
     if status.epoch is None:
         return known, []
-    seen, found = {}, []
+    seen = {}
+    events = []
     names = {node.id: node.name for node in status.nodes}
-    for model in (*status.models, *(each for each in status.pending if each.is_blocked)):
+    blocked = [model for model in status.pending if model.is_blocked]
+    for model in (*status.models, *blocked):
         old = known.get(model.name)
         if old and old.state == "loaded" and not watched:
             old = None
         new = _model_now(old, model, now)
         if new is None:
             continue
-        seen[model.name] = new = replace(new, group=_group_now(old, model))
+        new = replace(new, group=_group_now(old, model))
+        seen[model.name] = new
         kind = _model_change(old, new)
         # Only layers on this node are sure to have been loaded since it started.
         if kind and (watched or kind != "loaded" or status.self_id in new.nodes):
@@ -238,15 +275,15 @@ def _models(
                 since=old.down_at if old and watched and kind == "recovered" else None,
                 reason="" if new.state == "loaded" else model.reason[:MAX_REASON],
             )
-            found.append(event)
+            events.append(event)
         if watched and new.group != bool(old and old.group):
-            found += _group_change(model, new, names, now)
+            events += _group_change(model, new, names, now)
     gone = [name for name, old in known.items() if name not in seen and old.state != "failed"]
-    return seen, [Event(at=now, kind="unloaded", model=name) for name in gone if watched] + found
+    return seen, [Event(at=now, kind="unloaded", model=name) for name in gone if watched] + events
 
 
 def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:
-    """None while it is on its way to being loaded for the first time."""
+    """Return what to remember of a model; None while it loads for the first time."""
     if model.state == "serving":
         # While only retiring pipelines serve it, it has not moved yet.
         return SeenModel("loaded", _ready_nodes(model) or (old.nodes if old else ()))
@@ -265,7 +302,10 @@ def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel
 
 
 def _group_now(old: SeenModel | None, model: ModelView) -> bool:
-    has_ready_group = any(stage.ranks for line in _ready(model.pipelines) for stage in line)
+    """Return whether a model runs on a tensor-parallel group. A new group counts once ready."""
+    has_ready_group = any(
+        stage.ranks for pipeline in _ready_pipelines(model.pipelines) for stage in pipeline
+    )
     if model.state == "stopping" or (model.has_group and not has_ready_group):
         return bool(old and old.group)
     return model.has_group
@@ -285,15 +325,15 @@ def _group_change(
     yield Event(at=now, kind="grouped", model=model.name, nodes=nodes)
 
 
-def _ready(lines: list[list[PipelineStageView]]) -> list[list[PipelineStageView]]:
-    return [line for line in lines if all(stage.state == "ready" for stage in line)]
+def _ready_pipelines(pipelines: list[list[PipelineStageView]]) -> list[list[PipelineStageView]]:
+    return [pipeline for pipeline in pipelines if all(stage.state == "ready" for stage in pipeline)]
 
 
 def _ready_nodes(model: ModelView) -> tuple[str, ...]:
-    ready = _ready(model.pipelines)
+    ready = _ready_pipelines(model.pipelines)
     if 0 < len(ready) < len(model.pipelines):
-        ready += _ready(model.retiring)  # They serve until all the others do.
-    return tuple(sorted({node for line in ready for stage in line for node in stage.nodes}))
+        ready += _ready_pipelines(model.retiring)  # They serve until all the others do.
+    return tuple(sorted({node for pipeline in ready for stage in pipeline for node in stage.nodes}))
 
 
 def _model_change(old: SeenModel | None, new: SeenModel) -> EventKind | None:

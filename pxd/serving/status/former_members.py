@@ -12,24 +12,26 @@ from pxd.views.status_types import NodeView
 def with_former_members(
     nodes: list[NodeView], former_members: Iterable[FormerMember], now: float
 ) -> list[NodeView]:
-    """`nodes` are the members, and `now` is in seconds since the epoch."""
+    """Return the members' views and those of former members, by name. `now` is Unix time."""
     views = {node.id: node for node in nodes}
-    for each in former_members:
-        member = views.get(each.id)
+    for former in former_members:
+        member = views.get(former.id)
         if member is not None and member.live:
             continue
-        if each.state == "forgotten":
-            views.pop(each.id, None)
+        if former.state == "forgotten":
+            views.pop(former.id, None)
             continue
         view = member or NodeView(
-            id=each.id,
-            name=each.name,
-            state="left" if each.state == "left" else "dead",
-            device=each.device,
-            memory_gib=round(each.memory / GIB, 6),
+            id=former.id,
+            name=former.name,
+            state="left" if former.state == "left" else "dead",
+            device=former.device,
+            memory_gib=round(former.memory / GIB, 6),
             stages=[],
-            endpoint=not each.device,
+            endpoint=not former.device,
         )
-        since = round(max(0.0, now - each.at), 3)
-        views[each.id] = msgspec.structs.replace(view, since=since, unseen=each.state == "unseen")
+        since = round(max(0.0, now - former.at), 3)
+        views[former.id] = msgspec.structs.replace(
+            view, since=since, unseen=former.state == "unseen"
+        )
     return sorted(views.values(), key=lambda node: (node.name, node.id))

@@ -18,7 +18,11 @@ def turned_away(refusals: Iterable[Refusal], now: float) -> str:
 
     `now` is in seconds since the epoch.
     """
-    recent = [each.message for each in refusals if each.by_peer and now - each.at < TURNED_AWAY_S]
+    recent = [
+        refusal.message
+        for refusal in refusals
+        if refusal.by_peer and now - refusal.at < TURNED_AWAY_S
+    ]
     return recent[-1] if recent else ""
 
 
@@ -40,25 +44,25 @@ def hints(
         return []
     if expects_peers and is_denied():
         return [f"{DENIED}: {REMEDY}"]
-    recent = [each for each in refusals if now - each.at <= RECENT_S]
-    said = [_sentence(each) for each in reversed(recent)]
-    found = list(dict.fromkeys(said))[:REFUSALS_SHOWN]
-    hosts = [address.split("/")[2] for each in discovered.foreign for address in each.addresses[:1]]
+    recent = [refusal for refusal in refusals if now - refusal.at <= RECENT_S]
+    sentences = [_sentence(refusal) for refusal in reversed(recent)]
+    messages = list(dict.fromkeys(sentences))[:REFUSALS_SHOWN]
+    hosts = [address.split("/")[2] for node in discovered.foreign for address in node.addresses[:1]]
     if hosts:
-        found.append(
+        messages.append(
             f"a pxd node with another cluster key is on this network, at {hosts[-1]}: to join its "
             "cluster, `pxd invite` there and `pxd join CODE` here"
         )
     if discovered.mdns:
-        found.append(
+        messages.append(
             f"cannot look for other nodes on the local network ({discovered.mdns}): join with "
             "`pxd join CODE --at HOST`"
         )
     if expects_peers and uptime >= SETTLING_S:
-        found.append(
+        messages.append(
             "no connection with another node of the cluster; `pxd doctor` can diagnose this"
         )
-    return found
+    return messages
 
 
 def _sentence(refusal: Refusal) -> str:

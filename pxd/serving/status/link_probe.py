@@ -62,54 +62,55 @@ class LinkProber:
 
     async def run(self) -> None:
         while True:
-            first = not self._cluster.record.links
-            await trio.sleep(FIRST_PROBE_S if first else random.uniform(*PROBE_EVERY_S))
+            is_first_probe = not self._cluster.record.links
+            await trio.sleep(FIRST_PROBE_S if is_first_probe else random.uniform(*PROBE_EVERY_S))
             self._reconcile_connections()
             links = self._links()
             if _have_changed(self._cluster.record.links, links):
                 self._cluster.update(links=links)
-            if first:
+            if is_first_probe:
                 # All new nodes at once would measure each other.
                 continue
-            measurements, partners, now = (
-                self._measurements,
-                self._cluster.partners,
-                trio.current_time(),
-            )
+            measurements = self._measurements
+            partners = self._cluster.partners
+            now = trio.current_time()
             due = [
                 link.peer
                 for link in links
                 if link.peer in measurements and measurements[link.peer].due <= now
             ]
             if due and not self._is_busy():
-                await self._measure(
-                    min(due, key=lambda p: (p not in partners, measurements[p].due, p))
+                next_peer = min(
+                    due, key=lambda peer: (peer not in partners, measurements[peer].due, peer)
                 )
+                await self._measure(next_peer)
 
     def _reconcile_connections(self) -> None:
         """Schedule a new measurement if the path to a node has changed. The old value counts until
         then, as a node that is always busy never measures."""
-        members, known = self._cluster.members, self._measurements
+        members = self._cluster.members
+        known = self._measurements
         self._measurements = {peer: last for peer, last in known.items() if peer in members}
         for peer in members:
-            host, last = self._network.host_of(peer), known.get(peer)
+            host = self._network.host_of(peer)
+            last = known.get(peer)
             if host is not None and (last is None or last.host != host):
                 self._measurements[peer] = _Measurement(host, last.gbs if last else 0.0)
 
     def _links(self) -> tuple[PeerLink, ...]:
-        """The links to live nodes, as many as fit: first to partners in pipelines, then to the
-        nearest."""
-        partners, published = (
-            self._cluster.partners,
-            {link.peer for link in self._cluster.record.links},
-        )
+        """Return the links to live nodes, as many as fit: first to partners in pipelines, then to
+        the nearest."""
+        partners = self._cluster.partners
+        published = {link.peer for link in self._cluster.record.links}
 
         def rank(link: PeerLink) -> tuple[bool, float, str]:
             # Keep listed links unless others are clearly nearer, so that equals do not alternate.
-            distance = link.rtt * (1 - MIN_CHANGE * (link.peer in published))
+            distance = link.rtt
+            if link.peer in published:
+                distance *= 1 - MIN_CHANGE
             return link.peer not in partners, distance, link.peer
 
-        there = [
+        links = [
             PeerLink(
                 peer,
                 member.rtt,
@@ -119,15 +120,17 @@ class LinkProber:
             for peer, member in self._cluster.members.items()
             if member.live and member.rtt is not None and peer != self._cluster.me
         ]
-        return tuple(sorted(sorted(there, key=rank)[:MAX_LINKS], key=lambda link: link.peer))
+        return tuple(sorted(sorted(links, key=rank)[:MAX_LINKS], key=lambda link: link.peer))
 
     async def _measure(self, peer: str) -> None:
         last = self._measurements[peer]
         try:
-            gbs, pause = await self.meter.measure(peer), MEASURED_FOR_S
+            gbs = await self.meter.measure(peer)
+            pause = MEASURED_FOR_S
         except (NetworkError, Interrupted) as error:
             log.debug("did not measure the link to %s: %s", peer, error)
-            gbs, pause = last.gbs, FAILED_FOR_S
+            gbs = last.gbs
+            pause = FAILED_FOR_S
         self._measurements[peer] = _Measurement(last.host, gbs, trio.current_time() + pause)
 
 

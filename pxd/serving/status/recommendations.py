@@ -16,30 +16,43 @@ from pxd.views.status_types import Recommendation, StoredModel
 
 
 def recommend(members: Members) -> list[Recommendation]:
-    """Chat models come first, then encoders. Leaves out the models that no node runs. Takes a
-    moment: run it in a thread."""
+    """Return the catalog's models that some node runs, the best first and encoders last.
+
+    This runs the planner, so call it in a thread.
+    """
     nodes = list(present_nodes(members))
-    ranks = {}
-    for place, entry in enumerate(catalogue()):
+    sort_keys = {}
+    for index, entry in enumerate(catalogue()):
         choice = choose_files(entry, nodes)
         if not any(map(choice.repository.runs_on, nodes)):
             continue
         choice = _over_measured_links(choice, members)
         model = _recommendation(entry, choice, members)
         penalty = 0.0 if model.encoder else choice.penalty
-        ranks[model] = model.encoder, model.missing, model.context < AGENT_CONTEXT, place + penalty
-    return sorted(ranks, key=ranks.__getitem__)
+        sort_keys[model] = (
+            model.encoder,
+            model.missing,
+            model.context < AGENT_CONTEXT,
+            index + penalty,
+        )
+    return sorted(sort_keys, key=sort_keys.__getitem__)
 
 
 def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[str]:
-    """Offer the pulls of files that suit the machines better than those of a well-known model on
-    disk. Takes a moment: run it in a thread."""
+    """Yield a hint for each stored catalog model whose other files would suit the machines better.
+
+    This runs the planner, so call it in a thread.
+    """
     nodes = list(present_nodes(members))
-    sources = {each.name: each.source or each.name for each in stored}
+    sources = {model.name: model.source or model.name for model in stored}
     for entry in catalogue() if nodes else ():
-        names = {each.id: called(each.id, sources) for each in (*entry.gguf, *entry.repositories)}
-        for held in (each for each in (*entry.gguf, *entry.repositories) if names[each.id]):
-            if (better := better_than(entry, held, nodes)) and not names[better.id]:
+        repositories = (*entry.gguf, *entry.repositories)
+        names = {repository.id: called(repository.id, sources) for repository in repositories}
+        for held in repositories:
+            if not names[held.id]:
+                continue
+            better = better_than(entry, held, nodes)
+            if better and not names[better.id]:
                 yield (
                     f"{names[held.id]} is not the best format for these machines: `pxd pull "
                     f"{better.id}` downloads a better one, and `pxd rm {names[held.id]}` deletes "
@@ -49,6 +62,7 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
 
 
 def _over_measured_links(choice: FileChoice, members: Members) -> FileChoice:
+    """Plan again with the measured links, if the choice has a pipeline of several stages."""
     links = inputs_of("", choice.inputs.model, members).links
     if not links or not any(len(pipeline.stages) > 1 for pipeline in choice.plan.pipelines):
         return choice
@@ -56,10 +70,12 @@ def _over_measured_links(choice: FileChoice, members: Members) -> FileChoice:
 
 
 def _recommendation(entry: CatalogueEntry, choice: FileChoice, members: Members) -> Recommendation:
-    repository, kv_bits, inputs, plan, _ = choice
+    repository = choice.repository
+    inputs = choice.inputs
+    plan = choice.plan
     cost = inputs.model
     estimate = plan.fastest
-    # Some executors dequantise weights when they load them.
+    # Some executors dequantize weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
     kv = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv(0, cost.layers)
     stages = [stage for pipeline in plan.pipelines for stage in pipeline.stages]
@@ -81,7 +97,7 @@ def _recommendation(entry: CatalogueEntry, choice: FileChoice, members: Members)
         missing=max(1, plan.shortage.missing_bytes) if plan.shortage else 0,
         context=min(plan.context, cost.context),
         quantization=repository.label,
-        kv_bits=kv_bits,
+        kv_bits=choice.kv_bits,
         needs_cpu=any(stage.host_layers or stage.node in cpus for stage in stages),
         slow=not cost.encoder and choice.session_s > BEARABLE_SESSION_S,
         measured_tokens_per_s=0.0 if cost.encoder else max(measured, default=0.0),

@@ -25,7 +25,7 @@ def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
 def essential_nodes(
     model: ModelPlan, models: Sequence[ModelPlan], members: Members
 ) -> list[EssentialNode]:
-    """The machines whose loss the others could not make up for by themselves."""
+    """Return the machines whose loss the others could not make up for by themselves."""
     if model.basis is None:
         return []
     able = able_members(model.support, members)
@@ -45,7 +45,7 @@ def essential_nodes(
 
 
 def _copies(model: ModelPlan, members: Members) -> dict[str, HeldModel]:
-    """The model's files on the machines that are online."""
+    """Return the model's files on the machines that are online."""
     return {
         node: held
         for node, member in members.items()

@@ -1,7 +1,8 @@
-"""Finds models by words, on the hub and in the catalogue, and tells whether they fit."""
+"""Finds models by words, on the hub and in the catalog, and tells whether they fit."""
 
 import re
 from contextlib import suppress
+from typing import Literal
 
 from pxd.cluster.model_names import nearest
 from pxd.cluster.pipeline_status import Members
@@ -18,38 +19,42 @@ from pxd.views.status_types import FoundModel, Recommendation, SearchResult
 
 
 def search_models(words: str, limit: int, members: Members) -> SearchResult:
-    """Up to `limit` models of the hub, after the catalogue's matches. Run it in a thread."""
+    """Return the catalog's matches, then up to `limit` models of the hub. Run it in a thread."""
     known = _matches(words, recommend(members))
-    found = [
+    from_catalog = [
         FoundModel(
-            name=each.name,
-            size=each.size,
+            name=model.name,
+            size=model.size,
             runs="yes",
-            missing=each.missing,
-            context=each.context,
-            vision=each.vision,
+            missing=model.missing,
+            context=model.context,
+            vision=model.vision,
         )
-        for each in known
+        for model in known
     ]
     try:
-        return SearchResult(found + [_with_fit(each, members) for each in search_hub(words, limit)])
+        return SearchResult(
+            from_catalog + [_with_fit(model, members) for model in search_hub(words, limit)]
+        )
     except ModelError as error:
-        return SearchResult(found, f"cannot search Hugging Face: {error}")
+        return SearchResult(from_catalog, f"cannot search Hugging Face: {error}")
 
 
 def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:
+    """Return the models that match all `words`, or else those with the most similar names."""
+
     def begins_a_word(word: str, text: str) -> bool:
-        """Punctuation does not count, but "coder" is not in "cross-encoder"."""
+        """Match at the start of a word, ignoring punctuation: "coder" is not in "cross-encoder"."""
         letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
         return bool(re.search(("" if word[0].isdigit() else "(?<![a-z])") + letters, text))
 
-    texts = {
-        e.name: f"{e.name} {e.repository} {e.good_at}{' vision images' * e.vision}".lower()
-        for e in known
-    }
+    texts = {}
+    for model in known:
+        tags = " vision images" if model.vision else ""
+        texts[model.name] = f"{model.name} {model.repository} {model.good_at}{tags}".lower()
     wanted = words.lower().split()
     names = [name for name, text in texts.items() if all(begins_a_word(w, text) for w in wanted)]
-    return [each for each in known if each.name in (names or nearest(words, texts))]
+    return [model for model in known if model.name in (names or nearest(words, texts))]
 
 
 def _with_fit(model: HubModel, members: Members) -> FoundModel:
@@ -57,7 +62,7 @@ def _with_fit(model: HubModel, members: Members) -> FoundModel:
     return FoundModel(
         name=model.name,
         size=model.size,
-        runs="no" if model.refusal else "yes" if model.tested else "untested",
+        runs=_support_level(model),
         reason=model.refusal,
         missing=missing,
         context=context,
@@ -67,8 +72,14 @@ def _with_fit(model: HubModel, members: Members) -> FoundModel:
     )
 
 
+def _support_level(model: HubModel) -> Literal["yes", "no", "untested"]:
+    if model.refusal:
+        return "no"
+    return "yes" if model.tested else "untested"
+
+
 def _fit(model: HubModel, members: Members) -> tuple[int, int]:
-    """The bytes of memory that are missing, and the context that fits. Without a usable
+    """Return the bytes of memory that are missing, and the context that fits. Without a usable
     configuration, only the weights count and the context is 0."""
     config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
     with suppress(ValueError):

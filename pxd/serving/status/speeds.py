@@ -10,14 +10,15 @@ from pxd.views.status_types import PipelineMetrics, SpeedMetrics
 
 
 def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
-    """One for each pipeline."""
+    """Return the measured speeds of each of a model's pipelines."""
     if model.basis is None:
         return [PipelineMetrics() for _ in model.pipelines]
     cost = model.basis.inputs.model
     inputs = inputs_of(model.name, cost, members)
-    links, size = Links(inputs.links, inputs.offers), cost.hidden_size * cost.activation_bytes
+    links = Links(inputs.links, inputs.offers)
+    token_bytes = cost.hidden_size * cost.activation_bytes
     return [
-        PipelineMetrics(measured=_measured(pipeline, members, links, size))
+        PipelineMetrics(measured=_measured(pipeline, members, links, token_bytes))
         for pipeline in model.pipelines
     ]
 
@@ -25,13 +26,14 @@ def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
 def _measured(
     pipeline: PipelinePlan, members: Members, links: Links, token_bytes: int
 ) -> SpeedMetrics | None:
-    head, stages = head_report(pipeline, members), pipeline.stages
+    head = head_report(pipeline, members)
+    stages = pipeline.stages
     if head is None or not (head.token_s or head.ttft_s or head.concurrent_token_s):
         return None
     reports = (
-        stage_report(members[each.node].record, pipeline.id, each.device)
-        for each in stages
-        if each.node in members
+        stage_report(members[stage.node].record, pipeline.id, stage.device)
+        for stage in stages
+        if stage.node in members
     )
     times = [report.decode_s for report in reports if report and report.decode_s]
     slowest = stages[times.index(max(times))] if len(times) == len(stages) else None

@@ -9,22 +9,24 @@ from pxd.views.shortage import in_gib, rounded_like
 
 
 def too_small(plan: Plan) -> dict[str, str]:
-    """By node, why it can hold no layer of any of the plan's models."""
+    """Return an explanation for each node that can hold no layer of any planned model."""
     needs: defaultdict[str, list[tuple[int, int, str]]] = defaultdict(list)
     for model in plan.models:
         if model.basis is None:
             continue
         inputs = model.basis.inputs
         sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
-        weights, kv = min(
-            ((sizes.weights(n, n + 1), sizes.min_kv(n, n + 1)) for n in range(inputs.model.layers)),
-            key=sum,
+        layer_sizes = (
+            (sizes.weights(layer, layer + 1), sizes.min_kv(layer, layer + 1))
+            for layer in range(inputs.model.layers)
         )
+        weights, kv = min(layer_sizes, key=sum)
         for offer in inputs.offers:
             needed = fixed_bytes(offer, inputs.settings) + math.ceil(weights * offer.expansion) + kv
             needs[offer.node].append((needed - offer.memory, offer.memory, model.name))
     reasons = {}
-    for node, (missing, offered, name) in zip(needs, map(min, needs.values()), strict=True):
+    for node, shortfalls in needs.items():
+        missing, offered, name = min(shortfalls)
         if missing > 0:
             _, lacks = in_gib(offered, missing)
             has = rounded_like(offered, lacks)

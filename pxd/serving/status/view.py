@@ -90,14 +90,20 @@ def node_views(
     refused: str,
     plan: Plan | None = None,
 ) -> list[NodeView]:
-    """Show the nodes in order of name. `refused` says why no other node lets this one in."""
-    own = members.get(own_id)
-    speeds = {link.peer: link.bandwidth for link in own.record.links} if own else {}
-    views, small = [], too_small(plan) if plan else {}
+    """Return a view of each member, sorted by name. `refused` says why others reject this node."""
+    this_node = members.get(own_id)
+    bandwidths = {link.peer: link.bandwidth for link in this_node.record.links} if this_node else {}
+    views = []
+    too_small_reasons = too_small(plan) if plan else {}
     for peer, member in members.items():
-        record, route, gone = member.record, routes.get(peer), not member.live
-        problem = record.problem or (refused if peer == own_id else "")
-        problem = problem or ("" if gone or record.stages else small.get(peer, ""))
+        record = member.record
+        route = routes.get(peer)
+        gone = not member.live
+        problem = record.problem
+        if not problem and peer == own_id:
+            problem = refused
+        if not problem and not gone and not record.stages:
+            problem = too_small_reasons.get(peer, "")
         problems = *_problems(record), *_without_fixed_layers(plan, peer), *_faults(record)
         view = NodeView(
             id=record.id,
@@ -119,7 +125,7 @@ def node_views(
             bandwidth_gbs=record.devices[0].bandwidth if record.devices else 0.0,
             running=0 if gone else record.running,
             waiting=0 if gone else record.waiting,
-            link_gbs=None if gone else round(speeds.get(peer, 0.0), 6) or None,
+            link_gbs=None if gone else round(bandwidths.get(peer, 0.0), 6) or None,
             drained=record.drained,
             drain_forced=record.drain_forced,
             drained_until=record.drained_until or None,
@@ -128,7 +134,7 @@ def node_views(
             max_requests=record.max_requests or None,
             endpoint=not record.devices,
             leaving=record.leaving and not gone,
-            quarantined=[each.model for each in record.quarantined],
+            quarantined=[quarantine.model for quarantine in record.quarantined],
             slow=record.slow,
             files=[] if gone else [held.name for held in record.models],
             free_disk=list(record.free_disk),
@@ -143,30 +149,31 @@ def node_views(
 
 def _problems(record: NodeRecord) -> list[str]:
     """Say what keeps a node from doing its part, and what to do about it."""
-    found = [
-        f"it has temporarily stopped serving {each.model}: {each.reason}. `pxd resume "
+    problems = [
+        f"it has temporarily stopped serving {entry.model}: {entry.reason}. `pxd resume "
         f"{record.name}` retries now; `pxd logs {record.name}` has details"
-        for each in record.quarantined
+        for entry in record.quarantined
     ]
     # A stage says this itself.
     held = {report.model for report in record.stages}
-    found += [
-        f"plans for {each.model} avoid {each.reason}. `pxd resume {record.name}` tries again"
-        for each in record.downgrades
-        if each.model not in held
+    problems += [
+        f"plans for {entry.model} avoid {entry.reason}. `pxd resume {record.name}` tries again"
+        for entry in record.downgrades
+        if entry.model not in held
     ]
     if record.slow and not any(report.slow for report in record.stages):
-        found.append(
+        problems.append(
             f"it was {record.slow:g} times slower than usual; plans assume that for a while"
         )
-    return found
+    return problems
 
 
 def _faults(record: NodeRecord) -> list[str]:
-    return [
-        f"{each.model}{f', {each.count} times recently' if each.count > 1 else ''}: {each.reason}"
-        for each in record.faults
-    ]
+    messages = []
+    for fault in record.faults:
+        repeats = f", {fault.count} times recently" if fault.count > 1 else ""
+        messages.append(f"{fault.model}{repeats}: {fault.reason}")
+    return messages
 
 
 def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> list[ModelView]:
@@ -223,22 +230,27 @@ def model_views(
     uses: Mapping[str, ModelUse] | None = None,
     now: float = 0.0,
 ) -> list[ModelView]:
-    """Show the models of a plan, without the speed of their pipelines. `capabilities` are those
-    that not all models have. `earlier` are contexts that models have had. `now` is on the
-    clock of `uses`."""
-    views, names = [], {node: member.record.name for node, member in members.items()}
+    """Return a view of each planned model, without speeds; `with_speeds` adds those.
+
+    The mappings are by model name. `capabilities` has those that the plan does not show, and
+    `earlier` a context that the model had before. `now` is on the clock of `uses`.
+    """
+    views = []
+    names = {node: member.record.name for node, member in members.items()}
     for model in plan.models if plan else ():
         status = model_status(model, members)
-        state, use = status.state, (uses or {}).get(model.name, ModelUse())
-        limits, had = context_limits(model, members), (earlier or {}).get(model.name, 0)
+        state = status.state
+        use = (uses or {}).get(model.name, ModelUse())
+        limits = context_limits(model, members)
+        earlier_context = (earlier or {}).get(model.name, 0)
         expires = model.on_demand and use.keep_alive < math.inf
         grouping = model.grouping or GroupingPlan()
-        idle = 0.0 if use.busy or state != "serving" else now - use.used_at
+        idle_s = 0.0 if use.busy or state != "serving" else now - use.used_at
         views.append(
             ModelView(
                 on_demand=model.on_demand,
                 keep_alive=use.keep_alive if expires else None,
-                expires_in=round(max(0.0, use.keep_alive - idle), 1) if expires else None,
+                expires_in=round(max(0.0, use.keep_alive - idle_s), 1) if expires else None,
                 name=model.name,
                 state=state,
                 reason=explain(status.cause, model.name, members),
@@ -247,7 +259,7 @@ def model_views(
                 layers=model.layers,
                 context=limits.advertised,
                 max_context=model.max_context,
-                context_note=explain_context(model, plan, members, had),
+                context_note=explain_context(model, plan, members, earlier_context),
                 context_warning=is_short(model, limits.advertised),
                 options=model.options,
                 source=model.source,
@@ -258,15 +270,10 @@ def model_views(
                 why_no_images=why_no_images(model, members),
                 vision_memory=model.cost.vision_bytes if model.cost else 0,
                 pipelines=[_stage_views(pipeline, members) for pipeline in model.pipelines],
-                kv=[_kv_view(line, members) for line in model.pipelines if not model.encoder],
-                spares=[
-                    SpareView(
-                        node=spare.node, start=spare.start, end=spare.end, device=spare.device
-                    )
-                    for spare in model.spares
-                    # The plan keeps those of absent nodes, which may return with them.
-                    if (held := members.get(spare.node)) and held.state == "alive"
+                kv=[
+                    _kv_view(pipeline, members) for pipeline in model.pipelines if not model.encoder
                 ],
+                spares=_spare_views(model, members),
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_warning(model, members),
                 standby=standby_views(model, members),
@@ -274,7 +281,7 @@ def model_views(
                 speculation=_speculation(model, members),
                 lacks=[
                     *unsupported(model.support, members),
-                    *_why_not_seeing(model, members),
+                    *_image_limitations(model, members),
                     *_missing_features(model, members),
                     *_experts_on_hosts(model, members),
                     *_failed_backends(model),
@@ -284,7 +291,16 @@ def model_views(
     return views
 
 
-def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[str]:
+def _spare_views(model: ModelPlan, members: Members) -> list[SpareView]:
+    # The plan keeps the spares of absent nodes, which may return with them.
+    return [
+        SpareView(node=spare.node, start=spare.start, end=spare.end, device=spare.device)
+        for spare in model.spares
+        if spare.node in members and members[spare.node].state == "alive"
+    ]
+
+
+def _capabilities(model: ModelPlan, members: Members, extra: list[str]) -> list[str]:
     # Only its files tell that a decoder is made for embeddings.
     copies = (held for member in members.values() for held in member.record.models)
     files = model.name, model.spec.files_digest
@@ -292,23 +308,24 @@ def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[st
         encoder_of(held.capabilities) for held in copies if (held.name, held.fingerprint) == files
     )
     task = model.encoder or next(filter(None, tasks), "")
-    sees = model.spec.is_known and not why_no_images(model, members)
+    supports_images = model.spec.is_known and not why_no_images(model, members)
     tools = [] if model.spec.tools.is_refused else ["tools"]
-    return [task] if task else ["completion", *tools, *own, *["vision"] * sees]
+    vision = ["vision"] if supports_images else []
+    return [task] if task else ["completion", *tools, *extra, *vision]
 
 
-def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:
-    """Nothing for a text model."""
+def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
+    """Explain why a vision model takes no images. Returns nothing for a text model."""
     why = why_no_images(model, members)
     if not why or not model.spec.has_vision_encoder:
         return []
-    found = [f"it does not accept images: {why}"]
+    notes = [f"it does not accept images: {why}"]
     present = nodes_by_software(members) if model.spec.cost_with_vision else {}
-    return found + [
-        f"{', '.join(node.name for node in present[each.software])} cannot run it with images: "
-        f"{each.detail}"
-        for each in model.spec.support
-        if each.problem == "text-only" and each.software in present
+    return notes + [
+        f"{', '.join(node.name for node in present[support.software])} cannot run it with images: "
+        f"{support.detail}"
+        for support in model.spec.support
+        if support.problem == "text-only" and support.software in present
     ]
 
 
@@ -320,31 +337,38 @@ def _size(model: ModelPlan) -> int:
 
 
 def _warning(model: ModelPlan, members: Members) -> str:
-    found = (pipeline_status(pipeline, members).warning for pipeline in model.all_pipelines)
-    return " | ".join(dict.fromkeys(filter(None, found)))
+    warnings = (pipeline_status(pipeline, members).warning for pipeline in model.all_pipelines)
+    return " | ".join(dict.fromkeys(filter(None, warnings)))
 
 
 def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
-    """Which served models `--layers` keeps a node out of. Others have a shortage."""
-    return [
-        f"it holds none of {model.name}: only machines whose `--layers` together cover a model do"
-        for model in (plan.models if plan else ())
-        if model.pipelines and model.basis is not None and has_fixed(model.basis.inputs)
-        if any(offer.node == node for offer in model.basis.inputs.offers)
-        if not any(node in line.nodes for line in model.pipelines)
-    ]
+    """Explain which served models `--layers` keeps a node out of."""
+    notes = []
+    for model in plan.models if plan else ():
+        # A model without pipelines reports a shortage instead.
+        if not model.pipelines or model.basis is None or not has_fixed(model.basis.inputs):
+            continue
+        is_offered = any(offer.node == node for offer in model.basis.inputs.offers)
+        if is_offered and not any(node in pipeline.nodes for pipeline in model.pipelines):
+            notes.append(
+                f"it holds none of {model.name}: only machines whose `--layers` together cover a "
+                "model do"
+            )
+    return notes
 
 
 def _missing_features(model: ModelPlan, members: Members) -> list[str]:
-    reports = [
-        (member.record.name, stage_report(member.record, line.id, stage.device))
-        for line in model.pipelines
-        for stage in line.stages
-        if (member := members.get(stage.node))
-    ]
-    ready = [(name, report) for name, report in reports if report and report.state == "ready"]
     if model.encoder:
         return []
+    ready = []
+    for pipeline in model.pipelines:
+        for stage in pipeline.stages:
+            member = members.get(stage.node)
+            if member is None:
+                continue
+            report = stage_report(member.record, pipeline.id, stage.device)
+            if report and report.state == "ready":
+                ready.append((member.record.name, report))
     without = {
         "prefix caching, so each prompt is computed in full": [
             name for name, report in ready if not report.capabilities.prefix_cache
@@ -361,25 +385,25 @@ def _missing_features(model: ModelPlan, members: Members) -> list[str]:
 
 
 def _failed_backends(model: ModelPlan) -> list[str]:
-    """Why a group uses TLS although its link is trusted."""
-    groups = (stage for line in model.pipelines for stage in line.stages if stage.other_ranks)
+    """Return why a group uses TLS although its link is trusted."""
+    groups = (
+        stage for pipeline in model.pipelines for stage in pipeline.stages if stage.other_ranks
+    )
     over_tls = devices_of(
         placement_of(tuple(group for group in groups if group.collective == "tls"))
     )
     return [
-        f"its group uses TLS for the next few hours because {COLLECTIVE_NAMES[each.collective]} "
-        f"failed: {each.detail}"
-        for each in (model.grouping.failures if model.grouping else ())
-        if each.collective != "tls" and not over_tls.isdisjoint(each.devices)
+        f"its group uses TLS for the next few hours because "
+        f"{COLLECTIVE_NAMES[failure.collective]} failed: {failure.detail}"
+        for failure in (model.grouping.failures if model.grouping else ())
+        if failure.collective != "tls" and not over_tls.isdisjoint(failure.devices)
     ]
 
 
 def _speculation(model: ModelPlan, members: Members) -> SpeculationView | None:
     for pipeline in model.pipelines:
-        head, has_mtp = (
-            head_report(pipeline, members),
-            pipeline_status(pipeline, members).capabilities.has_mtp,
-        )
+        head = head_report(pipeline, members)
+        has_mtp = pipeline_status(pipeline, members).capabilities.has_mtp
         if head is not None and (has_mtp or head.tokens_per_step > 1):
             return SpeculationView(tokens_per_step=round(head.tokens_per_step, 2), mtp=has_mtp)
     return None
@@ -462,19 +486,19 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     inputs = inputs_of(model.name, model.basis.inputs.model, able, model.options.context)
     if has_fixed(model.basis.inputs):
         inputs = with_fixed_layers(inputs, members)
-    lines = zip(model.pipelines, speeds(model, members), strict=True)
-    measured = [(line.placement, each.measured) for line, each in lines]
+    with_metrics = zip(model.pipelines, speeds(model, members), strict=True)
+    measured = [(pipeline.placement, metrics.measured) for pipeline, metrics in with_metrics]
     names, labels = _names_and_labels(members)
     return Planning(
-        model.name,
-        inputs,
-        names,
-        labels,
-        measured,
-        model.spec,
-        model.why_no_images,
-        model.options,
-        _bare_records(members),
+        model=model.name,
+        inputs=inputs,
+        names=names,
+        labels=labels,
+        measured=measured,
+        spec=model.spec,
+        why_no_images=model.why_no_images,
+        options=model.options,
+        nodes=_bare_records(members),
     )
 
 
@@ -484,6 +508,7 @@ def _machines_alone(members: Members) -> Planning:
 
 
 def _bare_records(members: Members) -> list[NodeRecord]:
+    """Return the present nodes' records, reduced to the fields that the planner reads."""
     return [
         NodeRecord(
             id=record.id,
