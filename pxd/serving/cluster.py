@@ -71,7 +71,8 @@ class StateFile:
             except OSError as error:
                 self._unsaved = error.strerror or str(error)
                 raise
-            self.state, self._unsaved = state, ""
+            self.state = state
+            self._unsaved = ""
 
 
 class Cluster:
@@ -129,25 +130,28 @@ class Cluster:
     def last_used(self) -> LastUsed:
         """The chat model that was used last, at any node."""
         known = (member.record.last_used for member in self.members.values())
-        return max((e for e in known if e.stamp <= self.greatest_stamp), default=LastUsed())
+        return max(
+            (entry for entry in known if entry.stamp <= self.greatest_stamp), default=LastUsed()
+        )
 
     def note_used(self, name: str) -> None:
+        """Publish that this chat model is the most recently used one."""
         if (last := self.last_used).name != name:
             stamp = max(last.stamp + 1, int(self.now() * 1000))
             self.update(last_used=LastUsed(stamp, name))
 
     def status(self, name: str) -> ModelStatus:
-        """Whether the model with exactly that name serves, and why not."""
+        """Return the status of the model with exactly that name."""
         return self._planned_statuses().get(name) or unplanned_status(name, self.plan)
 
     def statuses(self) -> dict[str, ModelStatus]:
-        """The same for all models of the plan, and for those that it has yet to get."""
+        """Return the status of every model that is planned, pinned or waited for."""
         waiting = (name for name, use in self.model_uses().items() if use.waiting)
         names = (*self._planned_statuses(), *self.choice.names, *waiting)
         return {name: self.status(name) for name in names}
 
     def _planned_statuses(self) -> dict[str, ModelStatus]:
-        """Computed once for each change of the plan or a member."""
+        """Return the planned models' statuses, cached until the plan or a member changes."""
         members = self.members
         inputs = [self.plan, *(part for m in members.values() for part in (m.record, m.state))]
         if len(inputs) != len(self._status_inputs) or any(map(is_not, inputs, self._status_inputs)):
@@ -157,22 +161,23 @@ class Cluster:
         return self._statuses
 
     def live_records(self) -> list[NodeRecord]:
-        """Those of the members that are online, this node included."""
+        """Return the records of the members that are online, this node included."""
         return [member.record for member in self.members.values() if member.live]
 
     def model_uses(self) -> Mapping[str, ModelUse]:
-        """The requests at all nodes for each model that was used lately, by trio's clock."""
+        """Return the requests at all nodes for each model that was used lately, by trio's clock."""
         return self._demands.observe(self.live_records(), trio.current_time())
 
     def is_on_demand(self, name: str) -> bool:
         """Whether a model is loaded, or about to be, only because requests ask for it."""
-        model, use = self.planned(name), self.model_uses().get(name)
-        return bool((model and model.on_demand) or (use and use.waiting)) and (
-            name not in self.choice.names
-        )
+        model = self.planned(name)
+        use = self.model_uses().get(name)
+        if (model and model.on_demand) or (use and use.waiting):
+            return name not in self.choice.names
+        return False
 
     def options_of(self, name: str) -> ModelOptions:
-        """How people want a model to be planned, whether it is loaded or not."""
+        """Return the planning options that are set for a model, whether or not it is loaded."""
         return self.model_settings.of(name).options
 
     def now(self) -> float:
@@ -185,9 +190,11 @@ class Cluster:
         return max_count(self.now())
 
     def node_names(self) -> dict[str, str]:
-        """The names of all machines that the status shows, by peer id."""
+        """Return the names of all machines that the status shows, by peer id."""
         gone = {
-            each.id: each.name for each in self.record.former_members if each.state != "forgotten"
+            former.id: former.name
+            for former in self.record.former_members
+            if former.state != "forgotten"
         }
         return gone | {peer: member.record.name for peer, member in self.members.items()}
 
@@ -196,11 +203,11 @@ class Cluster:
         return member.record.name if member else peer
 
     def planned(self, name: str) -> ModelPlan | None:
-        """The model with exactly that name in the plan in force."""
+        """Return the model with exactly that name in the plan in force."""
         return self.plan.model(name) if self.plan else None
 
     def sources_of(self, name: str) -> tuple[str, ...]:
-        """Where to look for a model's files: what people said on this node, and on others."""
+        """Return where to look for a model's files: this node's source, then the cluster's."""
         choice = self.record.choice
         shared = choice.source_of(name) if choice else name
         return tuple(dict.fromkeys((self.local_sources.get(name, shared), shared)))
@@ -208,14 +215,12 @@ class Cluster:
     @property
     def partners(self) -> frozenset[str]:
         """The other nodes of all pipelines that this node is part of."""
-        placements = [
-            pipeline.nodes
-            for model in (self.plan.models if self.plan else ())
-            for pipeline in model.all_pipelines
-        ]
-        return frozenset().union(
-            *(placement for placement in placements if self.me in placement)
-        ) - {self.me}
+        nodes: set[str] = set()
+        for model in self.plan.models if self.plan else ():
+            for pipeline in model.all_pipelines:
+                if self.me in pipeline.nodes:
+                    nodes |= pipeline.nodes
+        return frozenset(nodes - {self.me})
 
     @property
     def record(self) -> NodeRecord:
@@ -233,8 +238,8 @@ class Cluster:
     @property
     def works(self) -> bool:
         """Whether this node is busy with requests, so that transfers and measurements must wait."""
-        frames_come = trio.current_time() < self._frame_at + QUIET_S
-        return self.record.running > 0 or self.record.waiting > 0 or frames_come
+        has_recent_frame = trio.current_time() < self._frame_at + QUIET_S
+        return self.record.running > 0 or self.record.waiting > 0 or has_recent_frame
 
     @cached_property
     def faults(self) -> FaultLog:
@@ -262,7 +267,7 @@ class Cluster:
             self.report_problem("disk", self._saved.problem)
 
     async def keep_state_saved(self) -> None:
-        """Store again what could not be stored earlier, until cancelled."""
+        """Retry saving the state after a failure, until cancelled."""
         while True:
             if self._saved.problem:
                 with contextlib.suppress(OSError):  # the node's record says so

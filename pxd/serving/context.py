@@ -1,6 +1,7 @@
 """Says how long a model's requests may be, and why not longer."""
 
 import logging
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,33 +27,47 @@ class ContextLimits(msgspec.Struct, frozen=True):
     """What a ready pipeline holds from now on."""
 
 
+class _Capacity(NamedTuple):
+    """The tokens that a pipeline holds at least from `now` on, and once it follows the plan."""
+
+    now: int
+    planned: int
+
+
 def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
-    states = {line: pipeline_status(line, members) for line in model.all_pipelines}
-    sizes = {
-        line: _capacity(model, line, members) for line in states if not states[line].has_failed
+    """Return the context that a model advertises, and the one that is available right now."""
+    statuses = {pipeline: pipeline_status(pipeline, members) for pipeline in model.all_pipelines}
+    capacities = {
+        pipeline: _capacity(model, pipeline, members)
+        for pipeline in statuses
+        if not statuses[pipeline].has_failed
     }
-    present = [line for line in sizes if not states[line].lost] or [*sizes]
-    staying = [line for line in present if line in model.pipelines] or present
-    planned = max((sizes[line][1] for line in staying), default=0)
+    present = [pipeline for pipeline in capacities if not statuses[pipeline].lost] or [*capacities]
+    staying = [pipeline for pipeline in present if pipeline in model.pipelines] or present
+    planned = max((capacities[pipeline].planned for pipeline in staying), default=0)
     if planned and not _clipped_nodes(model, members, planned):
         planned = max(planned, min(model.full_context, model.max_context))
-    available = max((sizes[line][0] for line in sizes if states[line].ready), default=0)
+    available = max(
+        (capacities[pipeline].now for pipeline in capacities if statuses[pipeline].ready), default=0
+    )
     return ContextLimits(planned, available)
 
 
-def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> tuple[int, int]:
-    """How many tokens a pipeline holds at least from now on, and once it follows the plan."""
-    now = then = model.max_context
+def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Capacity:
+    """Return a pipeline's KV capacity, which is that of its smallest stage."""
+    now = eventual = model.max_context
     for stage, planned in planned_tokens(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
-        held = report.capabilities.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
-        follows = (
-            held and report and (report.kv_bytes, report.context) == (stage.kv_bytes, stage.context)
+        allocated = report.capabilities.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
+        follows_plan = (
+            report is not None
+            and allocated > 0
+            and (report.kv_bytes, report.context) == (stage.kv_bytes, stage.context)
         )
-        then = min(then, held if follows else planned, stage.context or then)
-        now = min(now, then, held or then)
-    return now, then
+        eventual = min(eventual, allocated if follows_plan else planned, stage.context or eventual)
+        now = min(now, eventual, allocated or eventual)
+    return _Capacity(now, eventual)
 
 
 def is_short(model: ModelPlan, context: int) -> bool:
@@ -61,71 +76,103 @@ def is_short(model: ModelPlan, context: int) -> bool:
 
 
 def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earlier: int = 0) -> str:
-    """Sentences on why the context is not the model's own, and what to do; empty if it is.
-    `earlier` is a context that the model has had."""
-    tokens, own = context_limits(model, members).advertised, model.spec.context
-    use = f"pxd set {model.name} --context"
+    """Explain why the context differs from the model's native one, and what to do about it.
+
+    Returns whole sentences, or "" if there is nothing to explain. `earlier` is a context that the
+    model had before; it is mentioned if it was longer.
+    """
+    tokens = context_limits(model, members).advertised
+    native = model.spec.context
+    command = f"pxd set {model.name} --context"
     if not tokens or model.state == "stopped":
         return ""
     if tokens >= model.max_context:
         if model.variant.scaled_context:
-            return f"Rope scaling extends the model's context of {own:,} tokens."
-        if 0 < model.options.context < own:
-            return f"`--context` limits the model's {own:,} tokens; `{use} auto` removes the limit."
+            return f"Rope scaling extends the model's context of {native:,} tokens."
+        if 0 < model.options.context < native:
+            why = f"`--context` limits the model's {native:,} tokens"
+            return f"{why}; `{command} auto` removes the limit."
         return ""
-    was = f" ({earlier:,} earlier)" if earlier > tokens else ""
-    agents = f" Coding agents need {AGENT_CONTEXT:,}." if is_short(model, tokens) else ""
+    earlier_note = f" ({earlier:,} earlier)" if earlier > tokens else ""
+    agent_note = f" Coding agents need {AGENT_CONTEXT:,}." if is_short(model, tokens) else ""
     if clipped := _clipped_nodes(model, members, tokens):
-        why = f"Too little memory is free on {clipped}, so the context is {tokens:,} tokens{was}."
-        return f"{why}{agents} Close other programs there, or offer less with `--memory`."
-    if any(tokens == context_limit(model, line) for line in model.pipelines):
+        why = (
+            f"Too little memory is free on {clipped}, "
+            f"so the context is {tokens:,} tokens{earlier_note}."
+        )
+        return f"{why}{agent_note} Close other programs there, or offer less with `--memory`."
+    if any(tokens == context_limit(model, pipeline) for pipeline in model.pipelines):
         why = f"llama.cpp reserves RAM for all of its context, so the default is {tokens:,} tokens."
-        return f"{why} `{use} N` allows up to {model.max_context:,}."
+        return f"{why} `{command} N` allows up to {model.max_context:,}."
     if tokens >= AGENT_CONTEXT and not model.options.context:
-        why = f"The context is {tokens:,} tokens{was}; more may cost speed or need more memory."
-        return f"{why} `{use} N` asks for up to {model.max_context:,}."
+        why = (
+            f"The context is {tokens:,} tokens{earlier_note}; "
+            "more may cost speed or need more memory."
+        )
+        return f"{why} `{command} N` asks for up to {model.max_context:,}."
     # A context within a quarter of what memory allows counts as limited by that.
     longer = min(model.max_context, tokens * 5 // 4)
     if not model.options.context and could_hold(model, plan, members, longer):
-        why = f"More than {tokens:,} tokens of context may make it slower{was}."
-        return f"{why}{agents} `{use} N` allows up to {model.max_context:,}."
+        why = f"More than {tokens:,} tokens of context may make it slower{earlier_note}."
+        return f"{why}{agent_note} `{command} N` allows up to {model.max_context:,}."
+    return _explain_memory_limit(model, plan, members, tokens, earlier_note, agent_note)
+
+
+def _explain_memory_limit(
+    model: ModelPlan,
+    plan: Plan | None,
+    members: Members,
+    tokens: int,
+    earlier_note: str,
+    agent_note: str,
+) -> str:
+    """Explain that memory limits the context to `tokens`. The notes are inserted as they are."""
+    command = f"pxd set {model.name} --context"
     models = plan.models if plan else ()
-    others = [m.name for m in models if m.name != model.name and m.pipelines and not m.on_demand]
-    away = [
-        member.record.name
-        for member in members.values()
-        if not member.live or member.record.drained or member.record.leaving
-        # With only retiring pipelines, the context is that of those, whoever is about to go.
-        if model.pipelines
+    others = [
+        other.name
+        for other in models
+        if other.name != model.name and other.pipelines and not other.on_demand
     ]
-    causes = "".join(
-        f", {word} {', '.join(sorted(names))}"
-        for word, names in (("beside", others), ("without", away))
-        if names
-    )
-    has = f"The plan has memory for {tokens:,} tokens of context{was}{causes}"
+    away = []
+    # With only retiring pipelines, the context is theirs, whichever nodes are about to go.
+    if model.pipelines:
+        away = [
+            member.record.name
+            for member in members.values()
+            if not member.live or member.record.drained or member.record.leaving
+        ]
+    causes = ""
+    if others:
+        causes += f", beside {', '.join(sorted(others))}"
+    if away:
+        causes += f", without {', '.join(sorted(away))}"
+    summary = f"The plan has memory for {tokens:,} tokens of context{earlier_note}{causes}"
     vision = ""
     if model.cost and (saved := model.cost.vision_bytes):
         vision = f" `--no-vision` frees {in_gib(saved)[0]} on the first stage."
     if model.options.context:
-        return f"{has}, not for the {model.options.context:,} of `--context`.{agents}{vision}"
+        return (
+            f"{summary}, not for the {model.options.context:,} of `--context`.{agent_note}{vision}"
+        )
     remedies = "Add a machine or unload another model" if others else "Add a machine"
     return (
-        f"{has}; the model allows {model.max_context:,}.{agents} "
-        f"{remedies}; `{use} N` says how much memory is missing.{vision}"
+        f"{summary}; the model allows {model.max_context:,}.{agent_note} "
+        f"{remedies}; `{command} N` says how much memory is missing.{vision}"
     )
 
 
 def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
-    """The nodes whose KV caches hold only `tokens`, though the plan gives them more."""
-    names = {
-        member.record.name
-        for pipeline in model.pipelines
-        for stage, planned in planned_tokens(model, pipeline)
-        if model.basis is not None and (member := members.get(stage.node))
-        if (report := stage_report(member.record, pipeline.id, stage.device))
-        if report.capabilities.kv_tokens == tokens < planned
-    }
+    """Return the nodes whose KV caches hold only `tokens`, though the plan gives them more."""
+    names = set()
+    for pipeline in model.pipelines:
+        for stage, planned in planned_tokens(model, pipeline):
+            member = members.get(stage.node)
+            if model.basis is None or member is None:
+                continue
+            report = stage_report(member.record, pipeline.id, stage.device)
+            if report and report.capabilities.kv_tokens == tokens < planned:
+                names.add(member.record.name)
     return ", ".join(sorted(names))
 
 
@@ -145,7 +192,8 @@ class ContextWatcher:
             await changed.wait()
 
     def _check(self) -> None:
-        plan, members = self._cluster.plan, self._cluster.members
+        plan = self._cluster.plan
+        members = self._cluster.members
         models = plan.models if plan else ()
         for name in self._latest.keys() - {model.name for model in models}:
             del self._latest[name], self.longest[name]

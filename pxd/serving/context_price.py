@@ -22,8 +22,11 @@ from pxd.views.status_types import ContextPrice
 def context_price(
     model: ModelPlan, plan: Plan | None, members: Members, tokens: int, before: int
 ) -> ContextPrice | None:
-    """Of a context of `tokens` instead of `before`, once other models have given back what they
-    can. None if that is not longer, or not known."""
+    """Estimate the cost of raising a model's context from `before` to `tokens`.
+
+    Assumes that other models give back all the memory that they can. Returns None if `tokens` is
+    not longer, or if the cost is unknown.
+    """
     if model.basis is None or model.encoder or not 0 < before < tokens:
         return None
     inputs = _inputs(model, model.basis.inputs.model, plan, members)
@@ -38,13 +41,17 @@ def could_hold(model: ModelPlan, plan: Plan | None, members: Members, tokens: in
 
 
 def _inputs(model: ModelPlan, cost: ModelCost, plan: Plan | None, members: Members) -> PlanInputs:
+    """Return the planner's inputs for a model, less the memory that other pinned models need."""
     inputs = inputs_of(model.name, cost, able_members(model.support, members))
-    inputs = inputs if model.on_demand else with_fixed_layers(inputs, members)
-    pinned = (m for m in (plan.models if plan else ()) if not m.on_demand and m.name != model.name)
+    if not model.on_demand:
+        inputs = with_fixed_layers(inputs, members)
+    models = plan.models if plan else ()
+    pinned = (other for other in models if not other.on_demand and other.name != model.name)
     return beside(inputs, sum(map(_min_reservations, pinned), Reservations()))
 
 
 def _min_reservations(model: ModelPlan) -> Reservations:
+    """Return what one pipeline of the model reserves at the shortest context that it may have."""
     if model.basis is not None and not model.encoder:
         inputs = for_tokens(model.basis.inputs, model.options.context or MIN_CONTEXT)
         model = replace(model, basis=replace(model.basis, inputs=inputs))
@@ -53,19 +60,24 @@ def _min_reservations(model: ModelPlan) -> Reservations:
 
 @lru_cache(maxsize=32)
 def _price(inputs: PlanInputs, tokens: int, before: int) -> ContextPrice | None:
-    """Cached, as status is polled."""
+    """Plan both contexts and compare them. Cached, because clients poll the status."""
     longer = for_tokens(inputs, tokens)
     if not holds_model(longer):
         return ContextPrice(missing_bytes=max(1, find_shortage(longer).missing_bytes))
-    then = _step_seconds(inputs, tokens, depth=before / 2)
-    now = _step_seconds(inputs, before, depth=before / 2)
-    if then is None or now is None:
+    new_times = _step_seconds(inputs, tokens, depth=before / 2)
+    old_times = _step_seconds(inputs, before, depth=before / 2)
+    if new_times is None or old_times is None:
         return None
-    return ContextPrice(round(then[0] / now[0], 2), round(then[1] / now[1], 2))
+    new_token_s, new_chunk_s = new_times
+    old_token_s, old_chunk_s = old_times
+    return ContextPrice(round(new_token_s / old_token_s, 2), round(new_chunk_s / old_chunk_s, 2))
 
 
 def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> tuple[float, float] | None:
-    """The seconds of a token and of a chunk at `depth`, on the pipeline for a `context`."""
+    """Plan for `context`, and return the seconds of a decode step and of a prefill chunk.
+
+    Both attend to `depth` tokens. Returns None if the model does not fit.
+    """
     plan, grouping = forecast(for_tokens(inputs, context))
     if not plan.pipelines:
         return None

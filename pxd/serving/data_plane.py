@@ -64,10 +64,13 @@ class DataPlane:
         self.stages.publish(heads)
 
     def metrics(self) -> bytes:
-        """This node's metrics in Prometheus format."""
-        plan, reports = self._cluster.plan, self.heads.reports()
+        """Return this node's metrics in Prometheus format."""
+        plan = self._cluster.plan
+        reports = self.heads.reports()
         heads = {
-            model.name: [reports[line.id] for line in model.all_pipelines if line.id in reports]
+            model.name: [
+                reports[pipeline.id] for pipeline in model.all_pipelines if pipeline.id in reports
+            ]
             for model in (plan.models if plan else ())
         }
         nodes = (member.record for member in self._cluster.members.values())
@@ -78,10 +81,10 @@ class DataPlane:
         self.stages.apply(plan)
         self.heads.apply(plan)
         self.ingress.apply(plan)
-        is_too_much = overcommitted(plan, self._cluster.record)
+        is_overcommitted = overcommitted(plan, self._cluster.record)
         problem = "the leader's plan needs more memory than this node offers"
-        if is_too_much or self._cluster.problem_of("plan"):
-            self._cluster.report_problem("plan", problem * is_too_much)
+        if is_overcommitted or self._cluster.problem_of("plan"):
+            self._cluster.report_problem("plan", problem if is_overcommitted else "")
 
     def on_change(self) -> None:
         """React to changes of members. Call it whenever a record or a state has changed."""

@@ -44,7 +44,9 @@ class Describer:
     """Answers the leader's queries and, on the leader, sends them. `specs` are the answers."""
 
     def __init__(self, network: Network, cluster: Cluster, models: ModelSpecs) -> None:
-        self._network, self._cluster, self._models = network, cluster, models
+        self._network = network
+        self._cluster = cluster
+        self._models = models
         self.specs: dict[SpecQuery, ModelSpec] = {}
         self._asking: dict[SpecQuery, trio.CancelScope] = {}
         network.serve(DESCRIBE, self._serve)
@@ -63,7 +65,7 @@ class Describer:
         return bool(self.specs and self._asking.keys() - self.specs.keys())
 
     def keep_asking(self, queries: Collection[SpecQuery]) -> None:
-        """Get answers to these, and forget all others."""
+        """Keep asking for answers to `queries`, and cancel and forget all other queries."""
         self.specs = {query: spec for query, spec in self.specs.items() if query in queries}
         for query in self._asking.keys() - {*queries}:
             self._asking.pop(query).cancel()
@@ -96,14 +98,21 @@ class Describer:
                         await self._cluster.changed.event.wait()
 
     def _nodes_with(self, software: str) -> list[str]:
-        """This node first."""
-        members, me = self._cluster.members, self._cluster.me
+        """Return the ids of the alive nodes that have this software, this node first."""
+        members = self._cluster.members
+        me = self._cluster.me
         nodes = (record.id for record in nodes_by_software(members).get(software, []))
-        return sorted((id for id in nodes if members[id].state == "alive"), key=lambda id: id != me)
+        return sorted(
+            (node for node in nodes if members[node].state == "alive"), key=lambda node: node != me
+        )
 
     async def _ask_any(self, query: SpecQuery, *, is_first_try: bool) -> ModelSpec | None:
-        """None if nobody could be reached, and membership has yet to tell why. That says nothing
-        about the model, so its requests go on waiting."""
+        """Ask up to `MAX_ASKED` nodes in turn, and return the first valid description.
+
+        If all fail, the result is a `no-answer` spec. It is None if nobody could be reached and
+        membership has yet to tell why: that says nothing about the model, so its requests keep
+        waiting.
+        """
         problems = []
         for node in self._nodes_with(query.software)[:MAX_ASKED]:
             try:
@@ -112,8 +121,8 @@ class Describer:
                 if not (is_first_try and isinstance(error, PeerUnreachable)):
                     problems.append(str(error))
                 continue
-            is_sound = spec.cost.is_consistent or not spec.is_known
-            if is_sound and [each.software for each in spec.support] == [query.software]:
+            is_valid = spec.cost.is_consistent or not spec.is_known
+            if is_valid and [support.software for support in spec.support] == [query.software]:
                 return spec
             problems.append(f"the description from {self._cluster.name_of(node)} is invalid")
         if not problems:
@@ -136,7 +145,7 @@ class Describer:
         raise failure
 
     async def _wait_gone(self, node: str, scope: trio.CancelScope) -> None:
-        """A frozen node would hold up the model until the call times out."""
+        """Cancel `scope` once a node is gone, so that a frozen node need not time out first."""
         while (member := self._cluster.members.get(node)) and member.live:
             await self._cluster.changed.event.wait()
         scope.cancel()
@@ -145,7 +154,8 @@ class Describer:
         return any(member.record.offers(name) for member in self._cluster.members.values())
 
     async def _serve(self, _peer: str, request: _Describe) -> ModelSpec:
-        name, cluster = request.query.model, self._cluster
+        name = request.query.model
+        cluster = self._cluster
 
         def is_wanted() -> bool:
             return name in cluster.choice.names or cluster.is_on_demand(name)
@@ -161,7 +171,10 @@ class Describer:
             raise CallFailed("not-described", str(error)) from error
 
     async def _describe(self, query: SpecQuery) -> ModelSpec:
-        """With this node's executor. Raises what `ModelSpecs.spec` raises, but no refusal."""
+        """Describe a model with this node's executor.
+
+        An `ExecutorError` becomes a `refused` spec. Other errors of `ModelSpecs.spec` propagate.
+        """
         try:
             spec = await self._models.spec(query.model, query.options, query.revision)
         except ExecutorError as error:

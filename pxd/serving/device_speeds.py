@@ -24,17 +24,23 @@ MIN_BYTES = 32 << 20
 
 
 def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
-    """`device`, with the speeds that a stage has reached on it where those are far higher. A
-    group's speeds say nothing about one device."""
+    """Return `device` with the speeds that a stage has reached on it, where those are far higher.
+
+    Tensor-parallel stages are ignored: a group's speeds say nothing about one device.
+    """
     layers = slice(report.start + report.skipped, report.end)
-    idle = sum(
-        (each.total - each.active) * each.bytes_each for each in cost.experts[layers] if each
+    idle_expert_bytes = sum(
+        (experts.total - experts.active) * experts.bytes_each
+        for experts in cost.experts[layers]
+        if experts
     )
-    read = sum(cost.layer_bytes[layers]) - idle + (report.end == cost.layers) * cost.lm_head_bytes
-    if read < MIN_BYTES or report.shard is not None:
+    bytes_per_step = sum(cost.layer_bytes[layers]) - idle_expert_bytes
+    if report.end == cost.layers:
+        bytes_per_step += cost.lm_head_bytes
+    if bytes_per_step < MIN_BYTES or report.shard is not None:
         return device
     flops = sum(cost.layer_flops[layers])
-    bandwidth = min(read / report.decode_s / 1e9, 1e6) if report.decode_s else 0.0
+    bandwidth = min(bytes_per_step / report.decode_s / 1e9, 1e6) if report.decode_s else 0.0
     tflops = min(flops / report.prefill_s / 1e12, 1e6) if report.prefill_s else 0.0
     if bandwidth > MIN_RISE * device.bandwidth:
         device = replace(device, bandwidth=round(bandwidth, 2))
@@ -53,8 +59,11 @@ async def correct_devices(cluster: Cluster, store: Callable[[tuple[Device, ...]]
             if model is not None and model.basis is not None and report.device < len(devices):
                 cost = model.basis.inputs.model
                 devices[report.device] = corrected(devices[report.device], report, cost)
-        if (found := tuple(devices)) != cluster.record.devices:
-            speeds = (f"{each.tflops:g} TFLOP/s and {each.bandwidth:g} GB/s" for each in found)
+        updated = tuple(devices)
+        if updated != cluster.record.devices:
+            speeds = (
+                f"{device.tflops:g} TFLOP/s and {device.bandwidth:g} GB/s" for device in updated
+            )
             log.info("this machine is faster than last measured: %s", ", ".join(speeds))
-            cluster.update(devices=found)
-            store(found)
+            cluster.update(devices=updated)
+            store(updated)

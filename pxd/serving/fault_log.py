@@ -20,21 +20,27 @@ class FaultLog:
         self._known: dict[tuple[str, FaultKind], tuple[float, Fault]] = {}
 
     def add(self, model: str, kind: FaultKind, reason: str) -> None:
-        """May be called from any thread."""
+        """Record a fault. Safe to call from any thread."""
         self._new.append(Fault(model, kind, 1, reason[:MAX_FAULT_REASON]))
 
     def clear(self) -> None:
         self._known.clear()
 
     def recent(self, now: float) -> tuple[Fault, ...]:
-        """The latest `MAX_FAULTS`."""
+        """Log and count the faults added since the last call; return the latest `MAX_FAULTS`."""
         while self._new:
-            model, kind, _, reason = msgspec.structs.astuple(self._new.popleft())
-            _, before = self._known.pop((model, kind), (now, Fault(model, kind, 0, "")))
+            fault = self._new.popleft()
+            key = fault.model, fault.kind
+            _, before = self._known.pop(key, (now, Fault(fault.model, fault.kind, 0, "")))
+            count = before.count
             # Everybody who looks for a model finds the same damaged file.
-            is_new = kind != "model-file" or reason != before.reason
-            if is_new:
-                log.error("%s: %s", model, reason)
-            self._known[model, kind] = now, Fault(model, kind, before.count + is_new, reason)
-        self._known = {key: each for key, each in self._known.items() if now < each[0] + SHOWN_S}
+            if fault.kind != "model-file" or fault.reason != before.reason:
+                log.error("%s: %s", fault.model, fault.reason)
+                count += 1
+            self._known[key] = now, msgspec.structs.replace(fault, count=count)
+        self._known = {
+            key: (seen_at, fault)
+            for key, (seen_at, fault) in self._known.items()
+            if now < seen_at + SHOWN_S
+        }
         return tuple(fault for _, fault in self._known.values())[-MAX_FAULTS:]

@@ -24,8 +24,8 @@ POLL_S = 0.1
 QUIET_S, MAX_BURST_S = 1.0, 4.0
 """A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
 INTERRUPTED_S = 0.3
-"""The same if a model is interrupted while another node is suspected, which may have died of the
-same cause. Without a suspect, the new plan is made at once."""
+"""The longest wait if a model is interrupted while another node is suspected, which may have died
+of the same cause. Without a suspect, the new plan is made at once."""
 
 
 class Leader:
@@ -34,7 +34,8 @@ class Leader:
     def __init__(
         self, network: Network, cluster: Cluster, models: ModelSpecs, sync: PlanSync
     ) -> None:
-        self._cluster, self._sync = cluster, sync
+        self._cluster = cluster
+        self._sync = sync
         self._describer = Describer(network, cluster, models)
         self._memory = Memory()
         self._planned_for: tuple[object, object] = None, None
@@ -44,7 +45,8 @@ class Leader:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._describer.run)
             while True:
-                changed, wake_at = self._cluster.changed.event, math.inf
+                changed = self._cluster.changed.event
+                wake_at = math.inf
                 if self._cluster.leads:
                     wake_at = await self._reconcile()
                 else:
@@ -55,7 +57,7 @@ class Leader:
                 await self._settle(wake_at)
 
     async def _reconcile(self) -> float:
-        """Returns when to do it again if nothing changes."""
+        """Decide once and publish any new plan. Return when to decide again if nothing changes."""
         cluster = self._cluster
         diverged_plans = await self._sync.fetch_diverged()
         now = trio.current_time()
@@ -87,16 +89,20 @@ class Leader:
         """Wait for the end of a burst of changes. Nodes often come and go together, and a plan that
         is replaced before anything is loaded helps nobody. Without such changes, requests do not
         wait."""
-        cluster, view, quiet_since = self._cluster, self._view(), trio.current_time()
-        latest = quiet_since + MAX_BURST_S
+        cluster = self._cluster
+        view = self._view()
+        quiet_since = trio.current_time()
+        deadline = quiet_since + MAX_BURST_S
         while cluster.leads:
-            now, before, view = trio.current_time(), view, self._view()
+            now = trio.current_time()
+            before = view
+            view = self._view()
             if view != before:
                 quiet_since = now
             if any(status.state == "interrupted" for status in cluster.statuses().values()):
-                has_suspect = any(each.state == "suspect" for each in cluster.members.values())
-                latest = min(latest, now + INTERRUPTED_S * has_suspect)
-            if now >= min(quiet_since + QUIET_S, latest):
+                has_suspect = any(member.state == "suspect" for member in cluster.members.values())
+                deadline = min(deadline, now + INTERRUPTED_S if has_suspect else now)
+            if now >= min(quiet_since + QUIET_S, deadline):
                 return
             old_view, old_demand = self._planned_for
             if view == old_view and (now >= wake_at or self._demand() != old_demand):
@@ -107,31 +113,39 @@ class Leader:
                 await cluster.changed.event.wait()
 
     def _view(self) -> object:
-        """The inputs whose change may move layers, except for measurements."""
+        """Return the inputs whose change may move layers, except for measurements."""
         return self._cluster.choice, taking_part(self._cluster.members)
 
     def _demand(self) -> object:
-        """The inputs that requests may be waiting for."""
-        cluster, pinned = self._cluster, self._cluster.choice.names
-        uses = {n: use for n, use in cluster.model_uses().items() if use.waiting or n not in pinned}
+        """Return the inputs that requests may be waiting for."""
+        cluster = self._cluster
+        pinned = self._cluster.choice.names
+        uses = {
+            name: use
+            for name, use in cluster.model_uses().items()
+            if use.waiting or name not in pinned
+        }
         states = {name: status.state for name, status in cluster.statuses().items()}
-        epochs = "stopping" in states.values() and [each.plan for each in cluster.live_records()]
+        epochs = None
+        if "stopping" in states.values():
+            epochs = [record.plan for record in cluster.live_records()]
         return uses, states, epochs, cluster.model_settings, [*self._describer.specs]
 
     def _log(self, before: Plan | None, plan: Plan) -> None:
         members = self._cluster.members
         for model in plan.models:
             old = before.model(model.name) if before else None
-            if old is None or (old.cause, _placement(old)) != (model.cause, _placement(model)):
+            placement = _format_placement(model)
+            if old is None or old.cause != model.cause or _format_placement(old) != placement:
                 level = logging.ERROR if model.state == "failed" else logging.INFO
-                if text := explain(model.cause, model.name, members) or _placement(model):
+                if text := explain(model.cause, model.name, members) or placement:
                     log.log(level, "planning %s: %s", model.name, text)
         for name, cause in plan.pending.items():
             if before is None or before.pending.get(name) != cause:
                 log.info("%s is not loaded: %s", name, explain(cause, name, members))
 
 
-def _placement(model: ModelPlan) -> str:
+def _format_placement(model: ModelPlan) -> str:
     return " | ".join(
         " -> ".join(
             f"{stage.holder} {layer_range(stage.start, stage.end)}" for stage in pipeline.stages

@@ -11,6 +11,7 @@ from pxd import hardware
 from pxd.cluster.plan_memory import all_reservations
 from pxd.planning.model import offer_id
 from pxd.serving.cluster import Cluster
+from pxd.units import cdiv
 
 log = logging.getLogger("pxd.serving.devices")
 
@@ -20,16 +21,20 @@ MIN_CHANGE = 1 / 32
 
 
 def next_offer(offer: int, total: int, usable: int, reserved: int, limit: int) -> int:
-    """The bytes to offer instead of `offer`, if other programs leave `usable` bytes of `total`.
-    It takes nothing that is `reserved` for models. `limit` is the GPU's; 0 for none."""
+    """Return the bytes to offer next, if other programs leave `usable` bytes of `total`.
+
+    The `offer` never shrinks below what is `reserved` for models, and small changes are skipped.
+    `limit` is the GPU's memory limit; 0 for none.
+    """
     wanted = min(hardware.memory_offer(total, usable), limit or total)
     wanted = max(wanted, min(offer, reserved))
     return wanted if abs(wanted - offer) >= MIN_CHANGE * total else offer
 
 
 def _resident() -> int:
-    """The bytes that the daemon and its descendants hold."""
-    daemon, resident = psutil.Process(), 0
+    """Return the bytes that the daemon and its descendants hold."""
+    daemon = psutil.Process()
+    resident = 0
     for process in (daemon, *daemon.children(recursive=True)):
         with suppress(psutil.Error):  # It may have ended.
             resident += process.memory_info().rss
@@ -41,27 +46,27 @@ async def follow_memory(cluster: Cluster) -> None:
     while cluster.record.devices:
         await trio.sleep(CHECK_S)
         resident = await trio.to_thread.run_sync(_resident)
-        record, models = cluster.record, cluster.plan.models if cluster.plan else ()
+        record = cluster.record
+        models = cluster.plan.models if cluster.plan else ()
         stages = [stage for stage in record.stages if stage.state != "failed"]
         if any(stage.state != "ready" for stage in stages):
             continue  # What they hold changes too quickly.
         # A stage that has failed holds nothing, perhaps because the offer was too high.
         failed = {stage.model for stage in record.stages if stage.state == "failed"}
-        reservations = all_reservations([each for each in models if each.name not in failed])
+        reservations = all_reservations([model for model in models if model.name not in failed])
         devices = record.devices
-        largest = max(reservations[offer_id(record.id, n)] for n in range(len(devices)))
+        largest = max(reservations[offer_id(record.id, index)] for index in range(len(devices)))
         reserved = largest * len(devices) + record.reserved
         # Metal's buffers may count as neither resident nor available.
         weights = sum(_weights(cluster, stage.model, stage.start, stage.end) for stage in stages)
         usable = hardware.memory_available() + max(resident, weights)
         before = sum(device.offer for device in devices)
         limit = devices[0].memory_limit
-        if (
-            offer := next_offer(before, hardware.memory_total(), usable, reserved, limit)
-        ) != before:
+        offer = next_offer(before, hardware.memory_total(), usable, reserved, limit)
+        if offer != before:
             log.info("this machine now offers %.1f GiB to models", offer / (1 << 30))
-            each = -(-offer // len(devices))
-            cluster.update(devices=tuple(replace(device, offer=each) for device in devices))
+            per_device = cdiv(offer, len(devices))
+            cluster.update(devices=tuple(replace(device, offer=per_device) for device in devices))
 
 
 def _weights(cluster: Cluster, name: str, start: int, end: int) -> int:

@@ -88,8 +88,10 @@ class Metrics:
         )
 
     def text(self, heads: Mapping[str, Sequence[HeadLoad]], nodes: Iterable[NodeRecord]) -> bytes:
-        """All metrics as Prometheus reads them. `heads` are the pipelines of each model that begin
-        at this node."""
+        """Render all metrics in Prometheus format.
+
+        `heads` has, for each model, the load of the pipelines that begin at this node.
+        """
         for gauge in (self._running, self._waiting, self._kv, self._faults):
             gauge.clear()
         for node in nodes:
@@ -108,57 +110,69 @@ class RequestTimes:
     """Times one request of a client of this node."""
 
     def __init__(self, metrics: Metrics, model: str, prompt: int, began: float) -> None:
-        """`prompt` is the number of its tokens."""
-        self._metrics, self._model, self._prompt, self._began = metrics, model, prompt, began
-        self._first = self._last = self._finished = began
-        self._tokens = self._first_tokens = self._cached = 0
-        self._is_read = False
+        """Start timing a request that arrived at `began` with `prompt` prompt tokens."""
+        self._metrics = metrics
+        self._model = model
+        self._num_prompt_tokens = prompt
+        self._began = began
+        self._first_token_at = self._last_token_at = self._finished_at = began
+        self._num_output_tokens = self._num_first_tokens = self._num_cached_tokens = 0
+        self._is_prompt_counted = False
         self._finish = ""
 
     def add(self, tokens: int, finish: Finish | None, cached: int, now: float) -> None:
         """Note a piece of the output. `cached` tokens of the prompt needed no computing."""
         if not tokens and finish is None:
             return
-        metrics, model = self._metrics, self._model
-        if not self._is_read:
-            self._is_read, self._cached = True, cached
-            metrics.prompt_tokens.labels(model).inc(self._prompt)
-            metrics.looked_up.labels(model).inc(self._prompt)
+        metrics = self._metrics
+        model = self._model
+        if not self._is_prompt_counted:
+            self._is_prompt_counted = True
+            self._num_cached_tokens = cached
+            metrics.prompt_tokens.labels(model).inc(self._num_prompt_tokens)
+            metrics.looked_up.labels(model).inc(self._num_prompt_tokens)
             metrics.cached.labels(model).inc(cached)
         if tokens:
-            if self._tokens:
-                metrics.between_tokens.labels(model).observe(now - self._last)
+            if self._num_output_tokens:
+                metrics.between_tokens.labels(model).observe(now - self._last_token_at)
             else:
                 metrics.first_token.labels(model).observe(now - self._began)
-                self._first, self._first_tokens = now, tokens
+                self._first_token_at = now
+                self._num_first_tokens = tokens
             metrics.generation_tokens.labels(model).inc(tokens)
-            self._tokens += tokens
-            self._last = now
-        self._finish, self._finished = finish or "", now
+            self._num_output_tokens += tokens
+            self._last_token_at = now
+        self._finish = finish or ""
+        self._finished_at = now
 
     def end(self, name: str, pipeline: str, recoveries: int, *, failed: bool) -> None:
-        """Note that the request has ended; unless it is complete, it has `failed` or its client
-        has left."""
-        metrics, model = self._metrics, self._model
+        """Record the end of the request. An unfinished one has `failed`, or else was aborted."""
+        metrics = self._metrics
+        model = self._model
         reason = self._finish or ("error" if failed else "abort")
         metrics.ended.labels(model, reason).inc()
         if self._finish:
-            metrics.whole.labels(model).observe(self._finished - self._began)
-            metrics.prompt_lengths.labels(model).observe(self._prompt)
-            metrics.generation_lengths.labels(model).observe(self._tokens)
+            metrics.whole.labels(model).observe(self._finished_at - self._began)
+            metrics.prompt_lengths.labels(model).observe(self._num_prompt_tokens)
+            metrics.generation_lengths.labels(model).observe(self._num_output_tokens)
         if metrics.log_requests:
-            more, seconds = self._tokens - self._first_tokens, self._last - self._first
+            num_decoded = self._num_output_tokens - self._num_first_tokens
+            seconds = self._last_token_at - self._first_token_at
             log.info(
                 "request %s of %s: %s, %d tokens in, %d cached, %d out, TTFT %s, %s, "
                 "pipeline %s, recoveries: %d",
                 name,
                 model,
                 reason,
-                self._prompt,
-                self._cached,
-                self._tokens,
-                f"{self._first - self._began:.3f} s" if self._tokens else "unknown",
-                f"{more / seconds:.1f} tokens/s" if more and seconds else "speed unknown",
+                self._num_prompt_tokens,
+                self._num_cached_tokens,
+                self._num_output_tokens,
+                f"{self._first_token_at - self._began:.3f} s"
+                if self._num_output_tokens
+                else "unknown",
+                f"{num_decoded / seconds:.1f} tokens/s"
+                if num_decoded and seconds
+                else "speed unknown",
                 pipeline,
                 recoveries,
             )

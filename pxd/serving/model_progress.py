@@ -20,7 +20,7 @@ _UNTROUBLED = {"planned", "loading", "testing", "ready"}
 
 
 class _Phase(NamedTuple):
-    """See `ProgressEstimator.update`."""
+    """What is being done to a model, and how far it is; see `ProgressEstimator.update`."""
 
     verb: str
     done: float = 0.0
@@ -29,33 +29,39 @@ class _Phase(NamedTuple):
 
 
 class ModelProgress:
-    """The owner calls `on_change` whenever the plan or a record has changed."""
+    """Tracks downloads and loads. Call `on_change` whenever the plan or a record has changed."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._fetching: dict[str, AddedView] = {}
         self._waits: dict[str, tuple[ProgressEstimator, float]] = {}
-        """Each with the time at which it was last asked about."""
+        """By model: its estimator, and when its progress was last asked for."""
 
     def on_change(self) -> None:
         since = trio.current_time() - UNWATCHED_S
         self._waits = {
-            name: wait
-            for name, wait in self._waits.items()
-            if wait[1] > since and self._phase(name)
+            name: (estimator, asked_at)
+            for name, (estimator, asked_at) in self._waits.items()
+            if asked_at > since and self._phase(name)
         }
 
     def of_all(self, added: Iterable[AddedView]) -> dict[str, Progress]:
-        """By model, also for those that were `added` to this node, and by file being hashed."""
-        self._fetching = {each.name: each for each in added if each.state == "fetching"}
+        """Return all progress by name: of models, including `added` ones, and of files being
+        hashed."""
+        self._fetching = {model.name: model for model in added if model.state == "fetching"}
         self.on_change()
-        downloads = (each.model for r in self._cluster.live_records() for each in r.downloads)
+        downloads = (
+            download.model
+            for record in self._cluster.live_records()
+            for download in record.downloads
+        )
         names = {*self._cluster.statuses(), *downloads, *self._fetching, *_hashed_files()}
         return {name: progress for name in sorted(names) if (progress := self.of(name))}
 
     def of(self, name: str) -> Progress | None:
-        """None unless the model is on its way, and nothing holds it up."""
-        now, phase = trio.current_time(), self._phase(name)
+        """Return a model's progress; None if it is not downloading or loading, or is held up."""
+        now = trio.current_time()
+        phase = self._phase(name)
         if phase is None:
             return None
         estimator = self._waits[name][0] if name in self._waits else ProgressEstimator(now)
@@ -67,40 +73,49 @@ class ModelProgress:
         if (hashed := _hashed_files().get(name)) is not None:
             return _Phase(CHECKING, hashed)
         cluster = self._cluster
-        model, status = cluster.planned(name), cluster.statuses().get(name)
-        loads = [
-            self._load(name, line)
-            for line in (model.pipelines if model else ())
-            if status and {*status.pipelines[line.id].states} <= _UNTROUBLED
-            if status.pipelines[line.id].is_starting
-        ]
+        model = cluster.planned(name)
+        status = cluster.statuses().get(name)
+        loads = []
+        if model and status:
+            for pipeline in model.pipelines:
+                pipeline_status = status.pipelines[pipeline.id]
+                if {*pipeline_status.states} <= _UNTROUBLED and pipeline_status.is_starting:
+                    loads.append(self._load(name, pipeline))
         if loads:
-            return max(loads, key=lambda each: (each.verb == "Loading", each.done))
+            return max(loads, key=lambda phase: (phase.verb == "Loading", phase.done))
         if download := self._hub_download(name):
             return download
         if added := self._fetching.get(name):
             verb = CHECKING if added.reason == CHECKING_WEIGHTS else "Downloading"
             return _Phase(verb, added.progress)
-        is_next = status and status.cause and status.cause.code in ("planning", "describing")
-        return _Phase("Loading") if is_next else None
+        if status and status.cause and status.cause.code in ("planning", "describing"):
+            return _Phase("Loading")
+        return None
 
-    def _load(self, name: str, line: PipelinePlan) -> _Phase:
-        """The stages work side by side, so the slowest one counts."""
+    def _load(self, name: str, pipeline: PipelinePlan) -> _Phase:
+        """Return the phase of a pipeline's slowest stage, since stages load in parallel."""
         members = self._cluster.members
-        ranks = (rank for stage in line.stages for rank in stage.ranks)
-        reports = [stage_report(members[r.node].record, line.id, r.device) for r in ranks]
-        fetched = (each.progress for each in reports if each and each.load_step == "fetch")
+        ranks = (rank for stage in pipeline.stages for rank in stage.ranks)
+        reports = [
+            stage_report(members[rank.node].record, pipeline.id, rank.device) for rank in ranks
+        ]
+        fetched = (report.progress for report in reports if report and report.load_step == "fetch")
         if fetching := [share for share in fetched if 0 < share < FETCH_SHARE]:
             return self._hub_download(name) or _Phase("Downloading", min(fetching) / FETCH_SHARE)
-        done = min(each.progress if each else 0.0 for each in reports)
+        done = min(report.progress if report else 0.0 for report in reports)
         return _Phase("Loading", (done - FETCH_SHARE) / (1 - FETCH_SHARE))
 
     def _hub_download(self, name: str) -> _Phase | None:
         records = self._cluster.live_records()
-        downloads = [e for r in records for e in r.downloads if e.model == name and e.total]
+        downloads = [
+            download
+            for record in records
+            for download in record.downloads
+            if download.model == name and download.total
+        ]
         if not downloads:
             return None
-        slowest = min(downloads, key=lambda each: each.done / each.total)
+        slowest = min(downloads, key=lambda download: download.done / download.total)
         done = min(slowest.done, slowest.total)
         amount = gib_of(done, slowest.total)
         if slowest.speed == 0:

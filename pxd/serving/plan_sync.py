@@ -40,11 +40,13 @@ class PlanSync:
         network.serve(PULL, self._serve_pull)
 
     def forget(self) -> None:
-        """Hold no plan, because this node moves to a cluster that has one."""
-        self._store, self._cluster.plan = PlanStore(), None
+        """Drop the held plan, because this node moves to a cluster that has its own."""
+        self._store = PlanStore()
+        self._cluster.plan = None
         self._cluster.update(plan=None)
 
     def offer(self, plan: Plan) -> bool:
+        """Put `plan` in force if it is later than the held one, and return whether it was."""
         if not self._store.offer(plan):
             return False
         self._cluster.plan = plan
@@ -63,8 +65,8 @@ class PlanSync:
         """Accept a plan sent by another node, if it makes sense."""
         if not self._is_credible(plan.epoch):
             log.info("refused plan %s from %s: its epoch is impossible", plan.epoch, peer)
-        elif found := flaw(plan):
-            log.warning("refused plan %s from %s: %s", plan.epoch, peer, found)
+        elif problem := flaw(plan):
+            log.warning("refused plan %s from %s: %s", plan.epoch, peer, problem)
             self._refused = plan.epoch
         elif not applies_to(self._cluster.me, plan, self._store.epoch):
             log.debug("plan %s was made without this node; the leader will merge it", plan.epoch)
@@ -99,7 +101,9 @@ class PlanSync:
             self._behind.set()
 
     def _source(self) -> str | None:
-        held, members = self._store.epoch, self._cluster.members
+        """Return a member that holds a later plan, if there is one."""
+        held = self._store.epoch
+        members = self._cluster.members
         refused = self._refused
         return later_source(held, members, self._unreachable, refused, self._is_credible)
 
@@ -133,9 +137,8 @@ class PlanSync:
         """Return the member to ask for each diverged plan."""
         holders: dict[Epoch, str] = {}
         for peer, epoch in diverged_members(self._store.plan, self._cluster.members).items():
-            if self._may_exist(epoch) and (
-                epoch not in holders or holders[epoch] == self._unreachable
-            ):
+            needs_holder = epoch not in holders or holders[epoch] == self._unreachable
+            if self._may_exist(epoch) and needs_holder:
                 holders[epoch] = peer
         return holders
 

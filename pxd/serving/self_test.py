@@ -36,7 +36,7 @@ log = logging.getLogger("pxd.serving.selftest")
 AGAIN_S = 10.0
 TIMEOUT_S = 300.0
 IDLE_S, MAX_DELAY_S = 5.0, 1800.0
-"""A pipeline that serves is tested once its model has been idle so long, or after so long."""
+"""A serving pipeline is tested after `IDLE_S` without requests, or after `MAX_DELAY_S`."""
 LIKELIEST = 10
 MIN_RIGHT = 0.75
 
@@ -49,8 +49,8 @@ TOO_SURE = (
     "its predictions are implausibly confident. The weights after its last layer may be damaged"
 )
 SURE = 12.0
-"""How much likelier the first of `LIKELIEST` tokens may be than the last where they are closest, as
-a logarithm. None of six honest models came above 4.3."""
+"""A model is too confident if, after every prompt, the log probabilities of its `LIKELIEST` tokens
+span more than this. None of six intact models came above 4.3."""
 
 Tokens = tuple[int, ...]
 Likeliest = tuple[tuple[int, float], ...]
@@ -64,17 +64,20 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
     if not probes.sentences and not probes.answers:
         return ""  # An encoder writes nothing. Its executor has tried it when it loaded.
     for group in (probes.sentences, probes.answers):
-        found = await likeliest([probe.before for probe in group])
-        right = sum(probe.token in dict(top) for probe, top in zip(group, found, strict=True))
-        if right >= MIN_RIGHT * len(group):
-            # Models that only know chats may be as sure of their few answers.
-            sure = group is probes.sentences and min(top[0][1] - top[-1][1] for top in found) > SURE
-            return TOO_SURE if sure else ""
+        predictions = await likeliest([probe.before for probe in group])
+        num_right = sum(
+            1 for probe, top in zip(group, predictions, strict=True) if probe.token in dict(top)
+        )
+        if num_right >= MIN_RIGHT * len(group):
+            if group is not probes.sentences:
+                return ""  # Chat-only models may rightly be very sure of these answers.
+            min_logprob_span = min(top[0][1] - top[-1][1] for top in predictions)
+            return TOO_SURE if min_logprob_span > SURE else ""
     return LIKE_NOISE
 
 
 class SelfTestResult(msgspec.Struct, frozen=True):
-    """Of a pipeline that could answer."""
+    """The stored result of a test in which the pipeline answered, with or without a warning."""
 
     warning: str
 
@@ -84,7 +87,9 @@ class SelfTest:
 
     def __init__(self, cluster: Cluster, plane: DataPlane, tokenizers: Tokenizers) -> None:
         self._cluster = cluster
-        self._heads, self._stages, self._tokenizers = plane.heads, plane.stages, tokenizers
+        self._heads = plane.heads
+        self._stages = plane.stages
+        self._tokenizers = tokenizers
         self._dispatch = plane.ingress.dispatch
         self._results = plane.stages.models.check_results
         self._known: set[str] = set()
@@ -95,54 +100,57 @@ class SelfTest:
         async with trio.open_nursery() as nursery:
             while True:
                 event = self._cluster.changed.event
-                there = self._heads.reports().keys()
-                for pipeline in there - self._known:
-                    nursery.start_soon(self._keep_tested, pipeline)
-                self._known = set(there)
+                pipeline_ids = self._heads.reports().keys()
+                for pipeline_id in pipeline_ids - self._known:
+                    nursery.start_soon(self._keep_tested, pipeline_id)
+                self._known = set(pipeline_ids)
                 await event.wait()
 
-    async def _keep_tested(self, key: str) -> None:
-        """A pipeline is untested again if its first stage is replaced, as when experts move."""
-        await self._test(key)
-        while await self._until(key, self._has_passed):
-            if await self._until(key, self._is_untested):
-                await self._test(key)
+    async def _keep_tested(self, pipeline_id: str) -> None:
+        """Test a pipeline, and again whenever its first stage is replaced, as when experts move."""
+        await self._test(pipeline_id)
+        while await self._until(pipeline_id, self._has_passed):
+            if await self._until(pipeline_id, self._is_untested):
+                await self._test(pipeline_id)
 
-    async def _test(self, key: str) -> None:
+    async def _test(self, pipeline_id: str) -> None:
+        """Publish any stored result, and run the test unless that result had no warning."""
         # Results are published in the first stage's report.
-        if not (planned := await self._until(key, self._is_reported)):
+        if not (planned := await self._until(pipeline_id, self._is_reported)):
             return
         conditions = self._conditions(*planned)
         if earlier := await self._results.get(conditions, SelfTestResult):
-            self._stages.publish_test(key, passed=True, warning=earlier.warning)
+            self._stages.publish_test(pipeline_id, passed=True, warning=earlier.warning)
             if not earlier.warning:
                 return  # The cause of a warning may be gone, on any of the nodes.
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._let_clients_in, key)
-            self._stages.publish_testing(key, is_running=True)
-            result = await self._run_test(key)
-            self._stages.publish_testing(key, is_running=False)
+            nursery.start_soon(self._let_clients_in, pipeline_id)
+            self._stages.publish_testing(pipeline_id, is_running=True)
+            result = await self._run_test(pipeline_id)
+            self._stages.publish_testing(pipeline_id, is_running=False)
             nursery.cancel_scope.cancel()
         if result is not None and result != earlier:
             await self._results.put(conditions, result)
 
     def _conditions(self, model: ModelPlan, pipeline: PipelinePlan) -> str:
-        """The key for a result."""
-        members, stages = self._cluster.members, []
+        """Return the key of a stored result, from the model, the stages and their software."""
+        members = self._cluster.members
+        stages = []
         for stage in pipeline.stages:
             for rank in stage.ranks:
-                software = member.record.software if (member := members.get(rank.node)) else ""
+                member = members.get(rank.node)
+                software = member.record.software if member else ""
                 stages.append((stage.start, stage.end, rank.node, rank.device, software))
         return key_of(model.spec.revision, model.variant_id, stages)
 
     async def _until(
-        self, key: str, holds: Callable[[ModelPlan, PipelinePlan], bool]
+        self, pipeline_id: str, condition: Callable[[ModelPlan, PipelinePlan], bool]
     ) -> tuple[ModelPlan, PipelinePlan] | None:
-        """Wait until something holds for a pipeline; None if it ends before."""
-        while key in self._heads.reports():
+        """Wait until `condition` holds, and return its arguments; None if the pipeline ends."""
+        while pipeline_id in self._heads.reports():
             event = self._cluster.changed.event
-            planned = self._cluster.plan.pipeline(key) if self._cluster.plan else None
-            if planned is not None and holds(*planned):
+            planned = self._cluster.plan.pipeline(pipeline_id) if self._cluster.plan else None
+            if planned is not None and condition(*planned):
                 return planned
             await event.wait()
         return None
@@ -162,19 +170,21 @@ class SelfTest:
         return self._heads.reports()[pipeline.id].kv is not None
 
     def _is_awaited(self, model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        """Return whether requests need this untested pipeline because no other one is ready."""
         members = self._cluster.members
         report = head_report(pipeline, members)
         if not (self._use_of(model).busy and report and report.untested and not report.warning):
             return False
-        return not any(pipeline_status(each, members).ready for each in model.all_pipelines)
+        return not any(pipeline_status(other, members).ready for other in model.all_pipelines)
 
     def _use_of(self, model: ModelPlan) -> ModelUse:
         return self._cluster.model_uses().get(model.name, ModelUse())
 
-    async def _let_clients_in(self, key: str) -> None:
-        while await self._until(key, self._is_awaited):
-            self._stages.publish_test(key, passed=True, warning="")
-            await self._until(key, self._has_passed)
+    async def _let_clients_in(self, pipeline_id: str) -> None:
+        """Mark the pipeline as passed ahead of its test whenever requests wait for it."""
+        while await self._until(pipeline_id, self._is_awaited):
+            self._stages.publish_test(pipeline_id, passed=True, warning="")
+            await self._until(pipeline_id, self._has_passed)
 
     async def _wait_for_pause(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Let requests go first, if the pipeline takes any."""
@@ -182,18 +192,19 @@ class SelfTest:
             while report := head_report(pipeline, self._cluster.members):
                 if report.untested and not self._is_awaited(model, pipeline):
                     return
-                event, use = self._cluster.changed.event, self._use_of(model)
+                event = self._cluster.changed.event
+                use = self._use_of(model)
                 with trio.move_on_at(math.inf if use.busy else use.used_at + IDLE_S) as idle:
                     await event.wait()
                 if idle.cancelled_caught:
                     return
 
-    async def _run_test(self, key: str) -> SelfTestResult | None:
-        """Test and publish. None if the pipeline has ended."""
+    async def _run_test(self, pipeline_id: str) -> SelfTestResult | None:
+        """Run the test until it has a result, and publish that; None if the pipeline ends first."""
         failures = 0
-        while planned := await self._until(key, self._is_loaded):
+        while planned := await self._until(pipeline_id, self._is_loaded):
             await self._wait_for_pause(*planned)
-            if not await self._until(key, self._is_loaded):
+            if not await self._until(pipeline_id, self._is_loaded):
                 break
             model, pipeline = planned
             try:
@@ -206,21 +217,22 @@ class SelfTest:
                 failures += 1
                 # A first failure may only mean that a node was lost for a moment.
                 if failures > 1:
-                    log.error("pipeline %s cannot serve %s: %s", key, model.name, error)
+                    log.error("pipeline %s cannot serve %s: %s", pipeline_id, model.name, error)
                     reason = f"failed its self-test: {error}"
-                    self._stages.publish_test(key, passed=False, warning=reason)
+                    self._stages.publish_test(pipeline_id, passed=False, warning=reason)
                     await trio.sleep(AGAIN_S)
                 continue
             if warning:
                 log.warning("%s is served, but %s", model.name, warning)
-            self._stages.publish_test(key, passed=True, warning=warning)
+            self._stages.publish_test(pipeline_id, passed=True, warning=warning)
             return SelfTestResult(warning)
         return None
 
     async def _likeliest(
         self, model: str, pipeline: PipelinePlan, prompts: Sequence[Tokens]
     ) -> list[Likeliest]:
-        """The likeliest tokens after each prompt. Raises `NetworkError` if there is no answer."""
+        """Return the likeliest tokens after each prompt. Raises `NetworkError` if there is no
+        answer."""
         attempts = [
             self._dispatch.open(secrets.token_hex(8), model, pipeline, len(prompt) + 1)
             for prompt in prompts

@@ -1,4 +1,4 @@
-"""Says whether a planned model sees images, and why not. Lists, status and requests all ask here.
+"""Says whether a planned model supports images, and why not.
 
 The plan may have left out its vision encoder, or a stage may have failed to load it.
 """
@@ -10,10 +10,12 @@ from pxd.views.causes import explain
 
 
 def why_no_images(model: ModelPlan, members: Members) -> str:
-    """A clause about "it"; empty if the model sees, or may once it is loaded."""
-    return explain(model.why_no_images, model.name, members) or stages_without_images(
-        model, members
-    )
+    """Explain why a model takes no images; empty if it does, or may once it is loaded.
+
+    The result is a clause that calls the model "it".
+    """
+    planned_reason = explain(model.why_no_images, model.name, members)
+    return planned_reason or stages_without_images(model, members)
 
 
 def stages_without_images(model: ModelPlan, members: Members) -> str:
@@ -22,14 +24,14 @@ def stages_without_images(model: ModelPlan, members: Members) -> str:
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if not states or any(state.capabilities.takes_images or not state.ready for state in states):
         return ""
-    reasons = {
-        _reason(members[rank.node].record.name, report)
-        for pipeline in model.all_pipelines
-        for stage in pipeline.stages
-        for rank in stage.ranks
-        if (report := stage_report(members[rank.node].record, pipeline.id, rank.device))
-        if not report.capabilities.takes_images
-    }
+    reasons = set()
+    for pipeline in model.all_pipelines:
+        for stage in pipeline.stages:
+            for rank in stage.ranks:
+                record = members[rank.node].record
+                report = stage_report(record, pipeline.id, rank.device)
+                if report and not report.capabilities.takes_images:
+                    reasons.add(_reason(record.name, report))
     return "; ".join(sorted(reasons))
 
 
