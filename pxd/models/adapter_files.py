@@ -8,13 +8,15 @@ from pxd.models.hugging_face import checked_directory, fetch_files, fetch_large,
 from pxd.models.manifest import TOKENIZERS
 from pxd.models.template_files import NAMED
 
-CONFIG, PEFT, MLX = "adapter_config.json", "adapter_model.safetensors", "adapters.safetensors"
+CONFIG = "adapter_config.json"
+PEFT = "adapter_model.safetensors"
+MLX = "adapters.safetensors"
 BESIDE = (*TOKENIZERS, "*token*.json", "merges.txt", "chat_template*", NAMED)
 """Files that an adapter may have in place of the model's."""
 
 
 def find_adapter(name: str) -> Path:
-    """The directory of an adapter, fetched if it is on the hub. Raises `ModelError`."""
+    """Return the directory of an adapter, fetched if it is on the hub. Raises `ModelError`."""
     if os.path.isabs(name) and os.path.isdir(name):
         directory = Path(name)
     elif is_hub_id(name):
@@ -32,6 +34,6 @@ def find_adapter(name: str) -> Path:
 
 
 def files_of(adapter: Path) -> list[Path]:
-    """Everything in an adapter's directory that matters."""
-    found = {path for name in (CONFIG, PEFT, MLX, *BESIDE) for path in adapter.glob(name)}
-    return sorted(path for path in found if path.is_file())
+    """List the adapter's configuration, weights, tokenizer and templates."""
+    paths = {path for name in (CONFIG, PEFT, MLX, *BESIDE) for path in adapter.glob(name)}
+    return sorted(path for path in paths if path.is_file())

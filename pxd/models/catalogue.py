@@ -31,7 +31,7 @@ _PER_LAYER = (
 
 
 class StoredCost(msgspec.Struct, frozen=True):
-    """A `ModelCost` in short: `kinds` lists equal layers once, and `layers` are indices into it."""
+    """A compressed `ModelCost`: `kinds` lists equal layers once, and `layers` indexes into it."""
 
     kinds: ModelCost
     layers: tuple[int, ...]
@@ -52,16 +52,17 @@ class StoredCost(msgspec.Struct, frozen=True):
 
 class Repository(msgspec.Struct, frozen=True):
     id: str
-    """On the Hugging Face hub."""
+    """The repository's id on the Hugging Face hub."""
     quantization: dict[str, Any] = {}
     """The fields that its config.json has on top of the entry's."""
     cost: StoredCost | None = None
     """None for an encoder."""
     executors: tuple[str, ...] = ()
-    """Those that loaded a small model of this architecture, with tensors named as here. SGLang has
-    only accepted its configuration."""
+    """The executors that loaded a small model of this architecture, with tensors named as here.
+    SGLang has only accepted the configuration."""
     size: int = 0
-    """Only of a GGUF file, which has no `cost`: its bytes. Its `id` is OWNER/NAME:QUANTISATION."""
+    """The bytes of a GGUF file, else 0. Such a file has no `cost`, and its `id` is
+    OWNER/NAME:QUANTIZATION."""
     checked: bool = True
     """If not, its name and size are from public mentions or estimated, and were never compared with
     the hub. `python -m scripts.catalogue --hub` does that."""
@@ -84,7 +85,7 @@ class Repository(msgspec.Struct, frozen=True):
 
     def runs_on(self, node: NodeRecord) -> bool:
         kinds = (LLAMA_CPP,) if self.is_gguf else self.executors
-        return any(kind in kinds for each in node.devices for kind in each.executors)
+        return any(kind in kinds for device in node.devices for kind in device.executors)
 
 
 class CatalogueEntry(msgspec.Struct, frozen=True):
@@ -95,7 +96,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
     """In safetensors: the smallest first, the makers' own last."""
     config: dict[str, Any] = {}
     parameters: int = 0
-    """Only of an encoder."""
+    """The number of parameters; set only for an encoder."""
     max_tokens: int = 0
     """An encoder's limit, if that is below the number of its positions."""
     gguf: Sequence[Repository] = ()
@@ -123,7 +124,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
         return replace(cost, refusals=tuple(map(ExecutorRefusal, unable)))
 
     def cost_with_vision(self, repository: Repository) -> ModelCost | None:
-        """None if it cannot see."""
+        """Return the cost with the vision encoder; None if the model does not support images."""
         return with_vision(self.cost(repository), self.config)
 
 
@@ -133,29 +134,32 @@ def _gguf_cost(cost: ModelCost, size: int) -> ModelCost:
     cost = replace(cost, activation_bytes=4)
     if not any(cost.experts):
         return scaled_cost(cost, size)
-    others = []
+    non_expert_bytes = []
     for stored, flops, experts in zip(
         cost.layer_bytes, cost.layer_flops, cost.experts, strict=True
     ):
         parameters = flops / 2  # the active ones
         if experts is not None:
-            idle = stored * cost.expansion / 2 - parameters
-            parameters -= idle * experts.active / (experts.total - experts.active)
-        others.append(max(0, round(parameters * NON_EXPERT_BITS / 8)))
-    end = round(cost.lm_head_flops / 2 * NON_EXPERT_BITS / 8)
+            inactive = stored * cost.expansion / 2 - parameters
+            parameters -= inactive * experts.active / (experts.total - experts.active)
+        non_expert_bytes.append(max(0, round(parameters * NON_EXPERT_BITS / 8)))
+    lm_head_bytes = round(cost.lm_head_flops / 2 * NON_EXPERT_BITS / 8)
     without_experts = replace(
-        cost, layer_bytes=tuple(others), embedding_bytes=end, lm_head_bytes=end
+        cost,
+        layer_bytes=tuple(non_expert_bytes),
+        embedding_bytes=lm_head_bytes,
+        lm_head_bytes=lm_head_bytes,
     )
-    count = sum(experts.total for experts in cost.experts if experts)
-    bytes_each = (size - without_experts.total_bytes) // count
+    num_experts = sum(experts.total for experts in cost.experts if experts)
+    bytes_each = (size - without_experts.total_bytes) // num_experts
     return replace(
         without_experts,
         layer_bytes=tuple(
-            other + (experts.total * bytes_each if experts else 0)
-            for other, experts in zip(others, cost.experts, strict=True)
+            base_bytes + (experts.total * bytes_each if experts else 0)
+            for base_bytes, experts in zip(non_expert_bytes, cost.experts, strict=True)
         ),
         experts=tuple(
-            experts and replace(experts, bytes_each=bytes_each) for experts in cost.experts
+            replace(experts, bytes_each=bytes_each) if experts else None for experts in cost.experts
         ),
     )
 
@@ -167,13 +171,11 @@ def catalogue() -> tuple[CatalogueEntry, ...]:
 
 
 def repositories_of(name: str) -> list[str]:
-    """All that a short name may mean; for any other name, only that."""
+    """List the repositories that a short name may mean. Any other name means just one."""
     entry = entry_called(name)
-    return (
-        [each.id for each in (*entry.repositories, *entry.gguf)]
-        if entry
-        else [with_repository(name)]
-    )
+    if entry is None:
+        return [with_repository(name)]
+    return [repository.id for repository in (*entry.repositories, *entry.gguf)]
 
 
 def entry_called(name: str) -> CatalogueEntry | None:
@@ -200,30 +202,34 @@ def with_repository(name: str) -> str:
 
 def asked_for(name: str, models: Mapping[str, str]) -> str | None:
     """Like `called`, but a model may also have been asked for by its short name."""
-    return next(
-        filter(None, (called(each, models) for each in (name, *repositories_of(name)))), None
-    )
+    for candidate in (name, *repositories_of(name)):
+        if model := called(candidate, models):
+            return model
+    return None
 
 
 def unknown_model_advice(asked: str, names: Collection[str]) -> str:
-    """What to say after "there is no such model": the nearest of `names` and of the well-known
-    models, and how to find others."""
+    """Return what to say after "there is no such model": the nearest of `names` and of the
+    well-known models, and how to find others."""
     if known := entry_called(asked):
         return f"`pxd pull {known.name}` downloads it; {others(asked, names)}"
-    found = [others(asked, names)] if names else []
-    here = {name: name for name in names}
-    near = nearest(asked, (each.name for each in catalogue()))
-    if absent := [name for name in near if not asked_for(name, here)]:
-        found.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
+    advice = [others(asked, names)] if names else []
+    known_models = {name: name for name in names}
+    similar = nearest(asked, (entry.name for entry in catalogue()))
+    if absent := [name for name in similar if not asked_for(name, known_models)]:
+        advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
     words = re.findall(r"[a-z]+|\d[\d.]*b?", without_affixes(asked).rpartition("/")[2].lower())
-    found.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
-    return "; ".join(found)
+    advice.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
+    return "; ".join(advice)
 
 
 def other_files(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
     """Name the pull that gets a model in the other format, which another executor runs."""
     for entry in catalogue():
-        sources = (entry.name, *(each.id for each in (*entry.gguf, *entry.repositories)))
+        sources = (
+            entry.name,
+            *(repository.id for repository in (*entry.gguf, *entry.repositories)),
+        )
         if any(called(source, {model: model}) for source in sources):
             for other in entry.repositories if is_gguf else entry.gguf:
                 if other.runs_on(node) or other.is_gguf:

@@ -28,7 +28,7 @@ DIGEST_BYTES = 32
 
 _UNKNOWN = bytes(DIGEST_BYTES)
 _writing = threading.Lock()
-"""One for all, as several objects may stand for the same file."""
+"""One lock for all files, because several `ChunkedFile`s may refer to the same file."""
 
 
 class MissingData(Exception):
@@ -49,20 +49,20 @@ def digest_of(data: bytes | bytearray | memoryview) -> bytes:
 
 
 def tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
-    """Where each tensor of a safetensors or GGUF file begins and, with its padding, ends; in that
-    order. Raises `ModelError` and OSError."""
+    """Return the byte range [begin, end) of each tensor of a safetensors or GGUF file, with its
+    padding and in file order. Raises `ModelError` and `OSError`."""
     if path.suffix == GGUF:
-        begins = {name: each.offset for name, each in gguf.read_header(path).tensors.items()}
+        begins = {name: tensor.offset for name, tensor in gguf.read_header(path).tensors.items()}
     else:
         header = safetensors.read_header(path)
-        first = safetensors.data_offset(header, path.stat().st_size)
+        data_start = safetensors.data_offset(header, path.stat().st_size)
         ordered = sorted(header, key=lambda name: header[name].data_offsets)
-        begins = {name: first + header[name].data_offsets[0] for name in ordered}
+        begins = {name: data_start + header[name].data_offsets[0] for name in ordered}
     return dict(zip(begins, pairwise((*begins.values(), path.stat().st_size)), strict=True))
 
 
 def is_filled(path: Path) -> bool:
-    """Whether pxd fills a weights file with chunks from other nodes or the hub."""
+    """Return whether pxd fills a weights file with chunks from other nodes or the hub."""
     return (path.parent / SIDE_DIRECTORY).is_dir() and not is_linked(path)
 
 
@@ -80,7 +80,8 @@ class ChunkedFile:
     def __init__(self, path: Path, digests: Path | None = None) -> None:
         """`digests` is a directory for the journals of files that pxd did not create."""
         self._spans = tensor_spans(path)
-        self.path, self._stat = path, path.stat()
+        self.path = path
+        self._stat = path.stat()
         self.size = self._stat.st_size
         self.header_size = min((begin for begin, _ in self._spans.values()), default=self.size)
         # Chunk n is [offsets[n], offsets[n + 1]).
@@ -90,7 +91,10 @@ class ChunkedFile:
         self.count = len(self._offsets)
         self._offsets.append(self.size)
         self._filled = is_filled(path)
-        self._journal = digests / _key(path) if digests and not self._filled else journal_path(path)
+        if digests and not self._filled:
+            self._journal = digests / _key(path)
+        else:
+            self._journal = journal_path(path)
         self._mark = VerifiedMark(self._journal.with_name(f"{self._journal.name}.verified"))
         known = self._journal.read_bytes() if self._journal.is_file() else b""
         # A journal of a different length belongs to another file.
@@ -98,17 +102,17 @@ class ChunkedFile:
         self._digests = bytearray(known if self._has_journal else self.count * DIGEST_BYTES)
 
     def has(self, number: int) -> bool:
-        """Whether a chunk is here."""
+        """Return whether a chunk is here."""
         return not self._filled or self.knows(number)
 
     def knows(self, number: int) -> bool:
-        """Whether a chunk has a digest."""
+        """Return whether a chunk has a digest."""
         offset = number * DIGEST_BYTES
         return self._digests[offset : offset + DIGEST_BYTES] != _UNKNOWN
 
     def is_verified(self, since: float = 0.0) -> bool:
-        """Whether the file is unchanged since it matched all known digests, after `since`, in
-        seconds of the epoch."""
+        """Return whether the file is unchanged since it matched all known digests, after `since`,
+        in seconds of the epoch."""
         with _writing:
             return self._is_verified(since)
 
@@ -128,7 +132,7 @@ class ChunkedFile:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """Write to the file or its journal meanwhile. A verified file stays so."""
+        """Guard a write to the file or its journal, so that a verified file stays verified."""
         with _writing:
             was_verified = self._is_verified()
             yield
@@ -136,26 +140,26 @@ class ChunkedFile:
                 self._mark.set(*self._stamps())
 
     def held(self) -> Iterator[tuple[int, int]]:
-        """The chunks that are here, in runs of (first, count)."""
+        """Yield the chunks that are here, in runs of (first, count)."""
         for here, run in groupby(range(self.count), key=self.has):
             if here:
                 numbers = list(run)
                 yield numbers[0], len(numbers)
 
     def chunks_of(self, tensors: Container[str]) -> Iterator[Chunk]:
-        """The chunks of those of `tensors` that are in this file, in the file's order."""
+        """Yield the chunks of those of `tensors` that are in this file, in the file's order."""
         for name in self._spans:
             if name in tensors:
                 for number in self._numbers(name):
                     yield Chunk(self.path.name, number)
 
     def _numbers(self, tensor: str) -> range:
-        """The numbers of a tensor's chunks."""
+        """Return the numbers of a tensor's chunks."""
         begin, end = self._spans[tensor]
         return range(bisect_left(self._offsets, begin), bisect_left(self._offsets, end))
 
     def absent(self) -> Iterator[str]:
-        """Names of the tensors that are missing or incomplete."""
+        """Yield the names of the tensors that are missing or incomplete."""
         for name in self._spans:
             if not all(map(self.has, self._numbers(name))):
                 yield name
@@ -165,13 +169,14 @@ class ChunkedFile:
         return next(name for name, span in self._spans.items() if span[0] <= begin < span[1])
 
     def span(self, first: int, count: int) -> tuple[int, int]:
-        """Where `count` chunks starting with `first` begin in the file, and their size in bytes."""
+        """Return where `count` chunks starting with `first` begin in the file, and their size in
+        bytes."""
         begin = self._offsets[first]
         return begin, self._offsets[first + count] - begin
 
     def read(self, offset: int, size: int) -> bytes:
-        """Raises `MissingData`, also if somebody has replaced the file: its data would belong to
-        other weights, at least in part."""
+        """Read `size` bytes at `offset`. Raises `MissingData` if they are not here, or if somebody
+        has replaced the file, whose data may then belong to other weights."""
         first = max(0, bisect_right(self._offsets, offset) - 1)
         chunks = range(first, bisect_left(self._offsets, offset + size))
         if offset + size > self.size or not all(map(self.has, chunks)):
@@ -279,7 +284,7 @@ class ChunkedFile:
 
 
 def journal_path(path: Path) -> Path:
-    """The journal of a weights file that pxd fills."""
+    """Return the journal of a weights file that pxd fills."""
     return path.parent / SIDE_DIRECTORY / f"{path.name}.chunks"
 
 

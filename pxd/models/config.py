@@ -19,7 +19,7 @@ MAX_LAYERS = 2000
 Config = dict[str, Any]
 
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
-"""Where JSON may have one: escaped, in UTF-8, or in UTF-16."""
+"""Matches where JSON may have a surrogate: escaped, in UTF-8, or in UTF-16."""
 _TEXT_CONFIGS = ("text_config", "llm_config", "language_config", "language_model")
 _LAYERS = ("num_hidden_layers", "n_layers", "n_layer", "num_layers", "num_transformer_layers")
 _HIDDEN = ("hidden_size", "n_embd", "d_model", "model_dim", "dim")
@@ -99,7 +99,7 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
 
 
 def names_file(path: Path, setting: str) -> ModelError:
-    """The error for a setting in the file `path` that names another file."""
+    """Return the error for a setting in the file `path` that names another file."""
     return ModelError(
         f"{path} names a file in `{setting[:100]}`, and a model may not choose what is read: "
         "remove that setting, or choose another model"
@@ -121,7 +121,8 @@ class ModelConfig:
 
     @classmethod
     def read(cls, directory: Path) -> "ModelConfig":
-        """Whatever reads a model begins here, so this also checks that the files are its own."""
+        """Read the configuration in `directory`. Every reader of a model begins here, so this also
+        checks that no file leads out of the directory."""
         check_directory(directory)
         config = read_json(directory / "config.json")
         if "configuration_files" in config:
@@ -138,6 +139,7 @@ class ModelConfig:
         return self.raw.get(key) if value is None else value
 
     def _count(self, keys: tuple[str, ...], limit: int) -> int | None:
+        """Return the first of `keys` that has an integer value, which must be in (0, limit]."""
         for key in keys:
             value = self._get(key)
             if isinstance(value, int) and not isinstance(value, bool):
@@ -173,8 +175,8 @@ class ModelConfig:
     @property
     def rope(self) -> Config:
         """The rotary settings. As in transformers, the older name wins."""
-        found = self._get("rope_scaling") or self._get("rope_parameters")
-        return found if isinstance(found, dict) else {}
+        settings = self._get("rope_scaling") or self._get("rope_parameters")
+        return settings if isinstance(settings, dict) else {}
 
     @property
     def may_tie(self) -> bool:
@@ -184,9 +186,9 @@ class ModelConfig:
 
     @property
     def quantization(self) -> Config | None:
-        """How the weights are quantised; None if they are not."""
-        found = self._get("quantization") or self._get("quantization_config")
-        return found if isinstance(found, dict) else None
+        """How the weights are quantized; None if they are not."""
+        settings = self._get("quantization") or self._get("quantization_config")
+        return settings if isinstance(settings, dict) else None
 
     @property
     def element_bytes(self) -> float:
@@ -231,10 +233,10 @@ class ModelConfig:
         """(repetition penalty, penalty window) for requests that set none. The window is
         llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none; None if it is not set."""
         window = self._generation.get("repeat_last_n")
-        return (
-            max(self._setting("repetition_penalty", 100.0, 1.0) or 1.0, 0.01),
-            window if isinstance(window, int) and -1 <= window < 1 << 31 else None,
-        )
+        if not (isinstance(window, int) and -1 <= window < 1 << 31):
+            window = None
+        penalty = self._setting("repetition_penalty", limit=100.0, default=1.0) or 1.0
+        return max(penalty, 0.01), window
 
     @property
     def modelfile(self) -> Modelfile:
@@ -248,11 +250,12 @@ class ModelConfig:
 
     @property
     def defaults(self) -> RequestDefaults:
-        stop, own = self._typed("stop_strings", str | list[str]) or (), self.modelfile
+        stop = self._typed("stop_strings", str | list[str]) or ()
+        modelfile = self.modelfile
         return RequestDefaults(
             (stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
-            own.num_predict if own.num_predict > 0 else None,
-            own.seed if own.seed >= 0 else None,
+            modelfile.num_predict if modelfile.num_predict > 0 else None,
+            modelfile.seed if modelfile.seed >= 0 else None,
         )
 
     @property
@@ -260,14 +263,15 @@ class ModelConfig:
         """What the files say about the values that people can set."""
         temperature, top_p, top_k, min_p = self.sampling
         penalty, window = self.penalties
-        given, defaults = self._generation.keys(), self.defaults
+        keys = self._generation.keys()
+        defaults = self.defaults
         return ModelSettings(
             system=self.modelfile.system or None,
             temperature=temperature,
-            top_p=top_p if "top_p" in given else None,
-            top_k=top_k if "top_k" in given else None,
-            min_p=min_p if "min_p" in given else None,
-            repetition_penalty=penalty if "repetition_penalty" in given else None,
+            top_p=top_p if "top_p" in keys else None,
+            top_k=top_k if "top_k" in keys else None,
+            min_p=min_p if "min_p" in keys else None,
+            repetition_penalty=penalty if "repetition_penalty" in keys else None,
             repeat_last_n=window,
             max_tokens=defaults.max_tokens,
             stop=defaults.stop or None,
@@ -290,6 +294,7 @@ class ModelConfig:
             raise ModelError(f"generation_config.json is damaged: {key}: {error}") from error
 
     def _setting(self, key: str, limit: float, default: float) -> float:
+        """Return a generation setting if it is a number in [0, limit], else `default`."""
         value = self._generation.get(key)
         if isinstance(value, int | float) and 0 <= value <= limit:
             return float(value)
@@ -300,7 +305,7 @@ class ModelConfig:
         for source in (self._generation, self._text, self.raw):
             value = source.get("eos_token_id")
             values = value if isinstance(value, list) else [value]
-            found = tuple(token for token in values if isinstance(token, int) and token >= 0)
-            if found:
-                return found
+            token_ids = tuple(token for token in values if isinstance(token, int) and token >= 0)
+            if token_ids:
+                return token_ids
         return ()

@@ -27,10 +27,13 @@ def check_directory(directory: Path) -> None:
 
 
 def check_file(path: Path, directory: Path) -> None:
-    """Raises `ModelError` if `path` leads out of `directory`, other than to its repository's blobs
-    in the hub's cache or to the user's GGUF file, or to a pipe, socket or device. A missing file is
-    fine."""
-    root, target = _real(directory), _real(path)
+    """Raise `ModelError` if `path` leads out of `directory`, or to a pipe, socket or device.
+
+    Links to the repository's blobs in the hub's cache, and pxd's links to the user's GGUF file,
+    are allowed. So is a missing file.
+    """
+    root = _real(directory)
+    target = _real(path)
     if not (target.is_relative_to(root) or _is_blob(path, target, root) or is_linked(path)):
         raise ModelError(
             f"{path} is a link that points outside {directory}, and a model may not read other "
@@ -41,18 +44,18 @@ def check_file(path: Path, directory: Path) -> None:
 
 
 def model_paths(directory: Path) -> list[Path]:
-    """The directories and files that hold the data of the model in `directory`."""
+    """Return the directories and files that hold the data of the model in `directory`."""
     root = _real(directory)
     if (blobs := _blobs(root)) is None:
         return [root, *map(_real, filter(is_linked, _entries(directory)))]
     targets = ((path, _real(path)) for path in _entries(directory))
-    own = {target for path, target in targets if _is_blob(path, target, root)}
-    return [root, blobs, *sorted(target for target in own if target.parent != blobs)]
+    linked_blobs = {target for path, target in targets if _is_blob(path, target, root)}
+    return [root, blobs, *sorted(target for target in linked_blobs if target.parent != blobs)]
 
 
 def is_linked(path: Path) -> bool:
-    """Whether a file is a link that pxd has made to a GGUF file. Users' directories are refused if
-    they have `SIDE_DIRECTORY`, and no other node can send a link."""
+    """Return whether a file is a link that pxd has made to a GGUF file. Users' directories are
+    refused if they have `SIDE_DIRECTORY`, and no other node can send a link."""
     is_link = path.suffix == GGUF and os.path.islink(path) and not os.path.isdir(path)
     return is_link and os.path.isdir(path.parent / SIDE_DIRECTORY)
 
@@ -66,17 +69,19 @@ def _entries(directory: Path) -> Iterator[Path]:
 
 
 def _real(path: Path) -> Path:
-    """Unlike `Path.resolve`, this does not raise for a loop of links."""
+    """Resolve links. Unlike `Path.resolve`, this does not raise for a loop of links."""
     return Path(os.path.realpath(path))
 
 
 def _blobs(root: Path) -> Path | None:
-    found = _SNAPSHOT.fullmatch(str(root))
-    return Path(found[1], "blobs") if found and not os.path.islink(f"{found[1]}/blobs") else None
+    """Return the repository's blobs directory if `root` is in a snapshot of the hub's cache."""
+    match = _SNAPSHOT.fullmatch(str(root))
+    return Path(match[1], "blobs") if match and not os.path.islink(f"{match[1]}/blobs") else None
 
 
 def _is_blob(path: Path, target: Path, root: Path) -> bool:
-    """A repository's blob is a file, or a link into the store that the whole cache shares."""
+    """Return whether `path` links to a blob of its repository. A blob is a file, or a link into the
+    store that the whole cache shares."""
     blobs = _blobs(root)
     if blobs is None or not os.path.islink(path):
         return False

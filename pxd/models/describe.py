@@ -36,6 +36,7 @@ from pxd.planning.cost.tensors import (
     sort_tensors,
 )
 from pxd.planning.cost.vision import vision_weights
+from pxd.units import cdiv
 from pxd.weights import gguf
 from pxd.weights.safetensors import TensorInfo, read_header
 
@@ -60,14 +61,16 @@ _CONFIG_NOISE = frozenset({"_name_or_path", "transformers_version", "_commit_has
 
 
 class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """A model's files. `shards` maps each tensor to its file name, if that is known.
+    """Describes a model's files. Sizes are None if the configuration leaves them to its code.
 
-    `layer_prefix` is the part before the layer number in the names of decoder layers' tensors; None
-    if the names do not number all layers, so that only their total size is known. `exact` says that
-    byte counts come from headers. `missing` files are not fetched yet; `absent` tensors are in
-    files that are here, but lack data. Sizes are None if the configuration leaves them to the
-    model's code. The first half of `fingerprint` is a digest of configuration and layout, the
-    second half of the weights.
+    Attributes:
+        fingerprint: A digest of configuration and layout, followed by one of the weights.
+        layer_prefix: What precedes the layer number in the names of decoder layers' tensors. None
+            if the names do not number all layers, so that only their total size is known.
+        shards: The name of each tensor's file.
+        exact: Whether byte counts come from headers rather than estimates.
+        missing: The files that are not fetched yet.
+        absent: The tensors whose file is here, but lacks their data.
     """
 
     format: Literal["safetensors", "gguf"] = "safetensors"
@@ -80,7 +83,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     embedding_bytes: int
     lm_head_bytes: int
     vision_bytes: int
-    """Of the vision encoder's tensors; an estimate while files are missing."""
+    """The size of the vision encoder's tensors; an estimate while files are missing."""
     tied: bool
     may_tie: bool
     eos: tuple[int, ...]
@@ -105,14 +108,16 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def total_bytes(self) -> int:
-        """Of the language model's weights."""
-        return sum(self.layer_bytes) + self.embedding_bytes + self.lm_head_bytes * (not self.tied)
+        """The size of the language model's weights."""
+        lm_head_bytes = 0 if self.tied else self.lm_head_bytes
+        return sum(self.layer_bytes) + self.embedding_bytes + lm_head_bytes
 
     def layers_here(self) -> tuple[tuple[int, int], ...]:
-        """The layers whose weights are here, in runs of [start, end). The first and the last one
-        count only with the tensors outside the layers."""
+        """Return the layers whose weights are here, in runs of [start, end). The first and the last
+        one count only with the tensors outside the layers."""
         lacking = self.absent | {name for name, file in self.shards.items() if file in self.missing}
         gaps = {self.layer_of(tensor) for tensor in lacking}
+        # An empty range at either edge of the model needs just the tensors outside the layers.
         for layer, edge in ((0, 0), (self.layers - 1, self.layers)):
             if lacking and lacking & self.tensors_for(edge, edge):
                 gaps |= {layer} if self.layer_prefix is not None else {*range(self.layers)}
@@ -121,13 +126,14 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         return tuple((run[0], run[-1] + 1) for run in runs)
 
     def layer_of(self, tensor: str) -> int | None:
-        """The decoder layer that a tensor belongs to; None for everything outside the layers."""
+        """Return the decoder layer that a tensor belongs to; None for everything outside the
+        layers."""
         number = layer_number(tensor, self.layer_prefix)
         return number if number is not None and number < self.layers else None
 
     def is_left_out(self, tensor: str) -> bool:
-        """Whether a tensor that the model's code does not know can be ignored: image and sound
-        towers, layers for drafting, buffers, scales of activations."""
+        """Return whether a tensor that the model's code does not know can be ignored: image and
+        sound towers, layers for drafting, buffers, scales of activations."""
         number = layer_number(tensor, self.layer_prefix)
         beyond = number is not None and number >= self.layers
         return beyond or bool(IGNORED.search(tensor) or _COMPUTED.search(tensor))
@@ -151,59 +157,65 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def has_data(self, tensors: frozenset[str]) -> bool:
-        """Whether all of these tensors are here."""
+        """Return whether all of these tensors are here."""
         files = {self.shards[tensor] for tensor in tensors}
         return not tensors & self.absent and files.isdisjoint(self.missing)
 
     def files_for(self, start: int, end: int, *, vision: bool = False) -> tuple[str, ...]:
-        """Names of the files that a stage of layers [start, end) needs, with the `vision` encoder
-        if it is the first.
+        """Return the names of the files that a stage of layers [start, end) needs, with the
+        `vision` encoder if it is the first.
 
         The first and the last stage get the files of both ends of the model.
         """
         if self.format == "gguf":
             tensors = self.tensors_for(start, end, vision=vision)
             return tuple(sorted({self.shards[tensor] for tensor in tensors}))
-        ends = start == 0 or end == self.layers
-        wanted = {self.shards[each] for each in self.vision_tensors if vision and start == 0}
-        wanted |= {self.shards[each] for each in self.mtp_tensors if end == self.layers}
+        is_first_or_last = start == 0 or end == self.layers
+        wanted: set[str] = set()
+        if vision and start == 0:
+            wanted |= {self.shards[tensor] for tensor in self.vision_tensors}
+        if end == self.layers:
+            wanted |= {self.shards[tensor] for tensor in self.mtp_tensors}
         for tensor, file in self.shards.items():
             layer = self.layer_of(tensor)
             if layer is None:
-                if ends and not IGNORED.search(tensor):
+                if is_first_or_last and not IGNORED.search(tensor):
                     wanted.add(file)
             elif start <= layer < end:
                 wanted.add(file)
         return tuple(sorted(wanted))
 
     def tensors_for(self, start: int, end: int | None, *, vision: bool = False) -> frozenset[str]:
-        """Names of the tensors that a stage of layers [start, end) needs, with the `vision` encoder
-        if it is the first. None as `end` means to the last layer.
+        """Return the names of the tensors that a stage of layers [start, end) needs, with the
+        `vision` encoder if it is the first. None as `end` means to the last layer.
 
         Outside the layers, only the embedding and `lm_head` belong to one end; every stage gets the
         rest.
         """
         end = self.layers if end is None else end
-        first, last = start == 0, end == self.layers
-        mtp = self.mtp_tensors if last else ()
-        wanted = {*(self.vision_tensors if vision and first else ()), *mtp}
+        is_first = start == 0
+        is_last = end == self.layers
+        mtp = self.mtp_tensors if is_last else ()
+        wanted = set(mtp)
+        if vision and is_first:
+            wanted |= self.vision_tensors
         from_gguf = self.format == "gguf"
         # An MTP head embeds tokens.
         has_mtp = bool(mtp) or f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
         for tensor, file in self.shards.items():
-            number = layer_number(tensor, self.layer_prefix)
+            layer = layer_number(tensor, self.layer_prefix)
             if file == MMPROJ:
                 needed = False
-            elif number is not None:
+            elif layer is not None:
                 # Layers after the last one are for drafting. MLX takes only `mtp`.
-                needed = start <= number < end or (from_gguf and last and number >= end)
+                needed = start <= layer < end or (from_gguf and is_last and layer >= end)
             elif EMBEDDING.search(tensor):
-                needed = first or (last and (self.may_tie or has_mtp))
+                needed = is_first or (is_last and (self.may_tie or has_mtp))
             elif LM_HEAD.search(tensor):
-                needed = last
+                needed = is_last
             else:
                 needed = True
-            if needed and (number is not None or from_gguf or not IGNORED.search(tensor)):
+            if needed and (layer is not None or from_gguf or not IGNORED.search(tensor)):
                 wanted.add(tensor)
         return frozenset(wanted)
 
@@ -228,25 +240,33 @@ def describe_files(
     headers = {name: read_header(directory / name) for name in _weight_files(directory, index)}
     if index and _is_stale(index, headers, config.layers):
         index = None
-    shards = _shards(directory, index, headers)
+    shards = _map_tensors_to_files(directory, index, headers)
     missing = tuple(sorted(set(shards.values()) - headers.keys()))
     if missing and not to_plan and not _is_filled(directory):
-        raise ModelError(f"{directory} lacks {_listed(missing)}: copy the rest of the model there")
+        raise ModelError(
+            f"{directory} lacks {_format_files(missing)}: copy the rest of the model there"
+        )
     tensors = {tensor: headers[file][tensor] for tensor, file in shards.items() if file in headers}
-    layout = _layout(config, index, tensors)
+    layout = _layout_digest(config, index, tensors)
     if head := _read_mtp_head(directory):
-        headers[MTP_HEAD], shards = head, dict.fromkeys(head, MTP_HEAD) | shards
+        headers[MTP_HEAD] = head
+        shards = dict.fromkeys(head, MTP_HEAD) | shards
     prefix, layers = find_layers(shards, config.layers)
     if layers is None:
         raise ModelError("neither config.json nor the tensors' names show the number of layers")
     if prefix is None and (lacking := missing_numbered(headers)):
-        raise ModelError(f"{directory} lacks {_listed(lacking)}: copy the rest of the model there")
-    _check_last(directory, shards, prefix, layers)
-    tied = not any(LM_HEAD.search(name) for name in _outside(shards, prefix))
+        raise ModelError(
+            f"{directory} lacks {_format_files(lacking)}: copy the rest of the model there"
+        )
+    _check_no_extra_layers(directory, shards, prefix, layers)
+    tied = not any(LM_HEAD.search(name) for name in _tensors_outside_layers(shards, prefix))
     loaded = {name: info.loaded_bytes(upcast=config.upcast) for name, info in tensors.items()}
-    sizes = (
-        _estimated_sizes(config, index, layers, tied) if missing else sort_tensors(loaded, layers)
-    )
+    if missing:
+        sizes = _estimated_sizes(config, index, layers, tied)
+        vision_bytes = _vision_bytes(config, shards)
+    else:
+        sizes = sort_tensors(loaded, layers)
+        vision_bytes = sum(size for name, size in loaded.items() if VISION.search(name))
     return ModelFiles(
         architecture=config.architecture,
         layers=layers,
@@ -256,21 +276,19 @@ def describe_files(
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
         lm_head_bytes=sizes.lm_head,
-        vision_bytes=_vision_bytes(config, shards)
-        if missing
-        else sum(size for name, size in loaded.items() if VISION.search(name)),
+        vision_bytes=vision_bytes,
         tied=tied,
         may_tie=tied or config.may_tie,
         eos=config.eos,
         dtype=config.dtype,
         upcast=config.upcast,
-        fingerprint=layout if layout_only else layout + _contents(directory, headers),
+        fingerprint=layout if layout_only else layout + _weights_digest(directory, headers),
         layer_prefix=prefix,
         shards=shards,
         exact=not missing,
         present=tuple(sorted(headers.keys() & shards.values())),
         missing=missing,
-        absent=_absent(directory, headers),
+        absent=_absent_tensors(directory, headers),
     )
 
 
@@ -284,7 +302,9 @@ def _read_mtp_head(directory: Path) -> dict[str, TensorInfo]:
 
 
 def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -> ModelFiles:
-    tensors, layers, paths = read_model(directory).tensors, config.layers, weight_files(directory)
+    tensors = read_model(directory).tensors
+    layers = config.layers
+    paths = weight_files(directory)
     if layers is None:
         raise ModelError(f"{directory} has a GGUF file; name that file instead of its directory")
     headers = {path.name: gguf.read_header(path) for path in paths}
@@ -292,8 +312,11 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
     sizes = sort_tensors({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
     vision = headers[MMPROJ].tensors.values() if MMPROJ in headers else ()
     layout = [
-        (each.metadata.encoded, {name: tensor[:2] for name, tensor in each.tensors.items()})
-        for each in headers.values()
+        (
+            header.metadata.encoded,
+            {name: (tensor.shape, tensor.type) for name, tensor in header.tensors.items()},
+        )
+        for header in headers.values()
     ]
     tied = "output.weight" not in tensors
     return ModelFiles(
@@ -312,25 +335,30 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
         eos=config.eos,
         dtype="float32",
         upcast=False,
-        fingerprint=_half(msgspec.msgpack.encode((config.raw, layout)))
-        + ("" if layout_only else _contents(directory, headers)),
+        fingerprint=_half_digest(msgspec.msgpack.encode((config.raw, layout)))
+        + ("" if layout_only else _weights_digest(directory, headers)),
         layer_prefix=find_layers(tensors, layers)[0],
         shards=shards,
         exact=True,
         present=tuple(headers),
         missing=(),
-        absent=_absent(directory, headers),
+        absent=_absent_tensors(directory, headers),
     )
 
 
-def _check_last(directory: Path, shards: Iterable[str], prefix: str | None, layers: int) -> None:
-    """Raises `ModelError` if the files have more layers than they should. Those for drafting are
-    fine, and have tensors that others lack."""
+def _check_no_extra_layers(
+    directory: Path, shards: Iterable[str], prefix: str | None, layers: int
+) -> None:
+    """Raise `ModelError` if the files have more layers than config.json says. Layers for drafting
+    are allowed; they have tensors that other layers lack."""
     parts: defaultdict[int, set[str]] = defaultdict(set)
     for tensor in shards:
         if (number := layer_number(tensor, prefix)) is not None:
             parts[number].add(tensor[len(prefix or "") :].partition(".")[2])
-    usual = {part for number, found in parts.items() if number < layers for part in found}
+    usual: set[str] = set()
+    for number, layer_parts in parts.items():
+        if number < layers:
+            usual |= layer_parts
     for number in sorted(parts):
         if number >= layers and parts[number] <= usual:
             raise ModelError(
@@ -339,8 +367,8 @@ def _check_last(directory: Path, shards: Iterable[str], prefix: str | None, laye
             )
 
 
-def _absent(directory: Path, files: Iterable[str]) -> frozenset[str]:
-    """Tensors that are incomplete, in a directory that pxd fills."""
+def _absent_tensors(directory: Path, files: Iterable[str]) -> frozenset[str]:
+    """Return the tensors that are incomplete, in a directory that pxd fills."""
     paths = filter(is_filled, (directory / file for file in files))
     try:
         return frozenset(name for path in paths for name in ChunkedFile(path).absent())
@@ -377,13 +405,13 @@ def _read_index(directory: Path) -> _Index | None:
 
 
 def indexed_files(directory: Path) -> frozenset[str]:
-    """The files that the index names; none without an index. Raises `ModelError`."""
+    """Return the files that the index names; none without an index. Raises `ModelError`."""
     index = _read_index(directory)
     return frozenset(index.weight_map.values()) if index else frozenset()
 
 
 def tensor_names(directory: Path) -> frozenset[str]:
-    """The names of all tensors, also of those that are not fetched yet. Unlike
+    """Return the names of all tensors, also of those that are not fetched yet. Unlike
     `describe_files`, it reads no weights. Raises `ModelError`."""
     index = _read_index(directory)
     headers = {name: read_header(directory / name) for name in _weight_files(directory, index)}
@@ -394,7 +422,7 @@ def tensor_names(directory: Path) -> frozenset[str]:
 
 
 def _weight_files(directory: Path, index: _Index | None) -> list[str]:
-    """The weight files that are present: loaders read them all, whatever an index says."""
+    """Return the weight files that are present: loaders read them all, whatever an index says."""
     files = sorted(path.name for path in directory.glob("model*.safetensors") if path.is_file())
     if files or index:
         return files
@@ -412,8 +440,8 @@ def _weight_files(directory: Path, index: _Index | None) -> list[str]:
 
 
 def _is_stale(index: _Index, headers: Headers, layers: int | None) -> bool:
-    """Whether an index belongs to another copy: some of its files are absent, and those present
-    have all of its tensors, or all layers but none of its files."""
+    """Return whether an index belongs to another copy: some of its files are absent, and those
+    present have all of its tensors, or all layers but none of its files."""
     named = set(index.weight_map.values())
     here = {tensor for header in headers.values() for tensor in header}
     if named <= headers.keys():
@@ -422,7 +450,9 @@ def _is_stale(index: _Index, headers: Headers, layers: int | None) -> bool:
     return whole or index.weight_map.keys() <= here
 
 
-def _shards(directory: Path, index: _Index | None, headers: Headers) -> dict[str, str]:
+def _map_tensors_to_files(
+    directory: Path, index: _Index | None, headers: Headers
+) -> dict[str, str]:
     """Map each tensor to a file that has it, else to the one that the index gives."""
     promised = index.weight_map if index else {}
     shards: dict[str, str] = {}
@@ -441,13 +471,13 @@ def _shards(directory: Path, index: _Index | None, headers: Headers) -> dict[str
     return {**promised, **shards}
 
 
-def _check_same(directory: Path, tensor: str, one: str, other: str) -> None:
-    """Raises `ModelError` if two files have different data for a tensor: loaders may use either."""
+def _check_same(directory: Path, tensor: str, first: str, second: str) -> None:
+    """Raise `ModelError` if two files have different data for a tensor: loaders may use either."""
     if (directory / SIDE_DIRECTORY).is_dir():
         return  # checked at its source; data may be missing here
-    if _hash_tensor(directory / one, tensor) != _hash_tensor(directory / other, tensor):
+    if _hash_tensor(directory / first, tensor) != _hash_tensor(directory / second, tensor):
         raise ModelError(
-            f"{tensor} differs between {directory / one} and {other}: "
+            f"{tensor} differs between {directory / first} and {second}: "
             "remove the file that does not belong to the model"
         )
 
@@ -465,27 +495,27 @@ def _hash_tensor(path: Path, tensor: str) -> bytes:
 
 
 def _is_filled(directory: Path) -> bool:
-    """Whether files arrive one by one, from the hub or from other nodes."""
+    """Return whether files arrive one by one, from the hub or from other nodes."""
     return bool(revision_of(directory)) or (directory / SIDE_DIRECTORY).is_dir()
 
 
 def missing_numbered(files: Collection[str]) -> list[str]:
-    """Missing files of a numbered series without an index."""
-    series = [found for file in files if (found := _NUMBERED.fullmatch(file))]
-    names = {
-        f"{found[1]}{number:0{len(found[2])}}-of-{found[3]}.safetensors"
-        for found in series
-        for number in range(1, min(int(found[3]), MAX_FILES) + 1)
-    }
+    """List the files that are missing from a series such as model-00001-of-00003.safetensors."""
+    names = set()
+    for file in files:
+        if match := _NUMBERED.fullmatch(file):
+            prefix, digits, total = match.groups()
+            for number in range(1, min(int(total), MAX_FILES) + 1):
+                names.add(f"{prefix}{number:0{len(digits)}}-of-{total}.safetensors")
     return sorted(names - {*files})
 
 
-def _listed(files: Sequence[str]) -> str:
+def _format_files(files: Sequence[str]) -> str:
     more = f" and {len(files) - LISTED_FILES} more" if len(files) > LISTED_FILES else ""
     return ", ".join(files[:LISTED_FILES]) + more
 
 
-def _outside(tensors: Iterable[str], prefix: str | None) -> list[str]:
+def _tensors_outside_layers(tensors: Iterable[str], prefix: str | None) -> list[str]:
     return [
         name for name in tensors if layer_number(name, prefix) is None and not IGNORED.search(name)
     ]
@@ -494,6 +524,7 @@ def _outside(tensors: Iterable[str], prefix: str | None) -> list[str]:
 def _estimated_sizes(
     config: ModelConfig, index: _Index | None, layers: int, tied: bool
 ) -> TensorSizes:
+    """Estimate the sizes of a model's parts from the total size in its index."""
     total = index.total_size if index else None
     if index is None or total is None:
         raise ModelError(f"{INDEX_NAME} has no total_size; pull the whole model first")
@@ -502,14 +533,14 @@ def _estimated_sizes(
         total *= 2
     total -= min(vision, total * 3 // 4)
     elements = (config.vocabulary or 0) * (config.hidden_size or 0)
-    matrix = min(int(elements * config.element_bytes), total // 3)
-    inside = total - matrix * (1 if tied else 2)
-    layer_bytes = (-(-inside // layers),) * layers
-    return TensorSizes(layer_bytes, matrix, matrix, tied)
+    embedding_bytes = min(int(elements * config.element_bytes), total // 3)
+    all_layers_bytes = total - embedding_bytes * (1 if tied else 2)
+    layer_bytes = (cdiv(all_layers_bytes, layers),) * layers
+    return TensorSizes(layer_bytes, embedding_bytes, embedding_bytes, tied)
 
 
 def _has_16_bits(config: ModelConfig, stored: int) -> bool:
-    """Whether the `stored` bytes are far too few for a language model in float32."""
+    """Return whether the `stored` bytes are far too few for a language model in float32."""
     try:
         return stored < 0.65 * cost_from_config(config.raw).total_bytes
     except ValueError:
@@ -517,8 +548,9 @@ def _has_16_bits(config: ModelConfig, stored: int) -> bool:
 
 
 def _vision_bytes(config: ModelConfig, tensors: Iterable[str]) -> int:
-    """About how much of the files is the vision encoder; 0 if its configuration is unusual."""
-    names, encoder = [*filter(VISION.search, tensors)], config.raw.get("vision_config")
+    """Estimate the bytes of the vision encoder; 0 if its configuration is unusual."""
+    names = [*filter(VISION.search, tensors)]
+    encoder = config.raw.get("vision_config")
     if not names or not isinstance(encoder, dict) or "hidden_size" not in encoder:
         return 0
     is_packed = any(re.search(r"\.(scales|qweight|weight_scale)", name) for name in names)
@@ -527,8 +559,10 @@ def _vision_bytes(config: ModelConfig, tensors: Iterable[str]) -> int:
     return int(vision_weights(config.raw, config.hidden_size or 0) * element_bytes)
 
 
-def _layout(config: ModelConfig, index: _Index | None, tensors: Mapping[str, TensorInfo]) -> str:
-    """Digest of the configuration and the layout of the tensors.
+def _layout_digest(
+    config: ModelConfig, index: _Index | None, tensors: Mapping[str, TensorInfo]
+) -> str:
+    """Return a digest of the configuration and the layout of the tensors.
 
     If there is an index, its map counts as layout, so that nodes with different shards agree.
     """
@@ -538,31 +572,32 @@ def _layout(config: ModelConfig, index: _Index | None, tensors: Mapping[str, Ten
         if index
         else sorted((name, msgspec.to_builtins(tensor)) for name, tensor in tensors.items())
     )
-    return _half(msgspec.json.encode((known, layout), order="deterministic"))
+    return _half_digest(msgspec.json.encode((known, layout), order="deterministic"))
 
 
-def _contents(directory: Path, files: Collection[str]) -> str:
-    """Digest of the weights. If they may be incomplete, use what their source says: the hub's
-    commit, or the label of a copy."""
+def _weights_digest(directory: Path, files: Collection[str]) -> str:
+    """Return a digest of the weights. If they may be incomplete, use what their source says: the
+    hub's commit, or the label of a copy."""
     if commit := revision_of(directory):
-        return _half(commit.encode())
-    if (directory / SIDE_DIRECTORY).is_dir() and all(is_filled(directory / each) for each in files):
+        return _half_digest(commit.encode())
+    if (directory / SIDE_DIRECTORY).is_dir() and all(is_filled(directory / file) for file in files):
         label = read_label(directory)
         return label.fingerprint[HALF_DIGITS:] if label else ""
     return contents_digest({file: file_digests.of(directory / file) for file in files})
 
 
 def contents_digest(digests: Mapping[str, str]) -> str:
-    """The second half of a fingerprint, from the SHA-256 of each weights file by its name."""
-    return _half(msgspec.json.encode(sorted(digests.items())))
+    """Return the second half of a fingerprint, from the SHA-256 of each weights file by its
+    name."""
+    return _half_digest(msgspec.json.encode(sorted(digests.items())))
 
 
-def _half(content: bytes) -> str:
+def _half_digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:HALF_DIGITS]
 
 
 def revision_of(directory: Path) -> str:
-    """The hub commit of a snapshot directory in the hub's cache; otherwise empty."""
+    """Return the hub commit of a snapshot directory in the hub's cache; otherwise empty."""
     if directory.parent.name != "snapshots":
         return ""
     from huggingface_hub.constants import HF_HUB_CACHE

@@ -25,15 +25,18 @@ def reserve_disk(
     """Reserve `size` more bytes in `directory`, which need not exist yet, for the model `name`.
     Provides a function to call with the fraction written. Raises `DiskFull` and `OSError`."""
     existing = existing_parent(directory)
-    device, job = existing.stat().st_dev, object()
+    device = existing.stat().st_dev
+    job = object()
     with _lock:
-        others = sum(left for where, left in _unwritten.values() if where == device)
+        reserved = sum(
+            unwritten for job_device, unwritten in _unwritten.values() if job_device == device
+        )
         free = shutil.disk_usage(existing).free
-        if size and size > free - others:
-            taken = f", of which other downloads and copies will use {_shown(others)}"
+        if size and size > free - reserved:
+            taken = f", of which other downloads and copies will use {_format_size(reserved)}"
             raise DiskFull(
-                f"no space left for {name}: it needs {_shown(size)} more, and {existing} has "
-                f"{_shown(free)} free{taken if others else ''}; {advice}"
+                f"no space left for {name}: it needs {_format_size(size)} more, and {existing} has "
+                f"{_format_size(free)} free{taken if reserved else ''}; {advice}"
             )
         _unwritten[job] = device, size
 
@@ -71,5 +74,5 @@ def disk_error(name: str, error: OSError) -> ModelError:
     return ModelError(f"{name} cannot be stored here: {error}")
 
 
-def _shown(size: int) -> str:
+def _format_size(size: int) -> str:
     return f"{size / (1 << 30):.2f} GiB" if size >> 30 else f"{size / (1 << 20):.1f} MiB"

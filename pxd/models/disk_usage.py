@@ -18,28 +18,30 @@ _BLOCK_BYTES = 512
 
 
 def files_below(directory: Path) -> Iterator[Path]:
-    """All files and links below a directory. Links to directories are not followed."""
+    """Yield all files and links below a directory. Links to directories are not followed."""
     for parent, _, names in os.walk(directory):
         yield from (Path(parent, name) for name in names)
 
 
 def used_bytes(files: Iterable[Path]) -> int:
-    """Holes, symbolic links and missing files count as nothing, and hard links count once."""
-    return sum(_size(each) for each, _ in _inodes(files))
+    """Return the disk space that files use. Holes, symbolic links and missing files count as
+    nothing, and hard links count once."""
+    return sum(_size(inode) for inode, _ in _inodes(files))
 
 
 def freeable_bytes(files: Iterable[Path]) -> int:
-    """What deleting the files frees: like `used_bytes`, without those that have other links."""
-    return sum(_size(each) for each, links in _inodes(files) if links >= each.st_nlink)
+    """Return what deleting the files frees: like `used_bytes`, without those that have other
+    links."""
+    return sum(_size(inode) for inode, num_links in _inodes(files) if num_links >= inode.st_nlink)
 
 
 def existing_parent(directory: Path) -> Path:
-    """The directory, or its nearest parent that exists."""
+    """Return the directory, or its nearest parent that exists."""
     return next(path for path in (directory, *directory.parents) if path.exists())
 
 
 def free_bytes(*directories: Path) -> tuple[int, ...]:
-    """What is free on each disk that has, or will have, any of the directories. Raises
+    """Return what is free on each disk that has, or will have, any of the directories. Raises
     `OSError`."""
     disks = {path.stat().st_dev: path for path in map(existing_parent, directories)}
     return tuple(shutil.disk_usage(path).free for path in disks.values())
@@ -59,16 +61,18 @@ def punch_hole(path: Path, offset: int, size: int) -> None:
                 pages.madvise(mmap.MADV_REMOVE)
 
 
-def _size(found: os.stat_result) -> int:
-    return found.st_blocks * _BLOCK_BYTES
+def _size(inode: os.stat_result) -> int:
+    return inode.st_blocks * _BLOCK_BYTES
 
 
 def _inodes(files: Iterable[Path]) -> Iterator[tuple[os.stat_result, int]]:
-    """Each regular file once, with the number of its links that are among `files`."""
-    found, links = {}, Counter[tuple[int, int]]()
+    """Return each regular file's inode once, with the number of its links among `files`."""
+    inodes = {}
+    links = Counter[tuple[int, int]]()
     for path in set(files):
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-            if stat.S_ISREG((each := path.lstat()).st_mode):
-                found[each.st_dev, each.st_ino] = each
-                links[each.st_dev, each.st_ino] += 1
-    return ((each, links[key]) for key, each in found.items())
+            inode = path.lstat()
+            if stat.S_ISREG(inode.st_mode):
+                inodes[inode.st_dev, inode.st_ino] = inode
+                links[inode.st_dev, inode.st_ino] += 1
+    return ((inode, links[key]) for key, inode in inodes.items())

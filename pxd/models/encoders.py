@@ -24,27 +24,35 @@ _NOMIC = {
 
 
 def task_of(directory: Path) -> EncoderTask:
-    """What the encoder in `directory` is for; empty for other models. Raises `ModelError`."""
+    """Return what the encoder in `directory` is for; empty for other models. Raises
+    `ModelError`."""
     return encoder_task(ModelConfig.read(directory).raw)
 
 
 def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
-    """Raises `ModelError` for an encoder that no executor would compute as its makers do."""
-    config, embedding = ModelConfig.read(directory), read_embedding(directory)
+    """Return an encoder's cost. Raises `ModelError` if no executor would compute it as its makers
+    do."""
+    config = ModelConfig.read(directory)
+    embedding = read_embedding(directory)
     is_gguf = model_files.format == "gguf"
-    if flaw := ("" if is_gguf else _flaw(config)) or embedding.flaw:
+    config_flaw = "" if is_gguf else _why_unsupported(config)
+    if flaw := config_flaw or embedding.flaw:
         raise ModelError(f"this {config.architecture} encoder cannot be served: {flaw}")
     if is_gguf:
         return read_gguf_cost(directory, model_files)
     if model_files.exact:
         headers = (read_header(directory / file) for file in set(model_files.shards.values()))
-        parameters = sum(math.prod(each.shape) for header in headers for each in header.values())
+        parameters = sum(
+            math.prod(tensor.shape) for header in headers for tensor in header.values()
+        )
     else:
         stored = sum(model_files.layer_bytes) + model_files.embedding_bytes
         parameters = int(stored / config.element_bytes)
-    parameters += sum(each.in_features * each.out_features for each in embedding.dense)
+    parameters += sum(layer.in_features * layer.out_features for layer in embedding.dense)
     try:
-        context = min(max_positions(config.raw), embedding.max_tokens or _limit(directory))
+        context = min(
+            max_positions(config.raw), embedding.max_tokens or _tokenizer_limit(directory)
+        )
         if context < MIN_CONTEXT:
             raise ValueError(f"it allows texts of only {context} tokens")
         return encoder_cost(config.raw, parameters, int(context))
@@ -52,14 +60,15 @@ def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         raise ModelError(f"{directory / 'config.json'}: {error}") from error
 
 
-def _limit(directory: Path) -> float:
-    """The tokenizer's limit, by which sentence-transformers goes if it has none of its own."""
+def _tokenizer_limit(directory: Path) -> float:
+    """Return the tokenizer's limit, by which sentence-transformers goes if it has none of its
+    own."""
     path = directory / "tokenizer_config.json"
     limit = read_json(path).get("model_max_length") if path.is_file() else None
     return limit if isinstance(limit, int) else math.inf
 
 
-def _flaw(config: ModelConfig) -> str:
+def _why_unsupported(config: ModelConfig) -> str:
     raw = config.raw
     if config.architecture not in FAMILIES:
         return f"pxd runs the encoders {', '.join(FAMILIES)}"
@@ -69,10 +78,11 @@ def _flaw(config: ModelConfig) -> str:
     positions = raw.get("position_embedding_type", "absolute")
     if positions != "absolute" and config.architecture not in ("modernbert", "nomic_bert"):
         return f"its position_embedding_type is {positions!r:.40}, which pxd does not support"
-    fixed = _NOMIC | {"rotary_emb_base": config.rope.get("rope_theta", 1000)}
-    for name, value in fixed.items() if config.architecture == "nomic_bert" else ():
-        if raw.get(name, value) != value:
-            return f"its {name} is {raw[name]!r:.40}, which pxd does not support"
+    if config.architecture == "nomic_bert":
+        assumed = _NOMIC | {"rotary_emb_base": config.rope.get("rope_theta", 1000)}
+        for name, value in assumed.items():
+            if raw.get(name, value) != value:
+                return f"its {name} is {raw[name]!r:.40}, which pxd does not support"
     labels = raw.get("id2label")
     count = len(labels) if isinstance(labels, dict) else raw.get("num_labels", 2)
     if encoder_task(raw) == "rerank" and count != 1:

@@ -1,6 +1,6 @@
 """Chooses the files of a well-known model for some machines, by planning each of them.
 
-Drawbacks are counted in places of the catalogue, which lists the most capable models first. So the
+Drawbacks are counted in places of the catalog, which lists the most capable models first. So the
 same penalty ranks the files of one model, and the models among each other.
 """
 
@@ -60,7 +60,7 @@ class FileChoice(NamedTuple):
 
     @property
     def penalty(self) -> float:
-        """Infinite if it does not fit."""
+        """The sum of this choice's drawbacks, in catalog ranks; infinite if it does not fit."""
         if not self.plan.pipelines:
             return math.inf
         doublings = math.log2(self.session_s / BEARABLE_SESSION_S)
@@ -76,9 +76,11 @@ def choose_files(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> FileCh
     if not nodes:
         return plan_files(entry, entry.default_repository, nodes)
     choices = []
-    fast, *others = {_fast_executor(node) for node in nodes}
-    native = [repository for repository in entry.repositories if fast in repository.executors]
-    if native and not others:
+    fast_executor, *other_executors = {_fast_executor(node) for node in nodes}
+    native = [
+        repository for repository in entry.repositories if fast_executor in repository.executors
+    ]
+    if native and not other_executors:
         choices.append(plan_files(entry, native[0], nodes))
     gguf = list(_gguf_choices(entry, nodes))
     # Groups need safetensors, and a CPU with llama.cpp is slower than a GPU without it.
@@ -95,7 +97,7 @@ def choose_files(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> FileCh
 
 
 def _forms_groups(node: NodeRecord) -> bool:
-    """Whether a node asks for tensor parallelism, and has an executor that supports it."""
+    """Return whether a node asks for tensor parallelism, and has an executor that supports it."""
     can_shard = any(kind in node.devices[0].executors for kind in ("mlx", "sglang"))
     return node.tensor_parallel > 1 and can_shard
 
@@ -106,7 +108,8 @@ def _best(choices: list[FileChoice]) -> FileChoice | None:
 
 
 def _gguf_choices(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Iterator[FileChoice]:
-    """Ever fewer bits, until the context fits on one device, or on several at a bearable speed."""
+    """Yield choices with fewer and fewer bits, until the context fits on one device, or on several
+    at a bearable speed."""
     for repository in entry.gguf:
         if not any(map(repository.runs_on, nodes)):
             return
@@ -149,7 +152,8 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
 
 
 def _inputs(repository: Repository, cost: ModelCost, nodes: Collection[NodeRecord]) -> PlanInputs:
-    """Leave out what changes by the minute, as a download should not depend on it."""
+    """Build the planner's inputs. Leave out what changes by the minute, as a download should not
+    depend on it."""
     # Disks are left out: the model may already be on them, under another name.
     able = (replace(node, free_disk=()) for node in nodes if repository.runs_on(node))
     inputs = inputs_for(repository.id, cost, able)
@@ -158,7 +162,7 @@ def _inputs(repository: Repository, cost: ModelCost, nodes: Collection[NodeRecor
 
 @lru_cache(maxsize=256)
 def _plan(inputs: PlanInputs) -> ClusterPlan:
-    """Cached, as status is polled."""
+    """Return the plan for `inputs`. It is cached because clients poll the status."""
     return forecast(inputs).plan
 
 
@@ -181,7 +185,8 @@ def safetensors_for(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Rep
 def better_than(
     entry: CatalogueEntry, held: Repository, nodes: Collection[NodeRecord]
 ) -> Repository | None:
-    """What would be chosen now, if that is another format or has more bits, or fits at last."""
+    """Return what would be chosen now, if that is another format or has more bits, or fits at
+    last."""
     choice = choose_files(entry, nodes)
     best = choice.repository
     if best == held or not choice.plan.pipelines:
@@ -191,8 +196,11 @@ def better_than(
 
 
 def _fast_executor(node: NodeRecord) -> str:
-    """MLX on a Mac, or SGLang where it works; else empty."""
-    first = node.devices[0]
-    kind = "".join(first.executors_of(gguf=False)[:1])
-    is_fast = first.kind == "metal" if kind == "mlx" else kind == "sglang" and not node.downgrades
-    return kind if is_fast else ""
+    """Return "mlx" on a Mac, "sglang" where that works, and otherwise an empty string."""
+    device = node.devices[0]
+    kind = next(iter(device.executors_of(gguf=False)), "")
+    if kind == "mlx" and device.kind == "metal":
+        return kind
+    if kind == "sglang" and not node.downgrades:
+        return kind
+    return ""

@@ -15,8 +15,8 @@ MAX_FILE_BYTES = 256 << 20
 
 @cached_by_files
 def digest_files(directory: Path) -> str:
-    """Shortened SHA-256 of everything that affects the output. For files from the hub or other
-    nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
+    """Return a shortened SHA-256 of everything that affects the output. For files from the hub or
+    other nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
     if label := read_label(directory):
         return label.files_digest
     return digest_metadata(directory, describe_files(directory).fingerprint)
@@ -27,7 +27,8 @@ def digest_metadata(directory: Path, fingerprint: str) -> str:
     digest = hashlib.sha256(fingerprint.encode())
     try:
         # A hub commit identifies all files, and programs may fetch more small files later.
-        for path in () if revision_of(directory) else metadata_files(directory):
+        paths = () if revision_of(directory) else metadata_files(directory)
+        for path in paths:
             if path.name != INDEX_NAME and path.stat().st_size <= MAX_FILE_BYTES:
                 _add(digest, path.name, path.read_bytes())
     except OSError as error:

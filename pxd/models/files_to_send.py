@@ -32,9 +32,11 @@ class SharedFiles:
     def __init__(self, directory: Path, digests: Path, revision: str = "") -> None:
         """`digests` is the directory for digests of files that pxd did not create. Raises
         `ModelError`."""
-        self.directory, self.stamp = directory, stamp_of(directory)
+        self.directory = directory
+        self.stamp = stamp_of(directory)
         self._intact: set[str] = set()
-        model_files, label = describe_files(directory), read_label(directory)
+        model_files = describe_files(directory)
+        label = read_label(directory)
         try:
             self._weights = {
                 file: ChunkedFile(directory / file, digests) for file in model_files.present
@@ -105,7 +107,7 @@ def _list_weights(file: ChunkedFile) -> WeightsFile:
 
 
 def stamp_of(directory: Path) -> Stamp:
-    """Changes whenever a model's files do. Raises `ModelError`."""
+    """Return a value that changes whenever a model's files do. Raises `ModelError`."""
     try:
         paths = [*metadata_files(directory), *weight_files(directory)]
         paths += sorted((directory / SIDE_DIRECTORY).glob("*.chunks"))

@@ -76,13 +76,13 @@ def with_receipts(repository: str, patterns: Collection[str]) -> Iterator[None]:
     finally:
         for file, data in _entries(root):
             name = file.partition("/")[2]
-            asked = any(name == each or fnmatch(name, each) for each in patterns)
+            asked = any(name == pattern or fnmatch(name, pattern) for pattern in patterns)
             if asked and data not in before and data.is_file():
                 write_receipt(repository, data, file)
 
 
 def downloaded_sources() -> list[str]:
-    """The hub ids of which pxd has downloaded anything."""
+    """Return the hub ids of which pxd has downloaded anything."""
     roots = (receipts.parent for receipts in cache_root().glob(f"models--*/{RECEIPTS}"))
     return sorted(
         root.name.removeprefix("models--").replace("--", "/")
@@ -92,24 +92,28 @@ def downloaded_sources() -> list[str]:
 
 
 def cached_files(source: str) -> CachedFiles:
-    """What the cache has of a hub id; nothing for any other source."""
+    """Return what the cache has of a hub id; nothing for any other source."""
     if (root := _root_of(source)) is None:
         return CachedFiles()
-    own = {path for receipt in _receipts(root) for path in _downloaded(root, receipt)}
+    downloaded = {path for receipt in _receipts(root) for path in _downloaded(root, receipt)}
     # Each GGUF file is a model of its own.
-    every = {data for file, data in _entries(root) if not file.endswith(GGUF) and data.is_file()}
-    return CachedFiles(frozenset(own), frozenset(path.resolve() for path in every - own))
+    all_files = {
+        data for file, data in _entries(root) if not file.endswith(GGUF) and data.is_file()
+    }
+    return CachedFiles(
+        frozenset(downloaded), frozenset(path.resolve() for path in all_files - downloaded)
+    )
 
 
 def delete_downloads(source: str) -> None:
     """Delete the files that `cached_files` calls downloaded, and the repository if it is empty."""
     if (root := _root_of(source)) is None or not (root / RECEIPTS).is_dir():
         return
-    own = cached_files(source).downloaded
+    downloaded = cached_files(source).downloaded
     for file, data in list(_entries(root)):
-        if data in own:
+        if data in downloaded:
             (root / "snapshots" / file).unlink(missing_ok=True)
-    for path in own:
+    for path in downloaded:
         path.unlink(missing_ok=True)
     for receipt in _receipts(root):
         _path_of(root, receipt).unlink(missing_ok=True)
@@ -146,10 +150,10 @@ def _entries(root: Path) -> Iterator[tuple[str, Path]]:
         file = path.relative_to(root / "snapshots").as_posix()
         if not path.is_symlink():
             yield file, path
-        elif (target := Path(os.path.normpath(path.parent / path.readlink()))).parent == (
-            root / "blobs"
-        ):
-            yield file, target
+        else:
+            target = Path(os.path.normpath(path.parent / path.readlink()))
+            if target.parent == root / "blobs":
+                yield file, target
 
 
 def _path_of(root: Path, receipt: _Receipt) -> Path:
@@ -157,18 +161,18 @@ def _path_of(root: Path, receipt: _Receipt) -> Path:
 
 
 def _receipts(root: Path) -> list[_Receipt]:
-    found = []
+    receipts = []
     for path in filter(os.path.isfile, (root / RECEIPTS).glob("*")):
         try:
             with path.open("rb") as file:
-                found.append(msgspec.json.decode(file.read(MAX_RECEIPT_BYTES), type=_Receipt))
+                receipts.append(msgspec.json.decode(file.read(MAX_RECEIPT_BYTES), type=_Receipt))
         except (*DECODE_ERRORS, FileNotFoundError, PermissionError):
             continue  # Without a receipt, the file counts as another program's.
-    return found
+    return receipts
 
 
 def _downloaded(root: Path, receipt: _Receipt) -> list[Path]:
-    """The file that a receipt is valid for, if any."""
+    """Return the file that a receipt is valid for, if any."""
     path = root / (receipt.data if receipt.changed else f"{receipt.data}.incomplete")
     # Other users may write to a shared cache.
     inside = path.parent.resolve().is_relative_to(root.resolve())

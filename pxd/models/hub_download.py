@@ -38,17 +38,19 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
 
     if isinstance(cached := try_to_load_from_cache(name, file, revision=commit), str):
         return Path(cached)
-    url, meter = hf_hub_url(name, file, revision=commit), _meter(progress)
-    found = get_hf_file_metadata(url)
-    if found.size and _ETAG.fullmatch(found.etag or ""):
+    url = hf_hub_url(name, file, revision=commit)
+    meter = _meter(progress)
+    metadata = get_hf_file_metadata(url)
+    if metadata.size and _ETAG.fullmatch(metadata.etag or ""):
         blobs = _blobs(name)
-        lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{found.etag}.lock"
+        lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{metadata.etag}.lock"
         for directory in (blobs, lock.parent):
             directory.mkdir(parents=True, exist_ok=True)
         with WeakFileLock(lock):
-            if not (blob := blobs / found.etag).exists():
+            blob = blobs / metadata.etag
+            if not blob.exists():
                 write_receipt(name, blob, f"{commit}/{file}")
-                _complete(url, blob, found.size, meter)
+                _complete(url, blob, metadata.size, meter)
                 write_receipt(name, blob, f"{commit}/{file}")
     # If the blob is there, this only links it into the snapshot.
     with with_receipts(name, [file]):
@@ -56,15 +58,17 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
 
 
 def sizes_of(name: str, commit: str, file: str) -> tuple[int, int]:
-    """The bytes of a repository's file, and how many of them the cache has; zeros if it has all."""
+    """Return the bytes of a repository's file, and how many of them the cache has; zeros if it has
+    all."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 
     if isinstance(try_to_load_from_cache(name, file, revision=commit), str):
         return 0, 0
-    found = get_hf_file_metadata(hf_hub_url(name, file, revision=commit))
-    size, names = found.size or 0, (found.etag, f"{found.etag}.incomplete")
-    here = (path.stat().st_size for path in _blobs(name).glob("*") if path.name in names)
-    return size, min(size, max(here, default=0))
+    metadata = get_hf_file_metadata(hf_hub_url(name, file, revision=commit))
+    size = metadata.size or 0
+    names = (metadata.etag, f"{metadata.etag}.incomplete")
+    cached_sizes = (path.stat().st_size for path in _blobs(name).glob("*") if path.name in names)
+    return size, min(size, max(cached_sizes, default=0))
 
 
 def _blobs(name: str) -> Path:
@@ -83,14 +87,14 @@ def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
     for stale in blob.parent.glob(f"{blob.name}.*.incomplete"):
         stale.unlink(missing_ok=True)
     with partial.open("ab") as file:
-        have = file.tell()
-        if have < size:
+        resume_offset = file.tell()
+        if resume_offset < size:
             # If it is told the size, the client refuses to begin a file beyond 50 GB.
-            expected = size if have else None
+            expected = size if resume_offset else None
             http_get(
                 url,
                 file,
-                resume_size=have,
+                resume_size=resume_offset,
                 headers=headers,
                 expected_size=expected,
                 tqdm_class=meter,
@@ -98,7 +102,7 @@ def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
         if file.tell() < size:
             raise OSError(f"only {file.tell():,} of {size:,} bytes arrived")
     # After a power failure, the old part may have other bytes than were written.
-    if have and not _is_intact(partial, blob.name, size):
+    if resume_offset and not _is_intact(partial, blob.name, size):
         log.warning("%s is damaged, and is being downloaded from the start", partial)
         partial.unlink()
         _complete(url, blob, size, meter)

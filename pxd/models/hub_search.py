@@ -2,7 +2,7 @@
 
 The requests are those of `HfApi.list_models` and `HfApi.model_info`, sent with the same session.
 Those methods have no time limit and trust the answer. Sizes come from the files: the hub's counts
-of parameters mean different things for different quantisations.
+of parameters mean different things for different quantizations.
 """
 
 import json
@@ -34,7 +34,7 @@ TIMEOUT_S = 10.0
 MAX_ANSWER_BYTES = 16 << 20
 THREADS = 8
 
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
 
 class _Listed(msgspec.Struct):
@@ -77,59 +77,65 @@ class HubModel(msgspec.Struct, frozen=True):
 
 
 def search_hub(words: str, limit: int) -> list[HubModel]:
-    """The most downloaded repositories that match `words`. Raises `ModelError`."""
-    asked = {"search": words, "sort": "downloads", "limit": limit}
-    listed = [each for each in _ask("", asked, list[_Listed]) if is_hub_id(each.id)][:limit]
+    """Return the most downloaded repositories that match `words`. Raises `ModelError`."""
+    query = {"search": words, "sort": "downloads", "limit": limit}
+    entries = _query_api("", query, list[_Listed])
+    listed = [entry for entry in entries if is_hub_id(entry.id)][:limit]
     with ThreadPoolExecutor(THREADS) as pool:
-        return list(pool.map(_examined, listed))
+        return list(pool.map(_describe_repository, listed))
 
 
-def _examined(listed: _Listed) -> HubModel:
-    found = HubModel(listed.id, listed.downloads)
+def _describe_repository(listed: _Listed) -> HubModel:
+    model = HubModel(listed.id, listed.downloads)
     try:
-        info = _ask(f"/{listed.id}", {"blobs": True}, _Info)
+        info = _query_api(f"/{listed.id}", {"blobs": True}, _Info)
     except ModelError:
-        return found  # It is shown with an unknown size.
-    found = msgspec.structs.replace(found, gated=bool(info.gated))
+        return model  # It is shown with an unknown size.
+    model = msgspec.structs.replace(model, gated=bool(info.gated))
     sizes = {file.rfilename: file.size for file in info.siblings}
     try:
-        if weights := [n for n in sizes if fnmatch(n, "model*.safetensors") and "/" not in n]:
-            found = msgspec.structs.replace(
-                found, size=sum(sizes[name] for name in weights), config=_config(listed.id)
+        weights = [
+            name for name in sizes if fnmatch(name, "model*.safetensors") and "/" not in name
+        ]
+        if weights:
+            model = msgspec.structs.replace(
+                model, size=sum(sizes[name] for name in weights), config=_fetch_config(listed.id)
             )
-            tested = _check(found.config or info.config or {})
-            vision = vision_of(ModelConfig(found.config))
+            tested = _check_family(model.config or info.config or {})
+            vision = vision_of(ModelConfig(model.config))
             has_processor = bool(sizes.keys() & {IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG})
-            sees = vision is not None and not vision.refusal and has_processor
-            return msgspec.structs.replace(found, tested=tested or sees, vision=sees)
+            has_vision = vision is not None and not vision.refusal and has_processor
+            return msgspec.structs.replace(model, tested=tested or has_vision, vision=has_vision)
         if files := [name for name in sizes if is_model(name)]:
-            return _gguf(found, matching_files(files, "")[0], sizes, info.gguf or _Gguf())
+            return _describe_gguf(model, matching_files(files, "")[0], sizes, info.gguf or _Gguf())
         raise ModelError("it has neither model*.safetensors nor a GGUF file")
     except ModelError as error:
-        return msgspec.structs.replace(found, refusal=str(error)[:200])
+        return msgspec.structs.replace(model, refusal=str(error)[:200])
 
 
 def _gguf_size(file: str, sizes: dict[str, int]) -> int:
     return sum(sizes.get(str(part), 0) for part in part_names(Path(file)))
 
 
-def _gguf(found: HubModel, file: str, sizes: dict[str, int], gguf: _Gguf) -> HubModel:
-    kind, family = quantization_of(file), gguf.architecture.replace("-", "")
+def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _Gguf) -> HubModel:
+    kind = quantization_of(file)
+    family = gguf.architecture.replace("-", "")
     is_unique = sum(is_model(name) and quantization_of(name) == kind for name in sizes) == 1
     return msgspec.structs.replace(
-        found,
-        name=f"{found.name}:{kind if is_unique else Path(file).name}",
+        model,
+        name=f"{model.name}:{kind if is_unique else Path(file).name}",
         size=_gguf_size(file, sizes),
         tested=family in FAMILIES or family_of(family) != Family(),
     )
 
 
-def _check(config: Config) -> bool:
-    """Whether a model is of a tested family. Raises `ModelError` if no executor runs it."""
+def _check_family(config: Config) -> bool:
+    """Return whether a model is of a tested family. Raises `ModelError` if no executor runs it."""
     settings = config.get("quantization_config")
     if isinstance(settings, dict) and "quant_method" in settings:
         hub_config(settings)
-    family, classes = config.get("model_type"), str(config.get("architectures") or "")
+    family = config.get("model_type")
+    classes = str(config.get("architectures") or "")
     if not isinstance(family, str):
         return False
     if encoder_task(config):
@@ -140,12 +146,12 @@ def _check(config: Config) -> bool:
         if encoder_task(config) == "rerank" and isinstance(labels, dict) and len(labels) > 1:
             raise ModelError("it is a classifier")
         return True
-    if any(family == each.config.get("model_type") for each in catalogue()):
+    if any(family == entry.config.get("model_type") for entry in catalogue()):
         return True
-    writes = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
+    generative_suffixes = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
     if config.get("is_encoder_decoder") is True:
         raise ModelError("it is an encoder-decoder model")
-    if classes and not any(ending in classes for ending in writes):
+    if classes and not any(ending in classes for ending in generative_suffixes):
         raise ModelError("it is not a model for chat, embeddings or reranking")
     if not _has_code(family):
         raise ModelError(f"neither transformers nor mlx-lm here knows {family[:40]}")
@@ -153,14 +159,15 @@ def _check(config: Config) -> bool:
 
 
 def _has_code(family: str) -> bool:
-    """Importing either library would take seconds, and memory for good."""
+    """Return whether transformers or mlx-lm has a module for `family`. Neither is imported, which
+    would take seconds and hold memory for good."""
     specs = filter(None, map(find_spec, ("transformers", "mlx_lm")))
     roots = (Path(path) for spec in specs for path in spec.submodule_search_locations or ())
     modules = {path.stem for root in roots for path in root.glob("models/*")}
     return family.replace("-", "_").removesuffix("_text") in modules
 
 
-def _config(repository: str) -> Config:
+def _fetch_config(repository: str) -> Config:
     from huggingface_hub import hf_hub_url
 
     try:
@@ -171,7 +178,7 @@ def _config(repository: str) -> Config:
     return config if isinstance(config, dict) else {}
 
 
-def _ask(path: str, parameters: dict[str, Any], kind: type[AnswerT]) -> AnswerT:
+def _query_api(path: str, parameters: dict[str, Any], kind: type[ResponseT]) -> ResponseT:
     from huggingface_hub.constants import ENDPOINT
 
     answer = _get(f"{ENDPOINT}/api/models{path}", parameters, MAX_ANSWER_BYTES)
@@ -184,7 +191,8 @@ def _ask(path: str, parameters: dict[str, Any], kind: type[AnswerT]) -> AnswerT:
 def _get(url: str, parameters: dict[str, Any], limit: int) -> bytes:
     from huggingface_hub.utils import build_hf_headers, get_session
 
-    data, deadline = bytearray(), time.monotonic() + TIMEOUT_S
+    data = bytearray()
+    deadline = time.monotonic() + TIMEOUT_S
     try:
         with get_session().stream(
             "GET", url, params=parameters, headers=build_hf_headers(), timeout=TIMEOUT_S

@@ -168,8 +168,8 @@ def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: No
 
 
 def cached_directory(name: str, revision: str = "") -> Path | None:
-    """Where a model's files are on this machine, whole or in part; None for a hub id with no files
-    here. Never contacts the hub. Raises `ModelError` like `local_directory`."""
+    """Return where a model's files are on this machine, whole or in part; None for a hub id with no
+    files here. Never contacts the hub. Raises `ModelError` like `local_directory`."""
     directory = local_directory(name)
     if directory is not None:
         return directory
@@ -182,7 +182,7 @@ def cached_directory(name: str, revision: str = "") -> Path | None:
 
 
 def is_hub_id(name: str) -> bool:
-    """Whether a name has the form of a hub id."""
+    """Return whether a name has the form of a hub id."""
     return name != DEMO and _HUB_ID.fullmatch(name) is not None and ".." not in name
 
 
@@ -196,7 +196,7 @@ def hub_gguf_source(source: str) -> str:
 
 
 def local_directory(name: str) -> Path | None:
-    """The directory of a model that needs no hub; None for a hub id. A relative path is no
+    """Return the directory of a model that needs no hub; None for a hub id. A relative path is no
     directory: a caller who may only give names could use it to pick a directory. Raises
     `ModelError`."""
     if name == DEMO:
@@ -239,8 +239,8 @@ def checked_directory(directory: Path) -> Path:
 
 
 def _check_merged(name: str, revision: str) -> None:
-    """Raises `ModelError` unless a commit is on the main branch. The hub also has the commits of
-    pull requests, and another node may have named that."""
+    """Raise `ModelError` unless a commit is on the main branch. The hub also has the commits of
+    pull requests, and another node may have named one of those."""
     from huggingface_hub import HfApi
 
     here = cached_directory(name, revision)
@@ -253,7 +253,7 @@ def _check_merged(name: str, revision: str) -> None:
 
 
 def _has_index(name: str, directory: Path) -> bool:
-    """Whether there is an index, and the hub has the files that it names."""
+    """Return whether there is an index, and the hub has the files that it names."""
     indexed = indexed_files(directory)
     if not indexed or any(directory.glob(_WEIGHTS)):
         return bool(indexed)
@@ -288,8 +288,9 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
                 f"{name} on Hugging Face names {file!r}, which is outside the repository"
             )
     sizes = [sizes_of(name, commit, file) for file in files]
-    total, paths = sum(size for size, _ in sizes), []
-    missing = total - sum(here for _, here in sizes)
+    total = sum(size for size, _ in sizes)
+    paths = []
+    missing = total - sum(cached for _, cached in sizes)
     with (
         reserve_disk(name, cache_root(), missing, IN_HUB_CACHE) as written,
         tracked(name, total, total - missing) as running,
@@ -297,15 +298,15 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
         for index, file in enumerate(files):
             log.info("fetching %s of %s (%d of %d)", file, name, index + 1, len(files))
 
-            def within(part: float, index: int = index) -> None:
-                later = sum(size - here for size, here in sizes[index + 1 :])
-                left = round((1 - part) * sizes[index][0]) + later
-                running.advance(total - left)
-                written(1 - left / max(1, missing))
-                progress(1 - left / max(1, total))
+            def report(fraction: float, index: int = index) -> None:
+                later_bytes = sum(size - cached for size, cached in sizes[index + 1 :])
+                remaining = round((1 - fraction) * sizes[index][0]) + later_bytes
+                running.advance(total - remaining)
+                written(1 - remaining / max(1, missing))
+                progress(1 - remaining / max(1, total))
 
             running.advance(running.done)
-            paths.append(download(name, commit, file, within))
+            paths.append(download(name, commit, file, report))
     return paths
 
 
@@ -366,6 +367,6 @@ def _unreachable(error: Exception) -> ModelError:
 
 
 def without_secrets(error: Exception) -> str:
-    """Every node and client can read why a model is missing. URLs may contain a mirror's password,
-    or a signature that lets anybody fetch a file."""
+    """Return an error's text without credentials and queries in URLs. Every node and client can
+    read why a model is missing, and a URL may contain a mirror's password or a signature."""
     return _SECRET_IN_URL.sub("", str(error))

@@ -33,7 +33,7 @@ class ImageInputs(msgspec.Struct, frozen=True):
     """One image, preprocessed."""
 
     tokens: tuple[TokenId, ...]
-    """Those of its `ImageSpan`."""
+    """The tokens of the image's `ImageSpan`."""
     arrays: dict[str, ImageArray]
     """What transformers' image processor returns for this image alone, by the names of the model's
     arguments: `pixel_values`, `image_grid_thw` and so on. llama.cpp takes only `pixels`."""

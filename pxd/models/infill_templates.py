@@ -8,7 +8,9 @@ import re
 from collections.abc import Container
 
 MAX_TEMPLATE = 4096
-PREFIX, SPACED_PREFIX, SUFFIX = "{prefix}", "{ prefix}", "{suffix}"
+PREFIX = "{prefix}"
+SPACED_PREFIX = "{ prefix}"
+SUFFIX = "{suffix}"
 PLACEHOLDER = re.compile(r"(\{ ?prefix\}|\{suffix\})")
 
 _DEEPSEEK = "<\uff5cfim\u2581{}\uff5c>"
@@ -33,19 +35,27 @@ _FAMILIES = (
 
 
 def family_tokens(tokens: Container[str]) -> tuple[str, ...]:
-    """The FIM tokens of a well-known family among a model's `tokens`; empty if there are none."""
+    """Return the FIM tokens of a well-known family among a model's `tokens`; empty if there are
+    none."""
     return _family(tokens)[::2]
 
 
-def infill_template(added_tokens: Container[str], own: str = "") -> str:
-    """The template of a model whose files have `own`, or none. Empty if it cannot fill in."""
-    return own if is_template(own) else "".join(_family(added_tokens))
+def infill_template(added_tokens: Container[str], declared: str = "") -> str:
+    """Return the FIM template that a model's files have `declared`, or else that of its family.
+    Empty if the model cannot fill in the middle."""
+    return declared if is_template(declared) else "".join(_family(added_tokens))
 
 
 def is_template(text: str) -> bool:
-    found = sorted(each.replace(" ", "") for each in PLACEHOLDER.findall(text[:MAX_TEMPLATE]))
-    return len(text) <= MAX_TEMPLATE and found == [PREFIX, SUFFIX]
+    placeholders = sorted(
+        match.replace(" ", "") for match in PLACEHOLDER.findall(text[:MAX_TEMPLATE])
+    )
+    return len(text) <= MAX_TEMPLATE and placeholders == [PREFIX, SUFFIX]
 
 
 def _family(tokens: Container[str]) -> tuple[str, ...]:
-    return next((each for each in _FAMILIES if all(token in tokens for token in each[::2])), ())
+    for parts in _FAMILIES:
+        # Tokens and placeholders alternate.
+        if all(token in tokens for token in parts[::2]):
+            return parts
+    return ()

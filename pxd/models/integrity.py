@@ -58,7 +58,8 @@ Read = Callable[[int], None]
 
 @cached_by_files
 def damaged_metadata(directory: Path) -> list[str]:
-    """Names of the small files, and of a copy's headers, that are not as they were fetched."""
+    """Return the names of the small files, and of a copy's headers, that are not as they were
+    fetched."""
     if revision_of(directory):
         files = (path for path in metadata_files(directory) if is_damaged_blob(path))
         return [path.relative_to(directory).as_posix() for path in files]
@@ -72,8 +73,8 @@ def damaged_metadata(directory: Path) -> list[str]:
         return [HEADER_DIGESTS]
     return [
         name
-        for name, header_size in headers.items()
-        if not _begins_with(directory / name, *header_size)
+        for name, (size, digest) in headers.items()
+        if not _begins_with(directory / name, size, digest)
     ]
 
 
@@ -89,8 +90,8 @@ def _begins_with(path: Path, size: int, digest: bytes) -> bool:
 
 
 def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
-    """Whether a file of the hub's cache differs from the digest in its blob's name: SHA-256, or
-    git's SHA-1 for a small file. False for any other file."""
+    """Return whether a file of the hub's cache differs from the digest in its blob's name: SHA-256,
+    or git's SHA-1 for a small file. False for any other file."""
     if not (published := blob_digest(path)):
         return False
     try:
@@ -107,7 +108,8 @@ def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
 
 def discard_blob(path: Path) -> None:
     """Delete a file of a snapshot in the hub's cache, so that it is fetched again."""
-    blob, cache = path.resolve(), path.parents[3].resolve()
+    blob = path.resolve()
+    cache = path.parents[3].resolve()
     if blob.is_relative_to(cache):
         blob.unlink(missing_ok=True)
     path.unlink(missing_ok=True)
@@ -122,12 +124,18 @@ def verify_weights(
     vision: bool = False,
     again: bool = False,
 ) -> str:
-    """Check the files with what `ModelFiles.tensors_for` names, only `again` if they have matched
-    before and are unchanged. Returns what is damaged; empty if nothing is. In a copy and in the
-    hub's cache, that is missing from now on.
+    """Verify the files that layers [start, end) need, and name what is damaged; empty if nothing
+    is.
 
-    `digests` is as for `ChunkedFile`. `progress` gets the fraction done, from any thread; if
-    it raises, the check stops. Raises `ModelError`, also for damage that no fetching repairs.
+    Damaged data in a copy or in the hub's cache counts as missing from then on.
+
+    Args:
+        digests: The directory for the journals of files that pxd did not create.
+        progress: Gets the fraction done, from any thread. If it raises, the check stops.
+        again: Also read the files that have matched before and are unchanged.
+
+    Raises:
+        ModelError: The files cannot be read, or have damage that no fetch repairs.
     """
     model_files = describe_files(directory)
     tensors = model_files.tensors_for(start, end, vision=vision)
@@ -135,7 +143,8 @@ def verify_weights(
     names |= {*model_files.present} - {*model_files.shards.values()}
     paths = [directory / name for name in sorted(names)]
     with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
-        return _Check(digests, progress, pool.map, math.inf if again else 0.0).run(paths, tensors)
+        since = math.inf if again else 0.0
+        return _Check(digests, progress, pool.map, since).run(paths, tensors)
 
 
 def scrub_weights(
@@ -158,12 +167,13 @@ class WeightStamps:
         self._digests = {path: file_digests.of(path) for path in self.stamps if is_linked(path)}
 
     def were_overwritten(self) -> bool:
-        """Whether anybody but pxd has written to a file since the last call. A file that was
+        """Return whether anybody but pxd has written to a file since the last call. A file that was
         deleted or replaced by another stays as it was for those who have mapped it."""
         before = self.stamps
         self.stamps = {path: _stamp_of(path) for path in before}
         for path, now in self.stamps.items():
             old = before[path]
+            # A stamp begins with the inode, and ends with the ctime.
             if old is None or now is None or now == old or now[0] != old[0]:
                 continue
             try:
@@ -182,7 +192,7 @@ class WeightStamps:
         file = ChunkedFile(path)
         if file.verify(0, file.count):
             return False
-        _remember(path, file.mark_verified)
+        _try_to_mark(path, file.mark_verified)
         return True
 
 
@@ -194,29 +204,38 @@ def _stamp_of(path: Path) -> FileStamp | None:
 
 
 class _Check:
-    """Reads the files of one directory that need it. `each` works like `map`."""
+    """Verifies those files of a directory that have changed, or have not matched after `since`.
+
+    `map_jobs` is `map`, or that of a thread pool. The `_verify` methods return the name of what is
+    damaged, or an empty string.
+    """
 
     def __init__(
         self,
         digests: Path,
         progress: Callable[[float], None],
-        each: Callable[[Callable[[Any], str], Iterable[Any]], Iterable[str]],
+        map_jobs: Callable[[Callable[[Any], str], Iterable[Any]], Iterable[str]],
         since: float = 0.0,
     ) -> None:
-        self._digests, self._progress, self._each, self._since = digests, progress, each, since
-        self._lock, self._done, self._total = threading.Lock(), 0, 1
+        self._digests = digests
+        self._progress = progress
+        self._map_jobs = map_jobs
+        self._since = since
+        self._lock = threading.Lock()
+        self._done = 0
+        self._total = 1
 
     def run(self, paths: list[Path], tensors: frozenset[str]) -> str:
-        """Those of `tensors` that have no digests get them."""
+        """Verify `paths`, and name what is damaged. Store the digests that `tensors` lack."""
         directory = paths[0].parent
         try:
             if (revision_of(directory) or is_linked(paths[0])) and all(map(blob_digest, paths)):
-                return self._blobs(paths)
-            return self._chunks(paths, tensors)
+                return self._verify_blobs(paths)
+            return self._verify_chunks(paths, tensors)
         except (OSError, MissingData) as error:
             raise ModelError(f"{directory} cannot be checked: {error}") from error
 
-    def _read(self, size: int) -> None:
+    def _on_read(self, size: int) -> None:
         with self._lock:
             self._done += size
             self._progress(min(self._done / self._total, 1.0))
@@ -225,19 +244,20 @@ class _Check:
         key = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
         return VerifiedMark(self._digests / f"{key}.verified")
 
-    def _blobs(self, paths: list[Path]) -> str:
+    def _verify_blobs(self, paths: list[Path]) -> str:
         due = [
             path
             for path in paths
             if not self._mark_of(path).holds(file_stamp(path.stat()), since=self._since)
         ]
         self._total += sum(path.stat().st_size for path in due)
-        return ", ".join(filter(None, self._each(self._blob, due)))
+        return ", ".join(filter(None, self._map_jobs(self._verify_blob, due)))
 
-    def _blob(self, path: Path) -> str:
-        mark, stamp = self._mark_of(path), file_stamp(path.stat())
-        if not is_damaged_blob(path, self._read):
-            _remember(path, lambda: mark.set(stamp))
+    def _verify_blob(self, path: Path) -> str:
+        mark = self._mark_of(path)
+        stamp = file_stamp(path.stat())
+        if not is_damaged_blob(path, self._on_read):
+            _try_to_mark(path, lambda: mark.set(stamp))
             return ""
         mark.clear()
         if is_linked(path):
@@ -247,14 +267,16 @@ class _Check:
         discard_blob(path)
         return f"{path.name} in the Hugging Face cache"
 
-    def _chunks(self, paths: list[Path], tensors: frozenset[str]) -> str:
+    def _verify_chunks(self, paths: list[Path], tensors: frozenset[str]) -> str:
         files = [ChunkedFile(path, self._digests) for path in paths]
         due = [file for file in files if not file.is_verified(self._since)]
-        runs = [run for file in files for run in _runs(file, tensors, with_known=file in due)]
+        runs = [
+            run for file in files for run in _runs_to_verify(file, tensors, with_known=file in due)
+        ]
         self._total += sum(file.span(first, count)[1] for file, first, count in runs)
         downloads = list(filter(_is_unchecked_download, files))
         self._total += sum(file.size for file in downloads)
-        damaged = list(filter(None, self._each(self._run, runs)))
+        damaged = list(filter(None, self._map_jobs(self._verify_run, runs)))
         if damaged and not is_filled(paths[0]):
             where = paths[0].resolve() if is_linked(paths[0]) else paths[0].parent
             raise ChecksumError(
@@ -262,27 +284,27 @@ class _Check:
                 f"in {where}"
             )
         for file in due:
-            _remember(file.path, file.mark_verified)
-        damaged = damaged or list(filter(None, self._each(self._download, downloads)))
+            _try_to_mark(file.path, file.mark_verified)
+        damaged = damaged or list(filter(None, self._map_jobs(self._verify_download, downloads)))
         return damaged[0] if damaged else ""
 
-    def _download(self, file: ChunkedFile) -> str:
+    def _verify_download(self, file: ChunkedFile) -> str:
         published = read_origin(file.path.parent)[file.path.name]
-        if hash_file(file.path, self._read) != published.digest:
+        if hash_file(file.path, self._on_read) != published.digest:
             file.forget()  # Nothing tells which chunk is wrong.
             return published.path
-        _remember(file.path, lambda: _download_mark(file).set(*_journal_stamps(file)))
+        _try_to_mark(file.path, lambda: _download_mark(file).set(*_journal_stamps(file)))
         return ""
 
-    def _run(self, run: tuple[ChunkedFile, int, int]) -> str:
+    def _verify_run(self, run: tuple[ChunkedFile, int, int]) -> str:
         file, first, count = run
         damaged = file.verify(first, count)
-        self._read(file.span(first, count)[1])
+        self._on_read(file.span(first, count)[1])
         return f"{file.tensor_of(damaged[0])} in {file.path.name}" if damaged else ""
 
 
 def _is_unchecked_download(file: ChunkedFile) -> bool:
-    """Whether a file is complete, and has yet to be compared with its digest on the hub."""
+    """Return whether a file is complete, and has yet to be compared with its digest on the hub."""
     published = read_origin(file.path.parent).get(file.path.name)
     if not (is_filled(file.path) and published and published.has_sha256):
         return False
@@ -297,19 +319,26 @@ def _journal_stamps(file: ChunkedFile) -> list[FileStamp]:
     return [file_stamp(journal_path(file.path).stat())] if file.count else []
 
 
-def _remember(path: Path, mark: Callable[[], None]) -> None:
+def _try_to_mark(path: Path, mark: Callable[[], None]) -> None:
     try:
         mark()
     except OSError as error:  # A node with a full disk still serves.
         log.info("%s is read again at the next load: %s", path.name, error)
 
 
-def _runs(
+def _runs_to_verify(
     file: ChunkedFile, tensors: frozenset[str], *, with_known: bool
 ) -> Iterator[tuple[ChunkedFile, int, int]]:
-    """As (file, first, count): the chunks of `tensors` without a digest, and those with one."""
+    """Yield runs of chunks as (file, first, count). They cover the chunks of `tensors` that lack a
+    digest and, if `with_known`, all chunks that have one."""
     wanted = {chunk.number for chunk in file.chunks_of(tensors)}
     numbers = (n for n in range(file.count) if (with_known if file.knows(n) else n in wanted))
-    for _, run in groupby(enumerate(numbers), lambda p: (p[1] - p[0], p[0] // CHUNKS_AT_A_TIME)):
-        pairs = list(run)
-        yield file, pairs[0][1], len(pairs)
+
+    def run_key(pair: tuple[int, int]) -> tuple[int, int]:
+        index, number = pair
+        # The difference stays the same while the numbers are consecutive.
+        return number - index, index // CHUNKS_AT_A_TIME
+
+    for _, pairs in groupby(enumerate(numbers), run_key):
+        run = [number for _, number in pairs]
+        yield file, run[0], len(run)

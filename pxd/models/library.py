@@ -67,38 +67,43 @@ class ModelLibrary:
     def find(
         self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
     ) -> Path | None:
-        """A directory with at least the model's configuration, tokenizer and layout. A fingerprint
-        or files digest must match. Among the hub's commits, `revision` is preferred."""
+        """Return a directory with at least the model's configuration, tokenizer and layout. A
+        fingerprint or files digest must match. Among the hub's commits, `revision` is preferred."""
         for directory in self._candidates(name, fingerprint, revision, files_digest):
             if (
                 self._is_intact(name, directory)
                 and _model_files(directory, fingerprint) is not None
-                and _usable(directory)
+                and _has_tokenizer(directory)
                 and (not files_digest or digest_files(directory) == files_digest)
             ):
                 return directory
         return None
 
     def current(self, name: str, revision: Revision) -> Path | None:
-        """A directory with that revision or, if there is none, with any."""
-        wanted = revision.fingerprint, revision.commit, revision.files_digest
-        return (self.find(name, *wanted) if revision.files_digest else None) or self.find(name)
+        """Return a directory with that revision or, if there is none, with any."""
+        directory = None
+        if revision.files_digest:
+            directory = self.find(
+                name, revision.fingerprint, revision.commit, revision.files_digest
+            )
+        return directory or self.find(name)
 
     def identify(self, name: str, directory: Path) -> Revision:
-        """The revision of a model in `directory`. Raises `ModelError`."""
+        """Return the revision of a model in `directory`. Raises `ModelError`."""
         fingerprint = describe_files(directory).fingerprint
         return Revision(fingerprint, self.revision(name, directory), digest_files(directory))
 
     def own(self, name: str) -> Path | None:
-        """The directory where the user keeps the model here; None for the demo and for hub
+        """Return the directory where the user keeps the model here; None for the demo and for hub
         models."""
         directory = self.elsewhere(name) if name != hugging_face.DEMO else None
-        from_hub = directory and (revision_of(directory) or self.revision(name, directory))
-        return None if from_hub else directory
+        if directory is None or revision_of(directory) or self.revision(name, directory):
+            return None
+        return directory
 
     def linked(self, source: str) -> Path | None:
-        """The directory for a GGUF file here, or for Ollama's manifest of one; None for any other
-        source. Raises `ModelError`."""
+        """Return the directory for a GGUF file here, or for Ollama's manifest of one; None for any
+        other source. Raises `ModelError`."""
         is_file = os.path.isabs(source) and os.path.isfile(source)
         return linked_directory(Path(source), self._links) if is_file else None
 
@@ -111,7 +116,7 @@ class ModelLibrary:
         revision: str = "",
         vision: bool = False,
     ) -> Path | None:
-        """A directory with all that a stage needs; see `ModelFiles.tensors_for`."""
+        """Return a directory with all that a stage needs; see `ModelFiles.tensors_for`."""
         for directory in self._candidates(name, fingerprint, revision):
             model_files = _model_files(directory, fingerprint)
             if (
@@ -136,16 +141,16 @@ class ModelLibrary:
         self._damage.pop(name, None)
 
     def advice(self, name: str) -> str:
-        """What to say first if a model's files cannot be fetched; often nothing."""
+        """Return what to say first if a model's files cannot be fetched; often nothing."""
         copy = self.store.find(name)
         label = read_label(copy) if copy else None
-        found = [self._damage.get(name, "")]
+        clauses = [self._damage.get(name, "")]
         if label is not None and label.source:
-            found.append(
+            clauses.append(
                 f"to recreate this copy: `pxd stop {name}`, `pxd rm {name}`, and `pxd pull` as "
                 "before"
             )
-        return "".join(f"{each}; " for each in found if each)
+        return "".join(f"{clause}; " for clause in clauses if clause)
 
     def _candidates(
         self, name: str, fingerprint: str, revision: str, files_digest: str = ""
@@ -159,23 +164,24 @@ class ModelLibrary:
             yield kept
 
     def elsewhere(self, name: str) -> Path | None:
-        """Where a model's files are, except for copies from other nodes."""
-        found = (self._cached(source) for source in self._sources(name))
-        return next((path for path in found if path is not None), None)
+        """Return where a model's files are, except for copies from other nodes."""
+        paths = (self._cached(source) for source in self._sources(name))
+        return next((path for path in paths if path is not None), None)
 
     def files_of(self, name: str) -> FilesOnDisk:
-        """All that a model takes on this machine: copies of any revision, finished or not,
+        """Return all that a model takes on this machine: copies of any revision, finished or not,
         downloads, and the user's files. Raises `OSError`."""
         copies = [*self.store.directories(name), self.store.staging_directory(name)]
-        found = FilesOnDisk({path for each in copies for path in files_below(each)}, set())
+        files = FilesOnDisk({path for copy in copies for path in files_below(copy)}, set())
         for source in self._own_sources(name):
             downloaded, others = cached_files(source)
-            found.own.update(downloaded)
-            found.external.update(others if downloaded or others else _users_files(source))
-        return found
+            files.own.update(downloaded)
+            files.external.update(others if downloaded or others else _users_files(source))
+        return files
 
     def _own_sources(self, name: str) -> list[str]:
-        """The sources of a model, but of one with an adapter only that: its base is a model too."""
+        """Return a model's sources. With an adapter, that is only the adapter, because the base is
+        a separate model."""
         return [split_adapter(source)[1] or source for source in self._sources(name)]
 
     def remove(self, name: str) -> Deleted:
@@ -195,17 +201,19 @@ class ModelLibrary:
         return Deleted(freed, left)
 
     def source(self, name: str) -> str:
-        """Where to fetch a model that is on no other node."""
+        """Return where to fetch a model that is on no other node."""
         sources = self._sources(name)
-        usable = (each for each in sources if hugging_face.is_hub_id(each) or self._cached(each))
+        usable = (
+            source for source in sources if hugging_face.is_hub_id(source) or self._cached(source)
+        )
         return next(usable, sources[0] if is_gguf_source(sources[0]) else sources[-1])
 
     def revision(self, name: str, directory: Path) -> str:
-        """The hub's commit for what is in `directory`, if known."""
+        """Return the hub's commit for what is in `directory`, if known."""
         if label := read_label(directory):
             return label.revision
         if directory.parent == self._links:
-            files = (each for each in self._sources(name) if self._cached(each) == directory)
+            files = (source for source in self._sources(name) if self._cached(source) == directory)
             return gguf_commit(next(files, ""))
         from_hub = any(map(hugging_face.is_hub_id, self._sources(name)))
         return revision_of(directory) if from_hub else ""
@@ -218,8 +226,9 @@ class ModelLibrary:
 
 
 def _users_files(source: str) -> list[Path]:
-    """The files of a model's directory, or the parts of a GGUF file, with links followed."""
-    path, files = Path(source), []
+    """Return the files of a model's directory, or the parts of a GGUF file, with links followed."""
+    path = Path(source)
+    files = []
     if path.is_absolute() and os.path.isdir(path):
         files = [*metadata_files(path), *path.glob("*.safetensors")]
     elif path.is_absolute() and os.path.isfile(path):
@@ -228,14 +237,15 @@ def _users_files(source: str) -> list[Path]:
     return [file.resolve() for file in files]
 
 
-def _usable(directory: Path) -> bool:
-    """Whether the tokenizer is there: other programs may put single files into the hub's cache."""
+def _has_tokenizer(directory: Path) -> bool:
+    """Return whether the tokenizer is there: other programs may put single files into the hub's
+    cache."""
     return not revision_of(directory) or any(any(directory.glob(pattern)) for pattern in TOKENIZERS)
 
 
 def _model_files(directory: Path, fingerprint: str) -> ModelFiles | None:
     try:
-        found = describe_files(directory)
+        model_files = describe_files(directory)
     except ModelError:
         return None
-    return found if fingerprint in ("", found.fingerprint) else None
+    return model_files if fingerprint in ("", model_files.fingerprint) else None

@@ -43,31 +43,30 @@ class LocalModel(msgspec.Struct, frozen=True):
 
 
 def local_models() -> list[LocalModel]:
-    """List them by name. A later one with the name of another is called by its path."""
-    found: dict[str, LocalModel] = {}
+    """List the local models, sorted by name. If two share a name, the later one goes by its path,
+    unless it is in the hub's cache."""
+    by_name: dict[str, LocalModel] = {}
     for program, path in _paths():
         try:
             model = _read(program, path)
         except (ModelError, OSError):
             continue  # It is incomplete, or in a format that pxd does not read.
-        if model.name in found and program != HUB:
+        if model.name in by_name and program != HUB:
             model = msgspec.structs.replace(model, name=str(path))
-        found.setdefault(model.name, model)
-    return sorted(found.values(), key=lambda model: model.name.lower())
+        by_name.setdefault(model.name, model)
+    return sorted(by_name.values(), key=lambda model: model.name.lower())
 
 
 def find_local(name: str, *, hub_only: bool = False) -> LocalModel | None:
-    """The model that `local_models` calls `name`, which may lack the usual version or
-    quantisation. `hub_only` leaves out the models of other programs than the hub's client."""
+    """Return the model that `local_models` calls `name`, which may lack the usual version or
+    quantization. `hub_only` leaves out the models of other programs than the hub's client."""
     models = (model for model in local_models() if model.program == HUB or not hub_only)
     by_name = {model.name: model for model in models}
     # A repository with other weights, too, means those.
-    names = (
-        name,
-        f"{name}:latest",
-        *([f"{name}:{DEFAULT_QUANTIZATION}"] if may_be_gguf(name) else []),
-    )
-    return next((by_name[each] for each in names if each in by_name), None)
+    names = [name, f"{name}:latest"]
+    if may_be_gguf(name):
+        names.append(f"{name}:{DEFAULT_QUANTIZATION}")
+    return next((by_name[candidate] for candidate in names if candidate in by_name), None)
 
 
 def gguf_of(file: Path) -> Path:
@@ -76,8 +75,8 @@ def gguf_of(file: Path) -> Path:
 
 
 def layers_of(file: Path) -> dict[str, Path]:
-    """The files that a manifest of Ollama names, by their kinds; none for a GGUF file. Raises
-    `ModelError`."""
+    """Return the files that a manifest of Ollama names, by their kinds; none for a GGUF file.
+    Raises `ModelError`."""
     if file.suffix == GGUF:
         return {}
     layers = {layer.kind.removeprefix(_OLLAMA): layer for layer in _read_manifest(file).layers}
@@ -91,9 +90,10 @@ def layers_of(file: Path) -> dict[str, Path]:
 
 
 def parts_of(file: Path) -> list[Path]:
-    """All parts of a GGUF file, of which `file` is the first. That may be a link, as a model's
-    directory may; the others must lie beside it or its target. Raises `ModelError`."""
-    parts, home = part_names(file), Path(os.path.realpath(file)).parent
+    """Return all parts of a GGUF file, of which `file` is the first. That may be a link, as a
+    model's directory may; the others must lie beside it or its target. Raises `ModelError`."""
+    parts = part_names(file)
+    home = Path(os.path.realpath(file)).parent
     for part in parts:
         is_beside = Path(os.path.realpath(part)) == home / part.name or part == file
         check_file(part, home if is_beside else file.parent)
@@ -101,11 +101,11 @@ def parts_of(file: Path) -> list[Path]:
 
 
 def projectors_of(file: Path) -> list[Path]:
-    """The files that may be the vision encoder of a GGUF file or of Ollama's manifest, the best
-    first. Raises `ModelError`."""
+    """Return the files that may be the vision encoder of a GGUF file or of Ollama's manifest, the
+    best first. Raises `ModelError`."""
     if layers := layers_of(file):
         return [layers["projector"]] if "projector" in layers else []
-    # Repositories keep a quantisation in several parts in a folder of its own.
+    # Repositories keep a quantization in several parts in a folder of its own.
     is_below = quantization_of(file.name).lower() in file.parent.name.lower()
     folders = [file.parent, file.parent.parent] if is_below else [file.parent]
     beside = {path.name: path for folder in folders for path in folder.glob(f"*{GGUF}")}
@@ -113,8 +113,8 @@ def projectors_of(file: Path) -> list[Path]:
 
 
 def choose_projectors(model: str, files: Collection[str]) -> list[str]:
-    """Those of `files` whose names make them a vision encoder of the file `model`, the best first.
-    One that names no model counts only if all models among `files` are the same."""
+    """Return those of `files` whose names make them a vision encoder of the file `model`, the best
+    first. One that names no model counts only if all models among `files` are the same."""
     models = {model_stem(file) for file in files if is_model(file)}
     stems = {model_stem(model), ""} if len(models) <= 1 else {model_stem(model)}
     fitting = (file for file in files if is_projector(file) and model_stem(file) in stems)
@@ -122,7 +122,8 @@ def choose_projectors(model: str, files: Collection[str]) -> list[str]:
 
 
 def model_stem(file: str) -> str:
-    """The part of a file's name that a model's quantizations and projectors have in common."""
+    """Return the part of a file's name that a model's quantizations and projectors have in
+    common."""
     name = re.sub(r"mmproj|(-\d+-of-\d+)?\.gguf$", "", Path(file).name.lower())
     if is_quantization(tail := quantization_of(name)):
         name = name.removesuffix(tail)
@@ -130,12 +131,12 @@ def model_stem(file: str) -> str:
 
 
 def first_part(file: str) -> str:
-    """The name of a GGUF file's first part, by that of any part."""
+    """Return the name of a GGUF file's first part, by that of any part."""
     return re.sub(r"-\d{5}(?=-of-\d{5}\.gguf$)", "-00001", file)
 
 
 def part_names(file: Path) -> list[Path]:
-    """The paths of all parts of a GGUF file, by the name of the first."""
+    """Return the paths of all parts of a GGUF file, by the name of the first."""
     if (first := _PART.fullmatch(file.name)) is None:
         return [file]
     begin, end, count = first.groups()
@@ -143,7 +144,7 @@ def part_names(file: Path) -> list[Path]:
 
 
 def is_model(file: str) -> bool:
-    """Whether a GGUF file is a language model or its first part, by its name."""
+    """Return whether a GGUF file is a language model or its first part, by its name."""
     name = file.rpartition("/")[2]
     return name.endswith(GGUF) and name == first_part(name) and not _AUXILIARY_NAME.search(name)
 
@@ -182,7 +183,8 @@ def _read_manifest(file: Path) -> _Manifest:
 
 def _read(program: str, path: Path) -> LocalModel:
     """Describe a directory or a file. Raises `ModelError` and `OSError` if it is no whole model."""
-    name, source = full_name(str(path)), str(path)
+    name = full_name(str(path))
+    source = str(path)
     if path.is_dir():
         if not indexed_files(path) <= {file.name for file in path.glob(_WEIGHTS)}:
             raise ModelError(f"{path} is incomplete")
@@ -214,34 +216,38 @@ def _paths() -> Iterator[tuple[str, Path]]:
 
 
 def _lm_studio_roots() -> list[Path]:
-    """The folders that LM Studio's settings name, and its usual ones. A file says where its own
-    directory is."""
-    homes, roots = [Path.home() / ".lmstudio", Path.home() / ".cache/lm-studio"], []
+    """Return the folders that LM Studio's settings name, and its usual ones. A file says where its
+    own directory is."""
+    homes = [Path.home() / ".lmstudio", Path.home() / ".cache/lm-studio"]
+    roots = []
     # Without the pointer or the settings, or with damaged ones, the usual places remain.
     with suppress(OSError, ValueError):
         homes.insert(0, Path((Path.home() / ".lmstudio-home-pointer").read_text().strip()))
     for home in homes:
         with suppress(ModelError, OSError):
-            if isinstance(folder := read_json(home / "settings.json").get("downloadsFolder"), str):
+            folder = read_json(home / "settings.json").get("downloadsFolder")
+            if isinstance(folder, str):
                 roots.append(Path(os.path.expanduser(folder)))
         roots.append(home / "models")
-    found = (root for root in roots if root.is_absolute() and os.path.isdir(root))
-    return list({os.path.realpath(root): root for root in found}.values())
+    existing = (root for root in roots if root.is_absolute() and os.path.isdir(root))
+    return list({os.path.realpath(root): root for root in existing}.values())
 
 
 def _roots(variable: str, *usual: str) -> list[Path]:
-    """Where a program keeps its models: the variable's value, else the default paths."""
-    chosen = os.environ.get(variable)
-    return _readable(*([Path(chosen)] if chosen else [Path.home() / path for path in usual]))
+    """Return where a program keeps its models: the variable's value, else the default paths."""
+    if chosen := os.environ.get(variable):
+        return _readable(Path(chosen))
+    return _readable(*(Path.home() / path for path in usual))
 
 
 def _readable(*paths: Path) -> list[Path]:
     """Leave out unreadable directories, such as those of the user `ollama`."""
-    found = []
+    directories = []
     for path in paths:
         with suppress(PermissionError):
-            found += [path] if path.is_dir() else []
-    return found
+            if path.is_dir():
+                directories.append(path)
+    return directories
 
 
 def _age(path: Path) -> float:

@@ -75,7 +75,10 @@ class WeightsFile(msgspec.Struct, frozen=True, array_like=True):
 
     def has(self, chunk: int) -> bool:
         index = bisect_right(self.held, (chunk, inf)) - 1
-        return index >= 0 and chunk < sum(self.held[index])
+        if index < 0:
+            return False
+        first, count = self.held[index]
+        return chunk < first + count
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +104,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return self.fingerprint, self.files_digest
 
     def flaw(self) -> str:
-        """What is wrong with the manifest beyond its types; empty if nothing is."""
+        """Return what is wrong with the manifest beyond its types; empty if nothing is."""
         names = [file.name for file in self.everything]
         if len({name.lower() for name in names}) < len(names):
             return "it names a file twice"
@@ -142,16 +145,14 @@ def one_revision(
     else the most common ones; in a tie, those of the first source."""
     groups: dict[tuple[str, str], dict[str, Manifest]] = {}
     for source, manifest in manifests.items():
-        if fingerprint in ("", manifest.fingerprint) and files_digest in (
-            "",
-            manifest.files_digest,
-        ):
+        fingerprint_matches = fingerprint in ("", manifest.fingerprint)
+        if fingerprint_matches and files_digest in ("", manifest.files_digest):
             groups.setdefault(manifest.identity, {})[source] = manifest
     return max(groups.values(), key=len, default={})
 
 
 def layout(manifests: Iterable[Manifest]) -> list[WeightsFile]:
-    """The weights files of one revision, in the version that most sources have."""
+    """Return the weights files of one revision, in the version that most sources have."""
     seen: defaultdict[str, Counter[WeightsFile]] = defaultdict(Counter)
     for manifest in manifests:
         for file in manifest.weights:

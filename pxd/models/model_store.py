@@ -9,8 +9,9 @@ import os
 import re
 import shutil
 from collections.abc import Container, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -46,13 +47,13 @@ class ModelStore:
         self.root = root
 
     def directory_of(self, name: str, model: Manifest | ModelLabel) -> Path:
-        """The directory for exactly this model, whether it exists or not."""
+        """Return the directory for exactly this model, whether it exists or not."""
         content = msgspec.json.encode((name, model.fingerprint, model.files_digest))
         slug = re.sub(r"[^A-Za-z0-9.-]+", "-", name.rstrip("/").rpartition("/")[2]).strip("-.")
         return self.root / f"{slug[:60] or 'model'}-{hashlib.sha256(content).hexdigest()[:16]}"
 
     def staging_directory(self, name: str) -> Path:
-        """Where a copy is made before `adopt` stores it."""
+        """Return where a copy is made before `adopt` stores it."""
         return self.root / f".{hashlib.sha256(name.encode()).hexdigest()[:16]}.part"
 
     def adopt(self, name: str, source: str) -> None:
@@ -64,42 +65,43 @@ class ModelStore:
         # Open all files first: once there is a journal, chunks without a digest count as missing.
         files = open_weights(directory)
         with ThreadPoolExecutor(MAX_THREADS) as pool:
-            jobs = [pool.submit(_sync, file.path) for file in files] + [
-                pool.submit(file.digests, first, min(CHUNKS_AT_A_TIME, file.count - first))
-                for file in files
-                for first in range(0, file.count, CHUNKS_AT_A_TIME)
-            ]
+            jobs: list[Future[Any]] = [pool.submit(_sync, file.path) for file in files]
+            for file in files:
+                for first in range(0, file.count, CHUNKS_AT_A_TIME):
+                    count = min(CHUNKS_AT_A_TIME, file.count - first)
+                    jobs.append(pool.submit(file.digests, first, count))
         for job in jobs:
             job.result()
         write_label(directory, label)
-        directory_of = self.directory_of(name, label)
-        shutil.rmtree(directory_of, ignore_errors=True)
-        directory.rename(directory_of)
+        target = self.directory_of(name, label)
+        shutil.rmtree(target, ignore_errors=True)
+        directory.rename(target)
 
     def find(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path | None:
-        """The directory of a model, the latest if there are several. It may be incomplete."""
-        found = [
+        """Return the directory of a model, the latest if there are several. It may be
+        incomplete."""
+        copies = [
             (changed, directory)
             for changed, directory, label in self._labels()
             if label.name == name
             and fingerprint in ("", label.fingerprint)
             and files_digest in ("", label.files_digest)
         ]
-        return max(found)[1] if found else None
+        return max(copies)[1] if copies else None
 
     def names(self) -> list[str]:
         return sorted({label.name for _, _, label in self._labels()})
 
     def directories(self, name: str) -> list[Path]:
-        """Those of all stored copies of a model."""
+        """Return the directories of all stored copies of a model."""
         return [directory for _, directory, label in self._labels() if label.name == name]
 
     def remove(self, name: str) -> int:
         """Delete all stored copies of a model; returns how many there were."""
-        found = self.directories(name)
-        for directory in found:
+        directories = self.directories(name)
+        for directory in directories:
             _delete(directory)
-        return len(found)
+        return len(directories)
 
     def discard_outdated(self, name: str, wanted: Container[str]) -> bool:
         """Delete the fetched copies of a model whose files digests are not `wanted`, and return
@@ -116,8 +118,8 @@ class ModelStore:
 
     def discard_unfinished(self) -> None:
         """Delete what a killed node left of copies. Call this before any copy is made."""
-        for directory_of in self.root.glob(".*.part"):
-            shutil.rmtree(directory_of, ignore_errors=True)
+        for directory in self.root.glob(".*.part"):
+            shutil.rmtree(directory, ignore_errors=True)
 
     def _labels(self) -> Iterator[tuple[int, Path, ModelLabel]]:
         """Yield each label with the time when it was written."""
@@ -148,7 +150,7 @@ def open_weights(directory: Path) -> list[ChunkedFile]:
 
 
 def missing_chunks(files: Iterable[ChunkedFile], tensors: Container[str]) -> dict[Chunk, int]:
-    """The chunks of `tensors` that are not here, in order and with their sizes."""
+    """Return the chunks of `tensors` that are not here, in order and with their sizes."""
     return {
         chunk: file.span(chunk.number, 1)[1]
         for file in files
@@ -167,8 +169,8 @@ def tensor_bytes(directory: Path, tensors: Container[str]) -> int:
 
 
 def write_label(directory: Path, label: ModelLabel) -> None:
-    """Call this last: a directory without a label counts as incomplete. Small files and
-    headers count as intact as they are now."""
+    """Write a copy's label, and the digests of its small files and headers as they are now. Call
+    this last: a directory without a label counts as incomplete."""
     content = msgspec.json.encode(label)
     headers: HeaderDigests = {LABEL: (len(content), digest_of(content))}
     for path in metadata_files(directory):
@@ -182,7 +184,7 @@ def write_label(directory: Path, label: ModelLabel) -> None:
 
 
 def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
-    """Whether a file's header is here, or all of a small file."""
+    """Return whether a file's header is here, or all of a small file."""
     path = directory / file.name
     if not path.is_file() or path.stat().st_size != file.size:
         return False
@@ -190,12 +192,12 @@ def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
         return digest_of(opened.read(file.header_size)) == file.digest
 
 
-def write_header(directory: Path, file: MetadataFile | WeightsFile, header_size: bytes) -> None:
-    """Make a file that begins with `header_size`, followed by holes."""
+def write_header(directory: Path, file: MetadataFile | WeightsFile, header: bytes) -> None:
+    """Create a file that begins with `header`, followed by holes."""
     (directory / file.name).parent.mkdir(exist_ok=True)
     # A journal of an earlier file with this name is no longer valid.
     journal_path(directory / file.name).unlink(missing_ok=True)
-    _replace(directory / file.name, header_size, file.size)
+    _replace(directory / file.name, header, file.size)
 
 
 def _delete(directory: Path) -> None:

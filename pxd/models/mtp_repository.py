@@ -26,7 +26,8 @@ _MLX_COPY = re.compile(r"([^/]+/[^/]+?)(?:-MLX)?-(\dbit|bf16|mxfp\d|nvfp4)(?:-[\
 
 
 def head_repositories(name: str, directory: Path) -> list[str]:
-    """Where the head may be that a snapshot lacks, best first. Any precision fits the model."""
+    """List the repositories that may have the MTP head that a snapshot lacks, best first. A head of
+    any precision fits the model."""
     match = _MLX_COPY.fullmatch(name) if revision_of(directory) else None
     if match is None or not family_of(ModelConfig.read(directory).architecture).has_mlx_drafter:
         return []
@@ -35,8 +36,10 @@ def head_repositories(name: str, directory: Path) -> list[str]:
 
 
 def check_head(head: Path, directory: Path) -> None:
-    """Compare the two configurations. The executor compares the tensors."""
-    config, model = ModelConfig.read(head), ModelConfig.read(directory)
+    """Raise `ModelError` unless the head's configuration fits the model's. The executor compares
+    the tensors."""
+    config = ModelConfig.read(head)
+    model = ModelConfig.read(directory)
     if not config.architecture.endswith("_mtp") or config.hidden_size != model.hidden_size:
         raise ModelError("it is no MTP head of this model")
 
@@ -46,11 +49,13 @@ def add_head(source: Path, name: str, directory: Path) -> None:
     Their names get the prefix that they have in the makers' files."""
     if is_damaged_blob(source):
         raise ModelError(f"{source} does not match its digest")
-    tensors, blobs = read_header(source), repository_directory(name) / "blobs"
+    tensors = read_header(source)
+    blobs = repository_directory(name) / "blobs"
     renamed = {f"mtp.{tensor}": info for tensor, info in tensors.items()}
     header = msgspec.json.encode({"__metadata__": {"format": "mlx"}, **renamed})
     with TemporaryDirectory(dir=blobs) as scratch, source.open("rb") as data:
-        with (copy := Path(scratch, MTP_HEAD)).open("w+b") as file:
+        copy = Path(scratch, MTP_HEAD)
+        with copy.open("w+b") as file:
             file.write(len(header).to_bytes(8, "little") + header)
             data.seek(data_offset(tensors, source.stat().st_size))
             shutil.copyfileobj(data, file)

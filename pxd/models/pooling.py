@@ -1,7 +1,7 @@
 """Reads from a model's files how its hidden states become an embedding, or a reranker's score.
 
 The files are those of sentence-transformers. Most language models have none; then the embedding is
-the mean over the text's tokens, normalised to length 1.
+the mean over the text's tokens, normalized to length 1.
 """
 
 import math
@@ -20,7 +20,8 @@ from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.model import EncoderTask
 from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, MAX_VECTOR_BYTES, Pooling
 
-_FILE, _GENERAL = "modules.json", "config_sentence_transformers.json"
+_FILE = "modules.json"
+_GENERAL = "config_sentence_transformers.json"
 _OLD_NAMES = {
     "pooling_mode_mean_tokens": "mean",
     "pooling_mode_weightedmean_tokens": "weightedmean",
@@ -77,13 +78,13 @@ class EmbeddingConfig(msgspec.Struct, frozen=True):
         return self.encoder or ("embedding" if self.embeds_only else "")
 
     def finish(self, vector: bytes, dimensions: int | None) -> Sequence[float]:
-        """Truncate and normalise the float32 ``(size,)`` of a `pxd.wire.Vector`."""
+        """Truncate and normalize the float32 ``(size,)`` of a `pxd.wire.Vector`."""
         values = array("f", vector)[:dimensions]
         return normalized(values) if self.normalizes else values
 
 
 def normalized(vector: Sequence[float]) -> Sequence[float]:
-    """The vector with length 1, in float32. Zeros stay zeros."""
+    """Return the vector with length 1, in float32. Zeros stay zeros."""
     length = math.hypot(*vector) or 1.0
     return array("f", (value / length for value in vector))
 
@@ -107,17 +108,18 @@ class _Transformer(msgspec.Struct):
 
 
 def read_embedding(directory: Path) -> EmbeddingConfig:
-    """Never raises: what is wrong with the files concerns only requests for embeddings."""
+    """Read how a model makes embeddings. Problems with the files are returned in `flaw` instead of
+    raised, because they concern only requests for embeddings."""
     task: EncoderTask = ""
     modules = None
     try:
         config = ModelConfig.read(directory)
         task = encoder_task(config.raw)
         modules = _modules(directory / _FILE) if (directory / _FILE).is_file() else None
-        found = _read(directory, config, task, modules)
+        embedding = _read(directory, config, task, modules)
     except ModelError as error:
-        found = EmbeddingConfig(flaw=str(error), encoder=task)
-    return replace(found, embeds_only=any(each.type == "Pooling" for each in modules or ()))
+        embedding = EmbeddingConfig(flaw=str(error), encoder=task)
+    return replace(embedding, embeds_only=any(module.type == "Pooling" for module in modules or ()))
 
 
 def _read(
@@ -132,21 +134,19 @@ def _read(
         raise ModelError(
             "its modality_config puts texts into a chat template, which pxd does not support"
         )
+    max_length = transformer.max_seq_length
     plain = EmbeddingConfig(
         size=config.hidden_size,
         # Encoders that were trained for it, such as nomic-embed-text, do not say so.
         shortens=config.raw.get("is_matryoshka") is True or bool(task),
         encoder=task,
-        max_tokens=transformer.max_seq_length and min(transformer.max_seq_length, MAX_CONTEXT),
+        max_tokens=None if max_length is None else min(max_length, MAX_CONTEXT),
         lowercases=transformer.do_lower_case,
         prompts=_prompts(general),
     )
     if task == "rerank":
         _check_kinds(modules or [], "(Transformer )?")
-        own = config.raw.get("sentence_transformers")
-        named = general.activation_fn or (isinstance(own, dict) and own.get("activation_fn"))
-        named = named or config.raw.get("sbert_ce_default_activation_function")
-        activation = _activation(named) if named else "Sigmoid"
+        activation = _reranker_activation(config, general)
         return replace(plain, size=1, normalizes=False, activation=activation)
     if general.model_type == "CrossEncoder":
         raise ModelError(
@@ -155,36 +155,49 @@ def _read(
     return plain if modules is None else _with_modules(directory, plain, modules)
 
 
+def _reranker_activation(config: ModelConfig, general: _General) -> Activation:
+    """Return the activation from the first of the three settings that may name it."""
+    name = general.activation_fn
+    nested = config.raw.get("sentence_transformers")
+    if not name and isinstance(nested, dict):
+        name = nested.get("activation_fn")
+    name = name or config.raw.get("sbert_ce_default_activation_function")
+    return _activation(name) if name else "Sigmoid"
+
+
 def _with_modules(
     directory: Path, plain: EmbeddingConfig, modules: list[_Module]
 ) -> EmbeddingConfig:
     dense = "(Dense )*" if plain.encoder else ""
     _check_kinds(modules, f"(Transformer )?Pooling {dense}(Normalize )?")
-    found = replace(plain, normalizes=modules[-1].type == "Normalize")
+    embedding = replace(plain, normalizes=modules[-1].type == "Normalize")
     for module in modules:
         folder = directory / module.path
         if folder.name == ".." or "\0" in module.path or directory not in (folder, folder.parent):
             raise names_file(directory / _FILE, "path")
         if module.type == "Pooling":
             settings = read_json(folder / "config.json")
-            if settings.get("include_prompt") is False and any(found.prompts.values()):
+            if settings.get("include_prompt") is False and any(embedding.prompts.values()):
                 raise ModelError("its pooling leaves out the prompt, which pxd does not support")
-            found = replace(found, pooling=_pooling(settings))
+            embedding = replace(embedding, pooling=_pooling(settings))
         elif module.type == "Dense":
             if not re.fullmatch("[0-9]{1,2}_Dense", module.path):
                 raise names_file(directory / _FILE, "path")
             layer = replace(_settings(folder / "config.json", DenseLayer), folder=module.path)
-            if layer.in_features != found.size:
-                raise ModelError(f"{module.path} does not take vectors of {found.size} dimensions")
-            found = replace(found, dense=(*found.dense, layer), size=layer.out_features)
-    return found
+            if layer.in_features != embedding.size:
+                raise ModelError(
+                    f"{module.path} does not take vectors of {embedding.size} dimensions"
+                )
+            embedding = replace(embedding, dense=(*embedding.dense, layer), size=layer.out_features)
+    return embedding
 
 
 def _settings(path: Path, kind: type[SettingsT]) -> SettingsT:
-    """An absent file has no settings."""
+    """Read a settings file as the type `kind`. An absent file counts as empty."""
     settings = read_json(path) if path.is_file() else {}
-    for name in filter(settings.get, _UNSUPPORTED):
-        raise ModelError(f"{path.name} sets {name}, which pxd does not support")
+    for name in _UNSUPPORTED:
+        if settings.get(name):
+            raise ModelError(f"{path.name} sets {name}, which pxd does not support")
     if "activation_function" in settings:
         settings["activation_function"] = _activation(settings["activation_function"])
     try:
@@ -210,12 +223,12 @@ def _activation(name: object) -> Activation:
 
 
 def _modules(path: Path) -> list[_Module]:
-    """The modules, each with the last part of its type."""
+    """Return the modules, each with the last part of its type."""
     try:
         modules = msgspec.json.decode(path.read_bytes(), type=list[_Module])
     except (*DECODE_ERRORS, OSError) as error:
         raise ModelError(f"{path.name} cannot be read: {error}") from error
-    return [replace(each, type=each.type.rpartition(".")[2]) for each in modules]
+    return [replace(module, type=module.type.rpartition(".")[2]) for module in modules]
 
 
 def _check_kinds(modules: list[_Module], pattern: str) -> None:

@@ -20,7 +20,7 @@ from pxd.weights.safetensors import read_header
 
 
 def read_cost(directory: Path) -> ModelCost:
-    """The cost of the model in `directory`. Raises `ModelError`.
+    """Return the cost of the model in `directory`. Raises `ModelError`.
 
     Sizes come from the tensors if all weight files are present, from an estimate scaled to the
     index's total if only an index is, and otherwise from the estimate alone.
@@ -47,9 +47,10 @@ def read_cost(directory: Path) -> ModelCost:
 
 
 def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
-    """The cost of the same model with its vision encoder, or why it has none; that is empty for a
-    text model. Raises `ModelError`."""
-    config, has_layout = ModelConfig.read(directory), _has_layout(directory)
+    """Return the cost of the same model with its vision encoder, or why it has none; that is empty
+    for a text model. Raises `ModelError`."""
+    config = ModelConfig.read(directory)
+    has_layout = _has_layout(directory)
     vision = read_vision(directory) if has_layout else vision_of(config)
     if vision is None or vision.refusal:
         return vision.refusal if vision else ""
@@ -62,7 +63,7 @@ def _has_layout(directory: Path) -> bool:
 
 
 def read_tensors(directory: Path, model_files: ModelFiles) -> dict[str, StoredTensor]:
-    """All tensors of a model whose files are there. Raises `ModelError`."""
+    """Return all tensors of a model whose files are there. Raises `ModelError`."""
     upcast = model_files.upcast
     return {
         name: StoredTensor(tensor.dtype, tensor.shape, tensor.loaded_bytes(upcast=upcast))
@@ -80,7 +81,9 @@ def scaled_cost(cost: ModelCost, total: int) -> ModelCost:
         embedding_bytes=round(cost.embedding_bytes * factor),
         lm_head_bytes=round(cost.lm_head_bytes * factor),
         experts=tuple(
-            one and Experts(one.total, one.active, round(one.bytes_each * factor))
-            for one in cost.experts
+            Experts(experts.total, experts.active, round(experts.bytes_each * factor))
+            if experts
+            else None
+            for experts in cost.experts
         ),
     )

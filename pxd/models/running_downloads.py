@@ -10,7 +10,7 @@ from pxd.models.errors import DownloadCancelled
 
 @dataclass(eq=False)
 class RunningDownload:
-    """`source` is a hub id, or OWNER/REPO:TAG. Sizes are in bytes."""
+    """A download in progress. `source` is a hub id, or OWNER/REPO:TAG. Sizes are in bytes."""
 
     source: str
     total: int
@@ -21,7 +21,7 @@ class RunningDownload:
     ended: threading.Event = field(default_factory=threading.Event)
 
     def advance(self, done: int) -> None:
-        """Raises `DownloadCancelled` once the download is cancelled."""
+        """Record that `done` bytes are here. Raises `DownloadCancelled` after a cancellation."""
         if self.cancelled:
             raise DownloadCancelled("it was removed during the download")
         self.done = done
@@ -33,7 +33,8 @@ _running: list[RunningDownload] = []
 @contextmanager
 def tracked(source: str, total: int, done: int, model: str = "") -> Iterator[RunningDownload]:
     """List a download during the block."""
-    _running.append(download := RunningDownload(source, total, done, model))
+    download = RunningDownload(source, total, done, model)
+    _running.append(download)
     try:
         yield download
     finally:
@@ -48,8 +49,8 @@ def running_downloads() -> list[RunningDownload]:
 def cancel_downloads(source: str, timeout: float) -> None:
     """Cancel the downloads of a source, and block until they end or `timeout` seconds pass. One
     whose connection hangs ends later, without storing anything."""
-    found = [download for download in running_downloads() if download.source == source]
-    for download in found:
+    downloads = [download for download in running_downloads() if download.source == source]
+    for download in downloads:
         download.cancelled = True
-    for download in found:
+    for download in downloads:
         download.ended.wait(timeout)

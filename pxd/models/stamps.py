@@ -20,7 +20,7 @@ FileStamp = tuple[int, int, int, int]
 
 
 def file_stamp(stat: os.stat_result) -> FileStamp:
-    """The modification time can be set back, but not the inode's change time, which comes last."""
+    """Return (inode, size, mtime, ctime). Programs can set the mtime back, but not the ctime."""
     return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
 
 
@@ -32,7 +32,7 @@ class VerifiedMark:
         self._path = path
 
     def holds(self, *stamps: FileStamp, since: float = 0.0) -> bool:
-        """Whether it was set for these stamps, and after `since`, in seconds of the epoch."""
+        """Return whether the mark was set for these stamps, and after the Unix time `since`."""
         try:
             is_same = self._path.read_bytes() == repr(stamps).encode()
             return is_same and self._path.stat().st_mtime >= since
@@ -40,12 +40,12 @@ class VerifiedMark:
             return False
 
     def set(self, *stamps: FileStamp) -> None:
-        """Raises OSError."""
+        """Record that the files matched with these stamps. Raises `OSError`."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._path.write_bytes(repr(stamps).encode())
 
     def clear(self) -> None:
-        """Raises OSError."""
+        """Delete the mark. Raises `OSError`."""
         self._path.unlink(missing_ok=True)
 
 

@@ -8,9 +8,12 @@ from pxd.models.config import MAX_CONFIG_BYTES, read_json
 from pxd.models.errors import ModelError
 from pxd.weights.safetensors import check_pointer
 
-DEFAULT, TOOL_USE = "default", "tool_use"
-JINJA, NAMED = "chat_template.jinja", "additional_chat_templates/*.jinja"
-TOKENIZER_CONFIG, PROCESSOR_TEMPLATE = "tokenizer_config.json", "chat_template.json"
+DEFAULT = "default"
+TOOL_USE = "tool_use"
+JINJA = "chat_template.jinja"
+NAMED = "additional_chat_templates/*.jinja"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+PROCESSOR_TEMPLATE = "chat_template.json"
 
 _CONFIGS = (
     "preprocessor_config.json",
@@ -22,25 +25,26 @@ _CONFIGS = (
 
 
 def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, str]:
-    """The Jinja templates by name, with a `DEFAULT` if there are any. Raises `ModelError`.
+    """Return the Jinja templates by name, with a `DEFAULT` if there are any. Raises `ModelError`.
 
     `for_images` prefers the processor's, as transformers does: the tokenizer's may know only text.
     """
-    found: dict[str, str] = {}
-    for path in (directory / name for name in (_CONFIGS[::-1] if for_images else _CONFIGS)):
+    templates: dict[str, str] = {}
+    for name in _CONFIGS[::-1] if for_images else _CONFIGS:
+        path = directory / name
         if path.is_file():
-            found |= _by_name(path, read_json(path).get("chat_template"))
+            templates |= _by_name(path, read_json(path).get("chat_template"))
     for path in (*sorted(directory.glob(NAMED)), *directory.glob(JINJA)):
         if text := _read_text(path):
-            found[DEFAULT if path.parent == directory else path.stem] = text
-    if found and DEFAULT not in found:
-        if len(found) > 1 and TOOL_USE not in found:
+            templates[DEFAULT if path.parent == directory else path.stem] = text
+    if templates and DEFAULT not in templates:
+        if len(templates) > 1 and TOOL_USE not in templates:
             raise ModelError(
-                f"{directory} has the chat templates {', '.join(sorted(found))[:200]}, but none "
-                f"called {DEFAULT}: save the one for chats as {JINJA} there"
+                f"{directory} has the chat templates {', '.join(sorted(templates))[:200]}, but "
+                f"none called {DEFAULT}: save the one for chats as {JINJA} there"
             )
-        found[DEFAULT] = found.get(TOOL_USE) or next(iter(found.values()))
-    return found
+        templates[DEFAULT] = templates.get(TOOL_USE) or next(iter(templates.values()))
+    return templates
 
 
 def write_templates(directory: Path, templates: dict[str, str]) -> None:
@@ -58,8 +62,8 @@ def write_templates(directory: Path, templates: dict[str, str]) -> None:
 
 
 def _by_name(path: Path, value: Any) -> dict[str, str]:
-    if isinstance(value, list) and all(isinstance(each, dict) for each in value):
-        value = {str(each.get("name")): each.get("template") for each in value}
+    if isinstance(value, list) and all(isinstance(entry, dict) for entry in value):
+        value = {str(entry.get("name")): entry.get("template") for entry in value}
     named = value if isinstance(value, dict) else {DEFAULT: value or ""}
     if not all(isinstance(text, str) for text in named.values()):
         raise ModelError(f"{path} is damaged: its chat_template is not a string")

@@ -20,14 +20,15 @@ from pxd.planning.cost.vision import vision_cost
 from pxd.planning.model import ModelCost, VisionCost
 from pxd.weights.safetensors import read_header
 
-IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG = "preprocessor_config.json", "processor_config.json"
+IMAGE_PROCESSOR_CONFIG = "preprocessor_config.json"
+PROCESSOR_CONFIG = "processor_config.json"
 _DEFAULT_DEEPSTACK = (8, 16, 24)
 _IMAGE_WORD = re.compile("image|img", re.IGNORECASE)
 _PACKED = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
 
 
 class Vision(msgspec.Struct, frozen=True, kw_only=True):
-    """What pxd knows about a model that was made to see."""
+    """What pxd knows about a model with a vision encoder."""
 
     architecture: str
     """The `model_type` of the whole model."""
@@ -37,7 +38,8 @@ class Vision(msgspec.Struct, frozen=True, kw_only=True):
     bidirectional: bool = False
     """Whether an image's tokens attend to each other."""
     deepstack_layers: int = 0
-    """To the outputs of how many first layers the encoder's DeepStack embeddings are added."""
+    """The number of initial layers to whose outputs the encoder's DeepStack embeddings are
+    added."""
 
     @property
     def mrope(self) -> bool:
@@ -45,18 +47,19 @@ class Vision(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.traits.mrope_section)
 
     def is_bidirectional(self, *, sliding: bool) -> bool:
-        """Whether an image's tokens attend to each other in a layer with or without a window."""
+        """Return whether an image's tokens attend to each other in a layer with or without a
+        window."""
         return self.bidirectional and (sliding or self.traits.bidirectional == "always")
 
 
 def is_vision_tensor(name: str) -> bool:
-    """Whether a checkpoint's tensor belongs to the vision encoder or its projector."""
+    """Return whether a checkpoint's tensor belongs to the vision encoder or its projector."""
     return bool(VISION.search(name))
 
 
 def read_vision(directory: Path) -> Vision | None:
-    """None for a text model. Needs no weights, only their index or headers. Blocks. Raises
-    `ModelError`."""
+    """Describe a model's support for images; None for a text model. Needs only the weights' index
+    or headers. Blocks. Raises `ModelError`."""
     if is_gguf(directory):
         return _read_gguf_vision(directory) if (directory / MMPROJ).exists() else None
     config = ModelConfig.read(directory)
@@ -68,7 +71,7 @@ def read_vision(directory: Path) -> Vision | None:
 
 
 def _read_gguf_vision(directory: Path) -> Vision:
-    """Only its refusal is set. `Projector` knows the rest."""
+    """Return a `Vision` with only the architecture and refusal. `Projector` knows the rest."""
     try:
         return Vision(architecture=Projector(directory).name, refusal=_lacks_template(directory))
     except ModelError as error:
@@ -88,22 +91,22 @@ def vision_of(config: ModelConfig) -> Vision | None:
     text = config.raw.get("text_config")
     attention = text.get("use_bidirectional_attention") if isinstance(text, dict) else None
     indexes = encoder.get("deepstack_visual_indexes", _DEFAULT_DEEPSTACK)
+    is_configured = traits.bidirectional != "never" and attention == "vision"
+    has_deepstack = traits.deepstack and isinstance(indexes, list | tuple)
     return Vision(
         architecture=name,
         traits=traits,
-        bidirectional=traits.bidirectional == "always"
-        or (traits.bidirectional != "never" and attention == "vision"),
-        deepstack_layers=len(indexes) * traits.deepstack
-        if isinstance(indexes, list | tuple)
-        else 0,
+        bidirectional=traits.bidirectional == "always" or is_configured,
+        deepstack_layers=len(indexes) if has_deepstack else 0,
     )
 
 
 def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
-    """The memory of an encoder that pxd can run. Raises `ModelError`."""
+    """Return the memory of an encoder that pxd can run. Raises `ModelError`."""
     if is_gguf(directory):
         return Projector(directory).cost()
-    config, processor = ModelConfig.read(directory).raw, read_image_processor(directory) or {}
+    config = ModelConfig.read(directory).raw
+    processor = read_image_processor(directory) or {}
     try:
         return vision_cost(config, processor, _plain_bytes(directory), vision.deepstack_layers)
     except ValueError as error:
@@ -113,8 +116,8 @@ def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
 def with_vision(
     text: ModelCost, config: Config, encoder: VisionCost | None = None
 ) -> ModelCost | None:
-    """The cost of a model with its `encoder`, which is estimated unless it is given; None if by its
-    config.json it cannot see. Raises `ModelError` and ValueError."""
+    """Add a vision `encoder` to the cost of a `text` model; by default, an estimated one. Return
+    None if `config` has no encoder that pxd runs. Raises `ModelError` and `ValueError`."""
     vision = vision_of(ModelConfig(config))
     if vision is None or vision.refusal:
         return None
@@ -126,19 +129,24 @@ def with_vision(
 
 
 def _plain_bytes(directory: Path) -> int:
-    """Of the encoder's weights; 0 if some are missing, or quantised, which executors may undo."""
+    """Return the bytes of the encoder's weights. Return 0 if some are missing, or quantized, which
+    executors may undo."""
     files = [path for path in directory.glob("model*.safetensors") if path.is_file()]
-    found = {k: v for file in files for k, v in read_header(file).items() if is_vision_tensor(k)}
-    if not found or {*filter(is_vision_tensor, tensor_names(directory))} - found.keys():
+    tensors = {}
+    for file in files:
+        for name, info in read_header(file).items():
+            if is_vision_tensor(name):
+                tensors[name] = info
+    if not tensors or {*filter(is_vision_tensor, tensor_names(directory))} - tensors.keys():
         return 0
-    is_packed = any(each.dtype in _PACKED and len(each.shape) > 1 for each in found.values())
+    is_packed = any(info.dtype in _PACKED and len(info.shape) > 1 for info in tensors.values())
     upcast = ModelConfig.read(directory).upcast
-    return 0 if is_packed else sum(each.loaded_bytes(upcast=upcast) for each in found.values())
+    return 0 if is_packed else sum(info.loaded_bytes(upcast=upcast) for info in tensors.values())
 
 
 def read_image_processor(directory: Path) -> Config | None:
-    """The settings of the image processor, from the file that transformers prefers; None if there
-    are none. Raises `ModelError`."""
+    """Return the settings of the image processor, from the file that transformers prefers; None if
+    there are none. Raises `ModelError`."""
     if (directory / PROCESSOR_CONFIG).is_file():
         nested = read_json(directory / PROCESSOR_CONFIG).get("image_processor")
         if isinstance(nested, dict):
@@ -160,7 +168,8 @@ def _lacks_processor(directory: Path) -> str:
 
 
 def _lacks_template(directory: Path) -> str:
-    """Base models have no template, and some fine-tuned ones have one for text alone."""
+    """Return a reason if the chat template ignores images, else "". Base models have no template,
+    and some fine-tuned ones have one for text alone."""
     if _IMAGE_WORD.search(read_templates(directory, for_images=True).get(DEFAULT, "")):
         return ""
     return (

@@ -37,7 +37,7 @@ def hash_file(path: Path, on_read: Callable[[int], None]) -> str:
 
 
 def blob_digest(path: Path) -> str:
-    """The published digest of a link into the hub's cache; empty for any other file."""
+    """Return the published digest of a link into the hub's cache; empty for any other file."""
     blob = path.readlink() if path.is_symlink() else Path()
     return blob.name if blob.parent.name == "blobs" and _BLOB.fullmatch(blob.name) else ""
 

@@ -29,7 +29,7 @@ class Threads(msgspec.Struct, frozen=True, tag=True):
 
 
 class Needs(msgspec.Struct, frozen=True, tag=True):
-    """In bytes: the weights on disk, and memory beside what the threads take."""
+    """The bytes that the copy needs: on disk, and in memory besides what the threads take."""
 
     disk: Count
     memory: Count

@@ -49,7 +49,7 @@ _TRAINING = {
 }  # fmt: skip
 """Settings of PEFT that matter while an adapter is trained; its tensors show the outcome."""
 _PLAIN_INITS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nora")
-"""Initialisations that leave the model's own weights as they are."""
+"""Initializations that leave the model's own weights as they are."""
 
 StoredArray = np.ndarray[Any, Any]
 """An array of one of `NUMPY_DTYPES`."""
@@ -69,12 +69,12 @@ class WeightDelta(NamedTuple):
     magnitudes: StoredArray | None = None
 
     def fits(self, shape: tuple[int, ...]) -> bool:
-        found = [] if self.whole is None else [self.whole.shape]
+        shapes = [] if self.whole is None else [self.whole.shape]
         if self.left is not None and self.right is not None:
-            found.append((*self.left.shape[:-1], self.right.shape[-1]))
+            shapes.append((*self.left.shape[:-1], self.right.shape[-1]))
         if self.magnitudes is not None:
-            found.append((*self.magnitudes.shape, shape[-1]))
-        return set(found) == {shape}
+            shapes.append((*self.magnitudes.shape, shape[-1]))
+        return set(shapes) == {shape}
 
 
 Deltas = dict[str, WeightDelta]
@@ -108,21 +108,22 @@ def merge(
     """Write the model with the adapter to the new directory `target`. Yields the fraction done.
     Raises `ModelError`, and whatever a damaged adapter leads to."""
     check_directory(adapter)
-    config, model_files = read_json(adapter / CONFIG), describe_files(model, layout_only=True)
+    config = read_json(adapter / CONFIG)
+    model_files = describe_files(model, layout_only=True)
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
             "the model's weights are quantized, which would degrade the adapter: use the "
             "original model"
         )
-    peft = "peft_type" in config
-    changes = (_read_peft if peft else _read_mlx)(config, adapter)
+    is_peft = "peft_type" in config
+    changes = _read_peft(config, adapter) if is_peft else _read_mlx(config, adapter)
     files = sorted({*model_files.shards.values()})
     headers = {file: read_header(model / file) for file in files}
     stored = {name: info for header in headers.values() for name, info in header.items()}
-    fitted = _fitted(changes, model_files, stored, config)
-    total = sum((model / file).stat().st_size for file in files)
-    threads = admit(total, 0 if peft else _loading_bytes(fitted, stored))
-    if peft:
+    fitted = _match_to_model(changes, model_files, stored, config)
+    total_bytes = sum((model / file).stat().st_size for file in files)
+    num_threads = admit(total_bytes, 0 if is_peft else _loading_bytes(fitted, stored))
+    if is_peft:
         _check_tied(fitted, model_files)
     else:
         _check_loaded(model, changes, fitted, model_files, load)
@@ -131,16 +132,20 @@ def merge(
     tasks = (
         task
         for file in files
-        for task in _tasks(model / file, target / file, headers[file], fitted, rounds=not peft)
+        for task in _file_tasks(
+            model / file, target / file, headers[file], fitted, rounds=not is_peft
+        )
     )
-    yield from run_tasks(tasks, total, threads)
+    yield from run_tasks(tasks, total_bytes, num_threads)
 
 
-def _tasks(
+def _file_tasks(
     source: Path, target: Path, header: Mapping[str, TensorInfo], fitted: Deltas, *, rounds: bool
 ) -> Iterator[Task]:
-    """Write a file in slices. What the adapter does not change is copied."""
-    data, tensors = np.asarray(np.memmap(source, np.uint8, "r")), map_tensors(source)
+    """Write a file's header, and yield a task for each slice of its tensors. Tensors that the
+    adapter does not change are copied."""
+    data = np.asarray(np.memmap(source, np.uint8, "r"))
+    tensors = map_tensors(source)
     first = data_offset(header, data.size)
     target.write_bytes(data[:first].data)
 
@@ -151,7 +156,9 @@ def _tasks(
         # Seeded, so that every node makes the same copy.
         random = np.random.default_rng([zlib.crc32(name.encode()), *expert, rows.start])
         old = read_mapped(tensors[name][expert], rows)
-        new = _merged(old, _exact(old, fitted[name], expert, rows, rounds=rounds), random)
+        new = _round_keeping_delta(
+            old, _apply_delta(old, fitted[name], expert, rows, rounds=rounds), random
+        )
         if not np.isfinite(to_float32(new)).all():
             raise ModelError(f"{name} would get weights that are not finite")
         return write_rows(target, start, rows.start, new)
@@ -168,7 +175,7 @@ def _tasks(
                 yield partial(change, name, start + number * matrix.nbytes, expert, rows)
 
 
-def _converted(config: Config, kind: type[Any]) -> Any:
+def _parse_config(config: Config, kind: type[Any]) -> Any:
     try:
         return msgspec.convert(config, kind)
     except msgspec.ValidationError as error:
@@ -176,12 +183,12 @@ def _converted(config: Config, kind: type[Any]) -> Any:
 
 
 def _read_peft(raw: Config, adapter: Path) -> Deltas:
-    config: _PeftConfig = _converted(raw, _PeftConfig)
+    config: _PeftConfig = _parse_config(raw, _PeftConfig)
     if config.peft_type != "LORA":
         raise ModelError(f"it is of the kind {config.peft_type!r}; pxd merges LoRA and DoRA")
     known = {*_TRAINING, *_PeftConfig.__struct_fields__}
     if unknown := [key for key, value in raw.items() if value and key not in known]:
-        raise ModelError(f"its {CONFIG} asks for what pxd cannot merge: {_listed(unknown)}")
+        raise ModelError(f"its {CONFIG} asks for what pxd cannot merge: {_format_names(unknown)}")
     if config.init_lora_weights not in _PLAIN_INITS:
         raise ModelError(
             f"`init_lora_weights` {config.init_lora_weights!r} changed the model's own weights "
@@ -190,35 +197,35 @@ def _read_peft(raw: Config, adapter: Path) -> Deltas:
     changes: Deltas = {}
     parts: defaultdict[str, dict[str, StoredArray]] = defaultdict(dict)
     for name, values in _read_tensors(adapter / PEFT).items():
-        if found := _PEFT_PART.fullmatch(name):
-            parts[found[1]][found[2]] = values
+        if match := _PEFT_PART.fullmatch(name):
+            parts[match[1]][match[2]] = values
         else:
             changes[name] = WeightDelta(whole=values)
     for module, tensors in parts.items():
         name = module.removeprefix("base_model.model.")
-        rank = _matching(config.rank_pattern, name, config.r)
-        alpha = _matching(config.alpha_pattern, name, config.lora_alpha)
-        embeds = "lora_embedding_A" in tensors
-        names = ("lora_embedding_A", "lora_embedding_B") if embeds else ("lora_B", "lora_A")
-        change = _change(module, tensors, (*names, "lora_magnitude_vector"), transposed=embeds)
-        _check(module, change, rank, is_dora=config.use_dora)
+        rank = _module_setting(config.rank_pattern, name, config.r)
+        alpha = _module_setting(config.alpha_pattern, name, config.lora_alpha)
+        is_embedding = "lora_embedding_A" in tensors
+        names = ("lora_embedding_A", "lora_embedding_B") if is_embedding else ("lora_B", "lora_A")
+        change = _make_delta(
+            module, tensors, (*names, "lora_magnitude_vector"), transposed=is_embedding
+        )
+        _check_delta(module, change, rank, is_dora=config.use_dora)
         scale = alpha / (rank**0.5 if config.use_rslora else rank)
         changes[f"{module}.weight"] = change._replace(scale=scale)
     return changes
 
 
-def _matching(patterns: Mapping[str, Any] | None, module: str, usual: Any) -> Any:
-    """PEFT's settings for single modules; the first pattern counts."""
-    found = (
-        value
-        for pattern, value in (patterns or {}).items()
-        if re.match(rf"(.*\.)?({pattern})$", module)
-    )
-    return next(found, usual)
+def _module_setting(patterns: Mapping[str, Any] | None, module: str, default: Any) -> Any:
+    """Return the value of the first of PEFT's patterns that matches `module`, else `default`."""
+    for pattern, value in (patterns or {}).items():
+        if re.match(rf"(.*\.)?({pattern})$", module):
+            return value
+    return default
 
 
 def _read_mlx(raw: Config, adapter: Path) -> Deltas:
-    config: _MlxConfig = _converted(raw, _MlxConfig)
+    config: _MlxConfig = _parse_config(raw, _MlxConfig)
     parameters = config.lora_parameters
     if config.fine_tune_type not in ("lora", "dora") or parameters is None:
         raise ModelError(
@@ -235,8 +242,8 @@ def _read_mlx(raw: Config, adapter: Path) -> Deltas:
         names = ("lora_a", "lora_b") if embeds else ("lora_b", "lora_a")
         # The matrices of experts are stored the other way round.
         transposed = not embeds and all(tensor.ndim < 3 for tensor in tensors.values())
-        change = _change(module, tensors, (*names, "m"), transposed=transposed)
-        _check(module, change, parameters.rank, is_dora=config.fine_tune_type == "dora")
+        change = _make_delta(module, tensors, (*names, "m"), transposed=transposed)
+        _check_delta(module, change, parameters.rank, is_dora=config.fine_tune_type == "dora")
         changes[f"{module}.weight"] = change._replace(scale=parameters.scale)
     return changes
 
@@ -244,29 +251,30 @@ def _read_mlx(raw: Config, adapter: Path) -> Deltas:
 def _read_tensors(path: Path) -> dict[str, StoredArray]:
     if not path.is_file():
         raise ModelError(f"it has no {path.name}; pxd reads no pickle files, which can run code")
-    found = map_tensors(path)
-    if odd := read_header(path).keys() - found.keys():
-        raise ModelError(f"these tensors are not plain floats: {_listed(odd)}")
-    return found
+    tensors = map_tensors(path)
+    if unsupported := read_header(path).keys() - tensors.keys():
+        raise ModelError(f"these tensors are not plain floats: {_format_names(unsupported)}")
+    return tensors
 
 
-def _change(
+def _make_delta(
     module: str,
     tensors: Mapping[str, StoredArray],
     names: tuple[str, str, str],
     *,
     transposed: bool,
 ) -> WeightDelta:
-    """`names` are those of the left and the right matrix, and of DoRA's magnitudes."""
+    """Build a module's delta. `names` are the keys of the left matrix, the right matrix and DoRA's
+    magnitudes in `tensors`."""
     left, right, magnitudes = map(tensors.get, names)
     if left is None or right is None or tensors.keys() - {*names}:
-        raise ModelError(f"{module} has {_listed(tensors)}, which pxd cannot merge")
+        raise ModelError(f"{module} has {_format_names(tensors)}, which pxd cannot merge")
     if transposed:
         left, right = left.T, right.T
-    return WeightDelta(None, left, right, 0.0, magnitudes)
+    return WeightDelta(left=left, right=right, magnitudes=magnitudes)
 
 
-def _check(module: str, change: WeightDelta, rank: int, *, is_dora: bool) -> None:
+def _check_delta(module: str, change: WeightDelta, rank: int, *, is_dora: bool) -> None:
     for matrix, axis in ((change.left, -1), (change.right, -2)):
         if matrix is None or matrix.ndim < 2 or matrix.shape[axis] != rank:
             raise ModelError(f"{module} does not have the rank {rank} that its {CONFIG} says")
@@ -274,41 +282,43 @@ def _check(module: str, change: WeightDelta, rank: int, *, is_dora: bool) -> Non
         raise ModelError(f"{module} {'lacks' if is_dora else 'has'} magnitudes for DoRA")
 
 
-def _fitted(
+def _match_to_model(
     changes: Deltas, model_files: ModelFiles, stored: Mapping[str, TensorInfo], config: Config
 ) -> Deltas:
-    """The changes by the names in the model's files. Raises `ModelError` for those that do not fit
-    the model."""
+    """Return the changes by the names in the model's files. Raises `ModelError` for those that do
+    not fit the model."""
     keys: defaultdict[str, list[str]] = defaultdict(list)
     for name in model_files.shards:
-        keys[_short(name)].append(name)
+        keys[_canonical_name(name)].append(name)
     fitted: Deltas = {}
-    odd = []
+    mismatches = []
     for name, change in changes.items():
-        for short, part in _per_expert(_short(name), change, keys):
+        for short, part in _per_expert(_canonical_name(name), change, keys):
             match keys.get(short, []):
                 case [key] if stored[key].dtype in NUMPY_DTYPES and part.fits(stored[key].shape):
-                    fitted[key] = _joined(key, fitted.get(key, WeightDelta()), part)
+                    fitted[key] = _combine_deltas(key, fitted.get(key, WeightDelta()), part)
                 case [key]:
-                    odd.append(f"{key}, which has the shape {stored[key].shape}")
+                    mismatches.append(f"{key}, which has the shape {stored[key].shape}")
                 case _:
-                    odd.append(name)
-    if odd or not fitted:
+                    mismatches.append(name)
+    if mismatches or not fitted:
         made_for = config.get("base_model_name_or_path") or config.get("model")
         hint = f"; it was trained for {made_for}" if isinstance(made_for, str) else ""
-        raise ModelError(f"it does not match the model: {_listed(odd) or 'it is empty'}{hint}")
+        raise ModelError(
+            f"it does not match the model: {_format_names(mismatches) or 'it is empty'}{hint}"
+        )
     return fitted
 
 
-def _joined(name: str, one: WeightDelta, other: WeightDelta) -> WeightDelta:
-    """PEFT may store a matrix whole, and what is added to it."""
-    if (one.whole is not None and other.whole is not None) or (
-        one.left is not None and other.left is not None
-    ):
+def _combine_deltas(name: str, first: WeightDelta, second: WeightDelta) -> WeightDelta:
+    """Combine two deltas of one matrix: PEFT may store both a replacement and a low-rank update."""
+    both_replace = first.whole is not None and second.whole is not None
+    both_add = first.left is not None and second.left is not None
+    if both_replace or both_add:
         raise ModelError(f"it changes {name} twice")
-    return (
-        one._replace(whole=other.whole) if other.left is None else other._replace(whole=one.whole)
-    )
+    if second.left is None:
+        return first._replace(whole=second.whole)
+    return second._replace(whole=first.whole)
 
 
 def _per_expert(
@@ -319,20 +329,24 @@ def _per_expert(
     if name in keys or left is None or right is None or left.ndim < 3:
         yield name, change
         return
-    for index, (own_left, own_right) in enumerate(zip(left, right, strict=True)):
-        own = name.replace(".switch_mlp.", f".experts.{index}.")
-        yield own, change._replace(left=own_left, right=own_right)
+    for index, (expert_left, expert_right) in enumerate(zip(left, right, strict=True)):
+        expert_name = name.replace(".switch_mlp.", f".experts.{index}.")
+        yield expert_name, change._replace(left=expert_left, right=expert_right)
 
 
 def _check_tied(fitted: Deltas, model_files: ModelFiles) -> None:
-    """Raises `ModelError` if `lm_head` is tied to a changed embedding: PEFT changes only one of the
+    """Raise `ModelError` if `lm_head` is tied to a changed embedding: PEFT changes only one of the
     two."""
-    if model_files.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
-        raise ModelError(f"the model also projects with {_listed(odd)}, which it changes")
+    embeddings = [name for name in fitted if EMBEDDING.search(name)]
+    if model_files.tied and embeddings:
+        raise ModelError(
+            f"the model also projects with {_format_names(embeddings)}, which it changes"
+        )
 
 
 def _loading_bytes(fitted: Deltas, stored: Mapping[str, TensorInfo]) -> int:
-    """The memory in which mlx-lm reads the largest changed parameter, and stacks its experts."""
+    """Return the memory in which mlx-lm reads the largest changed parameter, and stacks its
+    experts."""
     sizes = Counter[str]()
     for name in fitted:
         sizes[re.sub(r"\.experts\.\d+", "", name)] += stored[name].nbytes
@@ -342,18 +356,19 @@ def _loading_bytes(fitted: Deltas, stored: Mapping[str, TensorInfo]) -> int:
 def _check_loaded(
     model: Path, changes: Deltas, fitted: Deltas, model_files: ModelFiles, load: MlxLoader
 ) -> None:
-    """Raises `ModelError` if mlx-lm computes with other weights than those in the files: for some
+    """Raise `ModelError` if mlx-lm computes with other weights than those in the files: for some
     architectures it scales or transposes them."""
     # Layers are alike.
     kinds = {re.sub(r"\d+", "", name): name for name in changes}
     loaded = load(model, model_files, [*kinds.values()], SAMPLE)
-    keys = {_short(name): name for name in fitted}
+    keys = {_canonical_name(name): name for name in fitted}
     for name in kinds.values():
-        short, values = _short(name), loaded[name]
+        short = _canonical_name(name)
+        values = loaded[name]
         key = keys.get(short) or keys[short.replace(".switch_mlp.", ".experts.0.")]
         tensor = map_tensors(model / model_files.shards[key])[key]
-        found = to_float32(tensor.reshape(-1)[:SAMPLE])
-        if not np.array_equal(found, values[: found.size]):
+        stored = to_float32(tensor.reshape(-1)[:SAMPLE])
+        if not np.array_equal(stored, values[: stored.size]):
             raise ModelError(f"mlx-lm changes {key} when it loads the model")
 
 
@@ -371,53 +386,57 @@ def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
     write_templates(target, read_templates(adapter) or read_templates(model))
 
 
-def _exact(
+def _apply_delta(
     old: StoredArray, change: WeightDelta, expert: tuple[int, ...], rows: slice, *, rounds: bool
 ) -> StoredArray:
-    """The new values in float32 of `old` ``(rows, …)``, the `rows` of one `expert` of a tensor.
-    With `rounds`, round what is added first, as mlx-lm does."""
-    whole, left, right, scale, magnitudes = change
+    """Return the new values in float32 of `old` ``(rows, …)``, the `rows` of one `expert` of a
+    tensor. With `rounds`, round what is added first, as mlx-lm does."""
 
     def read(tensor: StoredArray, rows: slice = rows) -> StoredArray:
         return to_float32(read_mapped(tensor[expert], rows))
 
-    values = to_float32(old) if whole is None else read(whole)
-    if left is not None and right is not None:
-        added = (np.float32(scale) * read(left)) @ read(right, slice(None))
-        values += to_float32(_rounded(added, old.dtype)) if rounds else added
-    if magnitudes is not None:
-        values *= (read(magnitudes) / np.linalg.norm(values, axis=-1))[..., None]
+    values = to_float32(old) if change.whole is None else read(change.whole)
+    if change.left is not None and change.right is not None:
+        added = (np.float32(change.scale) * read(change.left)) @ read(change.right, slice(None))
+        values += to_float32(_round_to_nearest(added, old.dtype)) if rounds else added
+    if change.magnitudes is not None:
+        values *= (read(change.magnitudes) / np.linalg.norm(values, axis=-1))[..., None]
     return values
 
 
-def _merged(old: StoredArray, exact: StoredArray, random: np.random.Generator) -> StoredArray:
+def _round_keeping_delta(
+    old: StoredArray, exact: StoredArray, random: np.random.Generator
+) -> StoredArray:
     """Round the new weights to the type of the `old` ones.
 
     Adapters from DPO or GRPO move most weights by less than half a step of 16 bits, so the nearest
     value is the old one. Stochastic rounding keeps such changes on average.
     """
-    nearest, before = _rounded(exact, old.dtype), to_float32(old)
-    wanted, near = exact - before, to_float32(nearest)
-    loses = np.vdot(near - before, wanted) < MIN_KEPT * np.vdot(wanted, wanted)
-    if old.itemsize != 2 or not loses:
+    nearest = _round_to_nearest(exact, old.dtype)
+    old_f32 = to_float32(old)
+    delta = exact - old_f32
+    nearest_f32 = to_float32(nearest)
+    loses_delta = np.vdot(nearest_f32 - old_f32, delta) < MIN_KEPT * np.vdot(delta, delta)
+    if old.itemsize != 2 or not loses_delta:
         return nearest
-    # Neighbouring values have neighbouring bit patterns.
+    # Neighboring values have neighboring bit patterns, so step by one toward the exact value.
     words = nearest.view(np.uint16)
-    other = (words + (np.abs(exact) > np.abs(near)) - (np.abs(exact) < np.abs(near))).view(
-        old.dtype
-    )
-    distance = np.abs(to_float32(other) - near) * random.random(exact.shape, np.float32)
-    return np.where(distance < np.abs(exact - near), other, nearest)
+    # Each comparison is a mask of zeros and ones.
+    words = words + (np.abs(exact) > np.abs(nearest_f32))
+    words = words - (np.abs(exact) < np.abs(nearest_f32))
+    neighbor = words.view(old.dtype)
+    distance = np.abs(to_float32(neighbor) - nearest_f32) * random.random(exact.shape, np.float32)
+    return np.where(distance < np.abs(exact - nearest_f32), neighbor, nearest)
 
 
-def _rounded(values: StoredArray, kind: Any) -> StoredArray:
+def _round_to_nearest(values: StoredArray, kind: Any) -> StoredArray:
     return to_bfloat16(values) if kind == NUMPY_DTYPES["BF16"] else values.astype(kind)
 
 
-def _short(name: str) -> str:
+def _canonical_name(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in _OUTER)
 
 
-def _listed(names: Any) -> str:
+def _format_names(names: Any) -> str:
     first = [re.sub(r"[^\w.<>|(), -]", "?", str(name))[:120] for name in sorted(names)[:LISTED]]
     return ", ".join(first) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")

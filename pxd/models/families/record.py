@@ -18,7 +18,7 @@ class SglangModel(NamedTuple):
 
     module: str  # in `sglang.srt.models`
     name: str  # of the class
-    has_windows: bool = False  # whether it honours `sliding_window`
+    has_windows: bool = False  # whether it honors `sliding_window`
 
 
 class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,9 +37,10 @@ class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
     processor: str = ""
     """The `model_type` whose processor pxd uses instead of its own."""
     imports_torchvision: bool = False
-    """Whether its processor does so even with the image processor for Pillow."""
+    """Whether its processor imports torchvision even with the image processor for Pillow."""
     on_sglang: bool = False
-    """Only without DeepStack and bidirectional attention, which pxd leaves out there."""
+    """Whether pxd supports its images on SGLang. That excludes DeepStack and bidirectional
+    attention."""
 
 
 class Family(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,7 +53,7 @@ class Family(msgspec.Struct, frozen=True, kw_only=True):
     vision: VisionTraits | None = None
     """None if pxd cannot run its vision encoder."""
     yarn: Mapping[int, YarnLimits] = {}
-    """By the context that config.json states."""
+    """The documented YaRN limits, by the context length that config.json states."""
     sglang: SglangModel | None = None
     not_on_sglang: str = "pxd has not been tested with SGLang's code for it"
     """Why it has no `sglang`."""

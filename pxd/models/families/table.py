@@ -5,7 +5,8 @@ from msgspec.structs import replace
 from pxd.install_advice import how_to_add
 from pxd.models.families.record import Family, SglangModel, VisionTraits, YarnLimits
 
-_TO_128K, _TO_1M = YarnLimits(32_768, 131_072), YarnLimits(262_144, 1_010_000)
+_TO_128K = YarnLimits(32_768, 131_072)
+_TO_1M = YarnLimits(262_144, 1_010_000)
 _QWEN3_YARN = {32_768: _TO_128K, 40_960: _TO_128K}
 """Its context is longer than its trained length, to allow for output."""
 _NO_STAGES = "SGLang cannot split it into stages"
@@ -92,10 +93,14 @@ FAMILIES = {
     "smolvlm": Family(vision=VisionTraits(processor="idefics3"), torch_runs="language model"),
 }
 
-_BY_ANY_TYPE = FAMILIES | {one.text_type: one for one in FAMILIES.values() if one.text_type}
-_BY_ANY_TYPE |= {name.replace("_", ""): one for name, one in FAMILIES.items()}  # as in GGUF files
+_BY_ANY_TYPE = FAMILIES | {
+    family.text_type: family for family in FAMILIES.values() if family.text_type
+}
+# GGUF files spell the types without underscores.
+_BY_ANY_TYPE |= {name.replace("_", ""): family for name, family in FAMILIES.items()}
 
 
 def family_of(model_type: object) -> Family:
-    """The family of a whole model or of its language model; the defaults for any other value."""
+    """Return the family of a whole model or of its language model; the defaults for any other
+    value."""
     return _BY_ANY_TYPE.get(str(model_type), Family())

@@ -27,37 +27,41 @@ _RECURRENT = ("ssm_", "time_mix_", "shortconv.")
 
 
 def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
-    """Raises `ModelError`."""
-    header, count, hidden = read_model(directory), model_files.layers, model_files.hidden_size or 0
+    """Estimate the cost of the GGUF model in `directory`. Raises `ModelError`."""
+    header = read_model(directory)
+    num_layers = model_files.layers
+    hidden_size = model_files.hidden_size or 0
     layers: defaultdict[int | None, dict[str, GgufTensor]] = defaultdict(dict)
     for name, tensor in header.tensors.items():
         layers[model_files.layer_of(name)][name.split(".", 2)[-1]] = tensor
-    windows = _windows(header, count, model_files.context or 0)
-    total, active = (_each(header, f"expert_{key}", count) for key in ("count", "used_count"))
-    heads = _each(header, "attention.head_count", count)
-    kv_heads = _each(header, "attention.head_count_kv", count, heads[0])
-    keys = _each(header, "attention.key_length", count, hidden // max(*heads, 1))
-    values = _each(header, "attention.value_length", count, keys[0])
+    windows = _windows(header, num_layers, model_files.context or 0)
+    num_experts = _per_layer_setting(header, "expert_count", num_layers)
+    num_active = _per_layer_setting(header, "expert_used_count", num_layers)
+    heads = _per_layer_setting(header, "attention.head_count", num_layers)
+    kv_heads = _per_layer_setting(header, "attention.head_count_kv", num_layers, heads[0])
+    key_dims = _per_layer_setting(
+        header, "attention.key_length", num_layers, hidden_size // max(*heads, 1)
+    )
+    value_dims = _per_layer_setting(header, "attention.value_length", num_layers, key_dims[0])
     is_latent = header.setting("attention.key_length_mla") is not None
-    rows = []
-    for n in range(count):
-        routed = [each for name, each in layers[n].items() if "_exps." in name and total[n]]
-        unused = _parameters(routed) * max(0, total[n] - active[n]) // max(total[n], 1)
-        is_recurrent = any(name.startswith(_RECURRENT) for name in layers[n])
-        attends = not is_recurrent and kv_heads[n] > 0
-        size = sum(each.nbytes for each in routed)
-        rows.append((
-            2 * (_parameters([*layers[n].values()]) - unused),
-            attends * 2 * heads[n] * (keys[n] + values[n]),
-            attends * 2 * kv_heads[n] * (keys[n] + values[n] * (not is_latent)),
-            is_recurrent * RECURRENT_STATE_BYTES * hidden,
-            Experts(total[n], min(active[n], total[n]), size // total[n]) if routed else None,
-        ))  # fmt: skip
-    flops, attention, kv, state, experts = zip(*rows, strict=True)
+    flops = [0] * num_layers
+    attention_flops = [0] * num_layers
+    kv_bytes = [0] * num_layers
+    state_bytes = [0] * num_layers
+    experts: list[Experts | None] = [None] * num_layers
+    for n in range(num_layers):
+        flops[n], experts[n] = _flops_and_experts(layers[n], num_experts[n], num_active[n])
+        if any(name.startswith(_RECURRENT) for name in layers[n]):
+            state_bytes[n] = RECURRENT_STATE_BYTES * hidden_size
+        elif kv_heads[n] > 0:
+            attention_flops[n] = 2 * heads[n] * (key_dims[n] + value_dims[n])
+            cached_dim = key_dims[n] if is_latent else key_dims[n] + value_dims[n]
+            kv_bytes[n] = 2 * kv_heads[n] * cached_dim
     task = encoder_task(ModelConfig.read(directory).raw)
     if task:  # The memory of a forward pass, with its masks, stands where other models have KV.
-        inner = max(_each(header, "feed_forward_length", count))
-        kv = (1 + (32 * hidden + 12 * inner + 8 * (model_files.context or 0)) // count,) * count
+        ffn_size = max(_per_layer_setting(header, "feed_forward_length", num_layers))
+        pass_bytes = 32 * hidden_size + 12 * ffn_size + 8 * (model_files.context or 0)
+        kv_bytes = [1 + pass_bytes // num_layers] * num_layers
         windows = ()
     num_streams = typed(header, ".hyper_connection.count", _Count, 1) or 1
     cost = ModelCost(
@@ -65,15 +69,15 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         embedding_bytes=model_files.embedding_bytes,
         lm_head_bytes=model_files.lm_head_bytes,
         tied=model_files.tied,
-        kv_bytes_per_token=kv,
-        splits=() if task else tuple(range(1, count)),
-        layer_flops=flops,
-        attention_flops=attention,
+        kv_bytes_per_token=tuple(kv_bytes),
+        splits=() if task else tuple(range(1, num_layers)),
+        layer_flops=tuple(flops),
+        attention_flops=tuple(attention_flops),
         windows=windows,
-        state_bytes=state,
-        experts=experts,
-        lm_head_flops=2 * hidden * (model_files.vocabulary or 0),
-        hidden_size=hidden * num_streams,
+        state_bytes=tuple(state_bytes),
+        experts=tuple(experts),
+        lm_head_flops=2 * hidden_size * (model_files.vocabulary or 0),
+        hidden_size=hidden_size * num_streams,
         activation_bytes=4,
         context=model_files.context or 0,
         encoder=task,
@@ -85,20 +89,37 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         raise ModelError(f"its GGUF file has impossible sizes: {error}") from error
 
 
-def _parameters(tensors: list[GgufTensor]) -> int:
-    return sum(math.prod(each.shape) for each in tensors)
+def _flops_and_experts(
+    tensors: dict[str, GgufTensor], num_experts: int, num_active: int
+) -> tuple[int, Experts | None]:
+    """Return a layer's FLOPs per token, and its routed experts if it has any."""
+    num_parameters = _count_parameters(list(tensors.values()))
+    routed = [tensor for name, tensor in tensors.items() if "_exps." in name]
+    if not routed or not num_experts:
+        return 2 * num_parameters, None
+    num_unused = _count_parameters(routed) * max(0, num_experts - num_active) // num_experts
+    bytes_each = sum(tensor.nbytes for tensor in routed) // num_experts
+    experts = Experts(num_experts, min(num_active, num_experts), bytes_each)
+    return 2 * (num_parameters - num_unused), experts
 
 
-def _each(header: GgufHeader, name: str, layers: int, default: int = 0) -> list[int]:
-    """A setting that layers may differ in."""
+def _count_parameters(tensors: list[GgufTensor]) -> int:
+    return sum(math.prod(tensor.shape) for tensor in tensors)
+
+
+def _per_layer_setting(header: GgufHeader, name: str, layers: int, default: int = 0) -> list[int]:
+    """Return a setting's value for each layer. The file may have one value or a list."""
     value = typed(header, f".{name}", _Count | list[_Count | bool], default)
     return (value + [default] * layers)[:layers] if isinstance(value, list) else [value] * layers
 
 
 def _windows(header: GgufHeader, layers: int, context: int) -> tuple[int, ...]:
-    name, period = "attention.sliding_window_pattern", _WINDOW_PERIODS.get(header.architecture, 1)
-    slides = _each(header, name, layers, period)
+    """Return each layer's sliding window in tokens; 0 for full attention."""
+    name = "attention.sliding_window_pattern"
+    period = _WINDOW_PERIODS.get(header.architecture, 1)
+    slides = _per_layer_setting(header, name, layers, period)
     if not isinstance(header.setting(name), list):
-        slides = [not slides[0] or (n + 1) % slides[0] != 0 for n in range(layers)]
-    sizes = zip(_each(header, "attention.sliding_window", layers), slides, strict=True)
+        period = slides[0]  # The last layer of each period has no window; with 0, all have one.
+        slides = [period == 0 or (n + 1) % period != 0 for n in range(layers)]
+    sizes = zip(_per_layer_setting(header, "attention.sliding_window", layers), slides, strict=True)
     return tuple(size if has_window and size < context else 0 for size, has_window in sizes)

@@ -24,24 +24,25 @@ _DRAFT_ARCHITECTURES = ("dflash", "dspark", "eagle3", "gemma4-assistant")
 
 
 def is_gguf(directory: Path) -> bool:
-    """Some repositories have a GGUF file beside their safetensors, which then count."""
+    """Return whether a directory holds a GGUF model. If it also has safetensors, those count."""
     return any(directory.glob(WEIGHTS)) and not any(directory.glob("model*.safetensors*"))
 
 
 def weight_files(directory: Path) -> list[Path]:
-    """The files with a model's tensors, in either format."""
+    """Return the files with a model's tensors, in either format."""
     patterns = (WEIGHTS, MMPROJ) if is_gguf(directory) else ("model*.safetensors", MTP_HEAD)
     return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
 
 
 def read_model(directory: Path) -> GgufHeader:
-    """The header of the language model. Raises `ModelError`."""
+    """Return the header of the language model. Raises `ModelError`."""
     return read_parts(sorted(directory.glob(WEIGHTS)))
 
 
 def typed(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
-    """A value of the metadata; a key that begins with a dot is one of the architecture's. Raises
-    `ModelError` unless it is of that `kind`, or missing and has a `default`."""
+    """Return a metadata value as the type `kind`. A key that begins with a dot gets the
+    architecture as its prefix. Raises `ModelError` if the value has another type, or is missing
+    without a `default`."""
     key = header.architecture + key if key.startswith(".") else key
     if key not in header.metadata:
         if default is None:
@@ -54,14 +55,15 @@ def typed(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
 
 
 def part_file_names(count: int) -> list[str]:
-    """The names of a model's parts in its directory. llama.cpp finds later parts by such names."""
+    """Return the names of a model's parts in its directory. llama.cpp finds later parts by such
+    names."""
     if count == 1:
         return ["model.gguf"]
     return [f"model-{number:05}-of-{count:05}.gguf" for number in range(1, count + 1)]
 
 
 def auxiliary_kind(header: GgufHeader) -> str:
-    """What a file is if it only accompanies a model, such as "a draft head"; else empty."""
+    """Return what a file is if it only accompanies a model, such as "a draft head"; else empty."""
     kind = "mmproj" if header.architecture == "clip" else typed(header, "general.type", str, "")
     if kind in _AUXILIARY_TYPES:
         return _AUXILIARY_TYPES[kind]
@@ -81,7 +83,7 @@ def auxiliary_kind(header: GgufHeader) -> str:
 
 
 def is_projector_for(header: GgufHeader, hidden_size: int) -> bool:
-    """Whether a file is a vision encoder whose embeddings have `hidden_size` values."""
+    """Return whether a file is a vision encoder whose embeddings have `hidden_size` values."""
     declared = header.metadata.get("clip.vision.projection_dim")
     if declared is None:
         return False

@@ -126,7 +126,8 @@ def download_chunks(
     deadline = time.monotonic() + max_seconds
     with closing(reader):
         for run in _requests(numbers):
-            end = sum(file.span(run[-1], 1))
+            last_offset, last_size = file.span(run[-1], 1)
+            end = last_offset + last_size
             for index in range(0, len(run), CHUNKS_PER_WRITE):
                 chunks = []
                 try:

@@ -82,7 +82,7 @@ class GgufRepository:
         raise NoSuchModel(f"{problem}; choose one of {', '.join(tags)}" if tags else problem)
 
     def tag_of(self, path: str) -> str:
-        """The shortest tag that means this file."""
+        """Return the shortest tag that means this file."""
         tags = (quantization_of(path), Path(path).name)
         return next((tag for tag in tags if matching_files(self.paths, tag)[:1] == [path]), path)
 
@@ -158,7 +158,7 @@ def matching_files(paths: Collection[str], tag: str) -> list[str]:
 
 
 def _with_tag(paths: list[str], tag: str) -> Iterator[str]:
-    """Exact matches come first: Q4_K_M also matches UD-Q4_K_M."""
+    """Yield the paths that match `tag`, exact matches first: Q4_K_M also matches UD-Q4_K_M."""
     tag = first_part(tag).lower()
     yield from (path for path in paths if tag in (path.lower(), quantization_of(path).lower()))
     token = re.compile(rf"(^|[-./]){re.escape(tag)}([-./]|$)")

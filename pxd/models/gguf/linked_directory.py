@@ -43,7 +43,7 @@ _ENCODERS = ("gemma-embedding", "llama-embed", "t5encoder")
 
 
 class _Contents(NamedTuple):
-    """By their names in the directory."""
+    """A directory's small files and link targets, by their names in the directory."""
 
     texts: dict[str, str]
     links: dict[str, str]
@@ -55,7 +55,7 @@ def write_directory(file: Path, target: Path) -> None:
 
 
 def linked_directory(file: Path, root: Path) -> Path:
-    """The directory below `root` for the file as it is now; made if need be. Raises
+    """Return the directory below `root` for the file as it is now; made if need be. Raises
     `ModelError`."""
     contents = _contents(file)
     directory = root / hashlib.sha256(ascii(contents).encode()).hexdigest()[:16]
@@ -76,14 +76,14 @@ def linked_directory(file: Path, root: Path) -> Path:
 
 @contextmanager
 def temporary_directory(file: Path) -> Iterator[Path]:
-    """Provide the directory for a file meanwhile. Raises `ModelError`."""
+    """Yield a model directory for a GGUF file, and delete it afterward. Raises `ModelError`."""
     with tempfile.TemporaryDirectory(prefix="pxd-") as root:
         yield linked_directory(file, Path(root))
 
 
 def why_unusable(source: str) -> str:
-    """What is wrong with the header of a GGUF file, or with Ollama's manifest of one. Empty if
-    nothing is, and for any other source."""
+    """Return what is wrong with the header of a GGUF file, or with Ollama's manifest of one. Empty
+    if nothing is, and for any other source."""
     try:
         if os.path.isabs(source) and os.path.isfile(source):
             _contents(Path(source))
@@ -123,11 +123,13 @@ def _read(file: Path, _stamps: object) -> _Contents:
 
 
 def metadata_texts(file: Path, header: GgufHeader) -> dict[str, str]:
-    """The small files of a model's directory, by name. Raises `ModelError`."""
+    """Return the small files of a model's directory, by name. Raises `ModelError`."""
     try:
         config = _config(header)
         settings = {"config.json": config, **_settings(file, header), **_pooling(header, config)}
-        texts = {name: json.dumps(each, indent=1, default=str) for name, each in settings.items()}
+        texts = {
+            name: json.dumps(content, indent=1, default=str) for name, content in settings.items()
+        }
         if max(map(len, texts.values())) > MAX_CONFIG_BYTES:
             raise ModelError(f"its templates and settings have over {MAX_CONFIG_BYTES} bytes")
     except ModelError as error:
@@ -136,6 +138,7 @@ def metadata_texts(file: Path, header: GgufHeader) -> dict[str, str]:
 
 
 def _config(header: GgufHeader) -> Config:
+    """Translate a GGUF header into the contents of config.json."""
     if kind := auxiliary_kind(header):
         raise ModelError(f"it is {kind}, not a language model; name the model's own file")
     name = typed(header, "general.architecture", Annotated[str, msgspec.Meta(max_length=64)])
@@ -172,6 +175,7 @@ def _config(header: GgufHeader) -> Config:
     else:
         config["encoder_task"] = "embedding"
     checked = ModelConfig(config)
+    # These properties raise `ModelError` for invalid values.
     _ = checked.architecture, checked.hidden_size, checked.vocabulary, checked.context
     return config
 
@@ -192,8 +196,9 @@ def _settings(file: Path, header: GgufHeader) -> dict[str, Config]:
 
 
 def _pooling(header: GgufHeader, config: Config) -> dict[str, object]:
-    """The files of sentence-transformers. As in llama.cpp, embeddings are normalised."""
-    pooling, task = typed(header, ".pooling_type", int, 0), config["encoder_task"]
+    """Return the files of sentence-transformers. As in llama.cpp, embeddings are normalized."""
+    pooling = typed(header, ".pooling_type", int, 0)
+    task = config["encoder_task"]
     if task == "rerank" or not (task or pooling):
         return {}
     kinds = {"": "Transformer", "1_Pooling": "Pooling", "2_Normalize": "Normalize"}

@@ -27,8 +27,8 @@ _NO_EFFECT = {"model", "license", "projector", "draft", "embed"}
 
 
 def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
-    """The settings of `file`, which is a GGUF file with those `values` or Ollama's manifest of one.
-    Raises `ModelError`."""
+    """Return the settings of `file`, which is a GGUF file with those `values` or Ollama's manifest
+    of one. Raises `ModelError`."""
     prefix = "general.sampling."
     sampling = {key.removeprefix(prefix): values[key] for key in values if key.startswith(prefix)}
     layers = layers_of(file)

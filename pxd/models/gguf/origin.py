@@ -26,7 +26,7 @@ class HubFile(msgspec.Struct, frozen=True):
 
 
 def read_origin(directory: Path) -> dict[str, HubFile]:
-    """The hub's file for each weights file in `directory`; empty if that is not known."""
+    """Return the hub's file for each weights file in `directory`; empty if that is not known."""
     try:
         data = (directory / ORIGIN).read_bytes()
         return msgspec.json.decode(data, type=dict[WeightsName, HubFile])

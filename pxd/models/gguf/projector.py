@@ -14,6 +14,7 @@ from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import MMPROJ, read_model, typed
 from pxd.planning.cost.vision import ENCODED_IMAGES, MAX_IMAGE_TOKENS, MIN_CACHE_BYTES
 from pxd.planning.model import VisionCost
+from pxd.units import cdiv
 from pxd.weights.gguf import read_header
 
 _Size = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
@@ -22,8 +23,10 @@ _BASE_BYTES = 128 << 20
 
 
 class Kind(NamedTuple):
+    """How one type of projector represents images in a prompt."""
+
     architectures: tuple[str, ...]
-    """Of the language models that it fits."""
+    """The architectures of the language models that the projector fits."""
     placeholder: str
     """What the chat template writes for an image."""
     token: str
@@ -32,7 +35,7 @@ class Kind(NamedTuple):
     merge: int = 1
     """By default, the patches along the side of a token."""
     tokens: tuple[int, int] = (8, MAX_IMAGE_TOKENS)
-    """The min and max for an image of any shape."""
+    """The min and max number of tokens for an image of any shape."""
 
 
 _QWEN = Kind(
@@ -41,17 +44,32 @@ _QWEN = Kind(
     "<|image_pad|>",
     merge=2,
 )
-_GEMMA4 = Kind(("gemma4",), "<|image|>", "<|image|>", ("<|image>", "<image|>"), 3, (70, 280))
+_GEMMA4 = Kind(
+    ("gemma4",),
+    "<|image|>",
+    "<|image|>",
+    around=("<|image>", "<image|>"),
+    merge=3,
+    tokens=(70, 280),
+)
 KINDS = {
     "idefics3": Kind(("llama",), "<image>", "<image>"),
     # Its files lack <image_soft_token>.
     "gemma3": Kind(
-        ("gemma3",), "<start_of_image>", "<pad>", ("<start_of_image>", "<end_of_image>"), 4
+        ("gemma3",),
+        "<start_of_image>",
+        "<pad>",
+        around=("<start_of_image>", "<end_of_image>"),
+        merge=4,
     ),
     "gemma4v": _GEMMA4,
     "gemma4uv": _GEMMA4,
     "pixtral": Kind(
-        ("llama", "mistral3", "mistral4"), "[IMG]", "[IMG]", ("", "[IMG_END]"), 1, (8, 1024)
+        ("llama", "mistral3", "mistral4"),
+        "[IMG]",
+        "[IMG]",
+        around=("", "[IMG_END]"),
+        tokens=(8, 1024),
     ),
     **dict.fromkeys(("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger"), _QWEN),
 }
@@ -63,18 +81,21 @@ class Projector:
     cannot run it."""
 
     def __init__(self, directory: Path) -> None:
-        self._header, text = read_header(directory / MMPROJ), read_model(directory)
+        self._header = read_header(directory / MMPROJ)
+        model_header = read_model(directory)
         name = typed(self._header, "clip.projector_type", str, "")
         self.name = name or typed(self._header, "clip.vision.projector_type", str, "")
         kind = KINDS.get(self.name)
-        if kind is None or text.architecture not in kind.architectures:
+        if kind is None or model_header.architecture not in kind.architectures:
             raise ModelError(
                 f"pxd cannot run the projector {self.name[:40]!r} of its mmproj file with "
-                f"{text.architecture[:40]}"
+                f"{model_header.architecture[:40]}"
             )
-        self.kind, self.mrope, self.tiled = kind, kind is _QWEN, self.name == "idefics3"
-        self._width = typed(text, ".embedding_length", _Size)
-        self.deepstack_layers = typed(text, ".n_deepstack_layers", _Size, 0)
+        self.kind = kind
+        self.mrope = kind is _QWEN
+        self.tiled = self.name == "idefics3"
+        self._width = typed(model_header, ".embedding_length", _Size)
+        self.deepstack_layers = typed(model_header, ".n_deepstack_layers", _Size, 0)
         is_small = self._width in (1536, 2560)  # Gemma 4 E2B and E4B
         self.bidirectional = self.name == "gemma3" or (kind is _GEMMA4 and not is_small)
         self._merge = (
@@ -88,36 +109,60 @@ class Projector:
         longest = self._longest or self.tile
         if not 0 < self.side <= self.tile <= longest <= min(128 * self.side, 4096):
             raise ModelError("its mmproj file has impossible sizes; pull it again")
-        pixels = typed(self._header, "clip.vision.image_min_pixels", int, 0) * self.mrope
-        self._min_tokens = min(max(pixels // self.side**2, kind.tokens[0]), MAX_IMAGE_TOKENS // 4)
+        min_pixels = typed(self._header, "clip.vision.image_min_pixels", int, 0)
+        if not self.mrope:
+            min_pixels = 0
+        self._min_tokens = min(
+            max(min_pixels // self.side**2, kind.tokens[0]), MAX_IMAGE_TOKENS // 4
+        )
 
     def _size(self, name: str) -> int:
         return int(typed(self._header, f"clip.vision.{name}", _Size, 0))
 
     def sizes(self, width: int, height: int) -> list[tuple[int, int]]:
-        """The sizes in pixels to which an image is scaled, one after the other."""
-        tile, longer = self.tile, max(width, height)
+        """Return the sizes in pixels to which an image is scaled, one after the other."""
         if self.name == "gemma3":
-            return [(tile, tile)]
+            return [(self.tile, self.tile)]
         if self._longest:
-            edge = self._longest if self.tiled else min(self._longest, longer)
-            x, y = (max(1, each * edge // longer) for each in (width, height))
-            x, y = (x + x % 2, y + y % 2) if self.tiled else (x, y)
-            return [(x, y)] * self.tiled + [(x + -x % tile, y + -y % tile)]
+            return self._fit_longest_edge(width, height)
+        return [self._fit_token_limits(width, height)]
+
+    def _fit_longest_edge(self, width: int, height: int) -> list[tuple[int, int]]:
+        """Scale to the limit for the longer edge, then round up to whole tiles."""
+        longer = max(width, height)
+        edge = self._longest if self.tiled else min(self._longest, longer)
+        width = max(1, width * edge // longer)
+        height = max(1, height * edge // longer)
+        sizes = []
+        if self.tiled:
+            width += width % 2
+            height += height % 2
+            sizes.append((width, height))
+        sizes.append((cdiv(width, self.tile) * self.tile, cdiv(height, self.tile) * self.tile))
+        return sizes
+
+    def _fit_token_limits(self, width: int, height: int) -> tuple[int, int]:
+        """Round to whole tiles, and rescale if that makes too few or too many tokens."""
         nudge = 0 if self.mrope else 1e-6  # Only Qwen rounds halves to even numbers.
-        columns, rows = (max(1, round(each / tile + nudge)) for each in (width, height))
-        low, high = self._min_tokens, self.kind.tokens[1]
-        if not low <= columns * rows <= high:
-            limit, rounded = (low, math.ceil) if columns * rows < low else (high, math.floor)
+        columns = max(1, round(width / self.tile + nudge))
+        rows = max(1, round(height / self.tile + nudge))
+        max_tokens = self.kind.tokens[1]
+        is_too_small = columns * rows < self._min_tokens
+        if is_too_small or columns * rows > max_tokens:
+            limit = self._min_tokens if is_too_small else max_tokens
+            to_integer = math.ceil if is_too_small else math.floor
             scale = math.sqrt(limit / (width * height))
-            columns, rows = (min(max(1, rounded(each * scale)), high) for each in (width, height))
-        return [(columns * tile, rows * tile)]
+            columns = min(max(1, to_integer(width * scale)), max_tokens)
+            rows = min(max(1, to_integer(height * scale)), max_tokens)
+        return columns * self.tile, rows * self.tile
 
     def text(self, width: int, height: int) -> str:
-        """What stands in a prompt for an image that has been scaled to this size."""
-        token, (before, after) = self.kind.token, self.kind.around
+        """Return what stands in a prompt for an image that has been scaled to this size."""
+        token = self.kind.token
+        before, after = self.kind.around
         if self.tiled:
-            fake, tile = "<fake_token_around_image>", token * (self.tile // self.side) ** 2
+            fake = "<fake_token_around_image>"
+            tile = token * (self.tile // self.side) ** 2
             lines = (
                 "".join(f"{fake}<row_{y + 1}_col_{x + 1}>{tile}" for x in range(width // self.tile))
                 for y in range(height // self.tile)
@@ -129,22 +174,26 @@ class Projector:
 
     @property
     def max_tokens(self) -> int:
-        """The most that one pass of the encoder makes, without separators."""
+        """The max number of tokens from one pass of the encoder, without separators."""
         edge = self.tile if self.tile > self.side else self._longest
         return math.ceil(edge / self.side) ** 2 or self.kind.tokens[1]
 
     def cost(self) -> VisionCost:
-        """llama.cpp computes in float32, and reuses the memory of each layer."""
+        """Estimate the encoder's memory. llama.cpp computes in float32, and reuses the memory of
+        each layer."""
         patches = self.max_tokens * self._merge**2
-        values = 4 * self._size("embedding_length") + 2 * self._size("feed_forward_length")
-        values += 2 * patches if self.name == "qwen2.5vl_merger" else 0  # the mask of its windows
+        values_per_patch = 4 * self._size("embedding_length")
+        values_per_patch += 2 * self._size("feed_forward_length")
+        if self.name == "qwen2.5vl_merger":
+            values_per_patch += 2 * patches  # the mask of its windows
         passes = math.ceil(self._longest / self.tile) ** 2 + 1 if self.tiled else 1
         tokens = passes * self.max_tokens
-        pixels = 4 * 3 * 3 * tokens * self.side**2
-        embeddings = 4 * (1 + self.deepstack_layers) * tokens * self._width
-        cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
+        pixel_bytes = 4 * 3 * 3 * tokens * self.side**2
+        embedding_bytes = 4 * (1 + self.deepstack_layers) * tokens * self._width
+        cache_bytes = max(ENCODED_IMAGES * embedding_bytes, MIN_CACHE_BYTES)
+        pass_bytes = 4 * patches * values_per_patch + pixel_bytes + 2 * embedding_bytes
         return VisionCost(
             weight_bytes=sum(tensor.nbytes for tensor in self._header.tensors.values()),
-            working_bytes=_BASE_BYTES + 4 * patches * values + pixels + 2 * embeddings + cache,
-            cache_bytes=cache,
+            working_bytes=_BASE_BYTES + pass_bytes + cache_bytes,
+            cache_bytes=cache_bytes,
         )

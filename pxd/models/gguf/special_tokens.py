@@ -18,14 +18,16 @@ _END_OF_GENERATION = {
     "<fim-repo>", "<REPO>", "<reponame>", "<|file_sep|>",
 }  # fmt: skip
 """llama.cpp knows these tokens by their text, so files need neither name nor mark them."""
-_UNKNOWN, _CONTROL, _USER_DEFINED = 2, 3, 4
+_UNKNOWN = 2
+_CONTROL = 3
+_USER_DEFINED = 4
 _FIM = (("fim_pre", "fim_suf", "fim_mid"), ("prefix", "suffix", "middle"))
 """The second names are those of older files."""
 
 
 def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
-    """The settings for tokenizer_config.json and generation_config.json. `templates` has the text
-    of the chat templates and stop strings. Raises `ModelError`."""
+    """Return the settings for tokenizer_config.json and generation_config.json. `templates` has the
+    text of the chat templates and stop strings. Raises `ModelError`."""
     tokens = typed(header, "tokenizer.ggml.tokens", list[str])
     kinds = typed(header, "tokenizer.ggml.token_type", list[int], [1] * len(tokens))
     if len(kinds) < len(tokens):
@@ -33,7 +35,7 @@ def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
     ids = {text: token for token, text in enumerate(tokens)}
 
     def named(*keys: str) -> list[int]:
-        """Like llama.cpp, this ignores an id that is no token."""
+        """Return the token ids under these keys. Like llama.cpp, skip ids that are out of range."""
         values = (typed(header, f"tokenizer.ggml.{key}_token_id", int, -1) for key in keys)
         return [token for token in values if 0 <= token < len(tokens)]
 
@@ -46,9 +48,13 @@ def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
     generation: Config = {"eos_token_id": [*dict.fromkeys(eos + sorted(ids[end] for end in ends))]}
     infill = family_tokens(ids)
     for keys in _FIM:
-        if not infill and len(three := named(*keys)) == 3:
-            infill = first, second, third = tuple(tokens[token] for token in three)
-            generation["infill_template"] = f"{first}{PREFIX}{second}{SUFFIX}{third}"
+        if infill:
+            break
+        fim_ids = named(*keys)
+        if len(fim_ids) == 3:
+            infill = tuple(tokens[token] for token in fim_ids)
+            prefix, suffix, middle = infill
+            generation["infill_template"] = f"{prefix}{PREFIX}{suffix}{SUFFIX}{middle}"
     if suppressed := typed(header, "tokenizer.ggml.suppress_tokens", list[int], []):
         generation["suppress_tokens"] = suppressed
     for text in (*ends, *infill):
