@@ -36,13 +36,18 @@ TYPES = {
 }  # fmt: skip
 """By ggml's number for a type of tensor: its name, and the values and bytes of a block."""
 
-UINT32, INT32, FLOAT32, BOOL, STRING, ARRAY = 4, 5, 6, 7, 8, 9
+UINT32 = 4
+INT32 = 5
+FLOAT32 = 6
+BOOL = 7
+STRING = 8
+ARRAY = 9
 _FORMATS = dict(zip((*range(8), 10, 11, 12), "BbHhIif?Qqd", strict=True))
 _LENGTH = struct.Struct("<Q")
 
 
 class GgufTensor(NamedTuple):
-    """`shape` is in ggml's order: the length of a row comes first."""
+    """A tensor's entry in a header. `shape` is in ggml's order: the length of a row comes first."""
 
     shape: tuple[int, ...]
     type: int
@@ -52,8 +57,8 @@ class GgufTensor(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        _, values, size = TYPES[self.type]
-        return math.prod(self.shape) // values * size
+        _, block_values, block_bytes = TYPES[self.type]
+        return math.prod(self.shape) // block_values * block_bytes
 
 
 class Metadata(Mapping[str, Any]):
@@ -83,7 +88,8 @@ class Metadata(Mapping[str, Any]):
         return len(self.encoded)
 
     def array_length(self, key: str) -> int | None:
-        """How many items a value has, without decoding it; None if it is no array, or missing."""
+        """Return how many items a value has, without decoding it; None if it is no array, or
+        missing."""
         data = self.encoded.get(key, b"")
         return _LENGTH.unpack_from(data, 8)[0] if data[:4] == struct.pack("<I", ARRAY) else None
 
@@ -93,7 +99,7 @@ class Metadata(Mapping[str, Any]):
 
 
 class GgufHeader(NamedTuple):
-    """Shared between readers: do not change it."""
+    """A file's metadata and table of tensors. Headers are cached and shared: do not change them."""
 
     metadata: Metadata
     tensors: Mapping[str, GgufTensor]
@@ -106,12 +112,13 @@ class GgufHeader(NamedTuple):
         return str(self.metadata.get("general.architecture", ""))
 
     def setting(self, name: str, default: Any = None) -> Any:
-        """A setting of the architecture, such as `block_count`."""
+        """Return a setting of the architecture, such as `block_count`."""
         return self.metadata.get(f"{self.architecture}.{name}", default)
 
 
 def read_header(path: Path) -> GgufHeader:
-    """Raises `ModelError` for a damaged, truncated or odd file."""
+    """Read a file's header. Raises `ModelError` if the file is damaged, truncated or
+    unsupported."""
     try:
         stat = path.stat()
         return _read_header(path, stat.st_ino, stat.st_size, stat.st_ctime_ns)
@@ -152,26 +159,28 @@ def join_parts(headers: Mapping[Path, GgufHeader]) -> GgufHeader:
 
 
 def encode_value(kind: int, value: Any) -> bytes:
-    """A value for `Metadata.encoded`. A list becomes an array of that `kind`."""
+    """Encode a value for `Metadata.encoded`. A list becomes an array of that `kind`."""
     is_array = isinstance(value, list)
     items = value if is_array else [value]
     prefix = struct.pack("<IIQ", ARRAY, kind, len(items)) if is_array else struct.pack("<I", kind)
     if kind == STRING:
-        return prefix + b"".join(map(_text, items))
+        return prefix + b"".join(map(_encode_string, items))
     return prefix + struct.pack(f"<{len(items)}{_FORMATS[kind]}", *items)
 
 
 def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
-    """The header of one file with these tensors, padded. Also returns the offset of each tensor in
-    that file, followed by the file's size."""
-    encoded, tensors = header.metadata.encoded, header.tensors
+    """Return the header of one file with these tensors, padded. Also returns the offset of each
+    tensor in that file, followed by the file's size."""
+    encoded = header.metadata.encoded
+    tensors = header.tensors
     alignment = header.metadata.get("general.alignment", DEFAULT_ALIGNMENT)
     offsets = _offsets(tensors.values(), alignment)
     parts = [MAGIC, struct.pack("<IQQ", 3, len(tensors), len(encoded))]
-    parts += (_text(key) + value for key, value in encoded.items())
+    parts += (_encode_string(key) + value for key, value in encoded.items())
     for (name, tensor), offset in zip(tensors.items(), offsets, strict=False):
         rank = len(tensor.shape)
-        parts += _text(name), struct.pack(f"<I{rank}QIQ", rank, *tensor.shape, tensor.type, offset)
+        parts.append(_encode_string(name))
+        parts.append(struct.pack(f"<I{rank}QIQ", rank, *tensor.shape, tensor.type, offset))
     data = b"".join(parts)
     data += bytes(-len(data) % alignment)
     return data, [len(data) + offset for offset in offsets]
@@ -191,7 +200,10 @@ def encode_metadata(values: Mapping[str, Any]) -> Metadata:
 def write_file(path: Path, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
     """Write a whole file. `arrays` are NumPy's, in float32, float16 or int32."""
     types = {"float32": 0, "float16": 1, "int32": 26}
-    tensors = {k: GgufTensor(v.shape[::-1], types[v.dtype.name]) for k, v in arrays.items()}
+    tensors = {
+        name: GgufTensor(array.shape[::-1], types[array.dtype.name])
+        for name, array in arrays.items()
+    }
     head, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
     with path.open("wb") as file:
         file.write(head)
@@ -201,12 +213,13 @@ def write_file(path: Path, metadata: Mapping[str, Any], arrays: Mapping[str, Any
         file.truncate(offsets[-1])
 
 
-def _text(text: str) -> bytes:
+def _encode_string(text: str) -> bytes:
     data = text.encode()
     return _LENGTH.pack(len(data)) + data
 
 
 def _offsets(tensors: Iterable[GgufTensor], alignment: int) -> list[int]:
+    """Return each tensor's aligned offset from the first, followed by their total size."""
     offsets = [0]
     for tensor in tensors:
         offsets.append(offsets[-1] + tensor.nbytes + -tensor.nbytes % alignment)
@@ -238,7 +251,8 @@ def _read_header(path: Path, _inode: int, size: int, _changed: int) -> GgufHeade
 def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
     if (version := reader.number("I")) not in (2, 3):
         raise ValueError("it is big-endian" if version >> 24 else f"its version is {version}")
-    tensor_count, key_count = reader.number("Q"), reader.number("Q")
+    tensor_count = reader.number("Q")
+    key_count = reader.number("Q")
     if max(tensor_count, key_count) > MAX_ENTRIES:
         raise ValueError(f"it claims {tensor_count} tensors and {key_count} keys")
     metadata = Metadata({reader.value(STRING): reader.encoded() for _ in range(key_count)})
@@ -248,7 +262,8 @@ def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
     alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
     if type(alignment) is not int or not 0 < alignment <= 1 << 20 or alignment.bit_count() != 1:
         raise ValueError("its alignment is not a power of two")
-    start, tensors = reader.position + -reader.position % alignment, {}
+    start = reader.position + -reader.position % alignment  # rounded up
+    tensors = {}
     offsets = _offsets(table.values(), alignment)
     for (name, tensor), offset in zip(table.items(), offsets, strict=False):
         if tensor.offset != offset:
@@ -260,10 +275,12 @@ def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
 
 
 class _Reader:
-    """Raises `struct.error` beyond the end of the data, and `ValueError` for nonsense."""
+    """Decodes values one after another. Raises `struct.error` beyond the end of the data, and
+    `ValueError` for invalid content."""
 
     def __init__(self, data: bytes | mmap.mmap, position: int = 0) -> None:
-        self._data, self.position = data, position
+        self._data = data
+        self.position = position
 
     def number(self, code: str) -> Any:
         return self._numbers(code, 1)[0]
@@ -272,7 +289,8 @@ class _Reader:
         return struct.unpack(f"<{count}{code}", self._take(count * struct.calcsize(code)))
 
     def _take(self, size: int) -> bytes:
-        start, self.position = self.position, self.position + size
+        start = self.position
+        self.position += size
         if self.position > len(self._data):
             raise struct.error
         return self._data[start : self.position]
@@ -282,22 +300,28 @@ class _Reader:
             return self._take(self.number("Q")).decode()
         if kind != ARRAY:
             return self.number(_FORMATS[kind])
-        kind, count = self.number("I"), self.number("Q")
+        kind = self.number("I")
+        count = self.number("Q")
         if kind == STRING:
             return [self.value(STRING) for _ in range(count)]
         return list(self._numbers(_FORMATS[kind], count))
 
     def encoded(self) -> bytes:
         """Skip a value with its type, and return those bytes."""
-        start, kind, count = self.position, self.number("I"), 1
+        start = self.position
+        kind = self.number("I")
+        count = 1
         if kind == ARRAY:
-            kind, count = self.number("I"), self.number("Q")
+            kind = self.number("I")
+            count = self.number("Q")
         if count > MAX_ITEMS:
             raise ValueError(f"it claims an array of {count} items")
         if kind == STRING:
-            data, end, length = self._data, self.position, _LENGTH.unpack_from
+            data = self._data
+            end = self.position
+            read_length = _LENGTH.unpack_from
             for _ in range(count):
-                end += _LENGTH.size + length(data, end)[0]
+                end += _LENGTH.size + read_length(data, end)[0]
         elif kind in _FORMATS:
             end = self.position + count * struct.calcsize(_FORMATS[kind])
         else:
@@ -306,9 +330,12 @@ class _Reader:
         return self._take(end - start)
 
     def tensor(self) -> GgufTensor:
-        if not 0 < (rank := self.number("I")) <= 4:
+        rank = self.number("I")
+        if not 0 < rank <= 4:
             raise ValueError(f"a tensor has {rank} dimensions")
-        shape, kind, offset = self._numbers("Q", rank), self.number("I"), self.number("Q")
+        shape = self._numbers("Q", rank)
+        kind = self.number("I")
+        offset = self.number("Q")
         if kind not in TYPES:
             raise ValueError(f"a tensor has the type {kind}, which this llama.cpp does not know")
         if shape[0] % TYPES[kind][1]:
