@@ -30,10 +30,11 @@ async def adapted(
     `fingerprint` is the model's, and `fetch` gets all of its files. Raises `ModelError`."""
 
     async def make(target: Path) -> None:
-        model, doing = await fetch(), "merging its adapter"
-        report(doing)
+        model = await fetch()
+        activity = "merging its adapter"
+        report(activity)
         job = CopyJob(str(model), str(target), adapter=str(adapter))
-        await converter.run(job, doing, percent(report, doing))
+        await converter.run(job, activity, percent(report, activity))
         report(f"storing {name}")
         log.info("%s is made with %s", name, adapter)
 

@@ -26,20 +26,22 @@ class _Tokenizer(msgspec.Struct):
 
 
 def read_capabilities(directory: Path) -> tuple[str, ...]:
-    """As Ollama names them. Raises `ModelError` and `OSError`."""
+    """Return a model's capabilities under Ollama's names. Raises `ModelError` and `OSError`."""
     if task := read_embedding(directory).task:
         return (task,)
     template = read_templates(directory).get(DEFAULT)
-    added = _added_tokens(directory)
-    thinks = markers_of(SimpleNamespace(get_vocab=lambda: added, chat_template=template))
-    inserts = infill_template(added, ModelConfig.read(directory).infill_template)
+    added_tokens = _added_tokens(directory)
+    reasoning_markers = markers_of(
+        SimpleNamespace(get_vocab=lambda: added_tokens, chat_template=template)
+    )
+    fim_template = infill_template(added_tokens, ModelConfig.read(directory).infill_template)
     vision = read_vision(directory)
     optional = {
-        "thinking": thinks is not None or "reasoning_content" in (template or ""),
-        "insert": bool(inserts),
+        "thinking": reasoning_markers is not None or "reasoning_content" in (template or ""),
+        "insert": bool(fim_template),
         "vision": vision is not None and not vision.refusal,
     }
-    return "completion", "tools", *(name for name, has in optional.items() if has)
+    return "completion", "tools", *(name for name, is_supported in optional.items() if is_supported)
 
 
 def _added_tokens(directory: Path) -> set[str]:

@@ -18,13 +18,13 @@ MAX_RESULTS = 512
 
 
 def key_of(*conditions: object) -> str:
-    """A key for all that a result depends on."""
+    """Return a cache key for the `conditions` on which a result depends."""
     return sha256(msgspec.msgpack.encode(conditions)).hexdigest()[:32]
 
 
 class CheckResults:
-    """Has a file in `directory` for each of the latest `MAX_RESULTS`. What cannot be read or
-    written is checked again."""
+    """Stores the latest `MAX_RESULTS` results in `directory`, one per file. If a result cannot be
+    read or written, its check runs again."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

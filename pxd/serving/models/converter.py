@@ -33,8 +33,8 @@ SHRINK_TIMEOUT_S = 120.0
 LEND_TIMEOUT_S = 15.0
 POLL_S = 0.02
 START_BYTES = 1 << 30
-"""The memory for reading a model's settings and tokenizer, if there is so much. Most take a
-third."""
+"""The memory reserved, if available, for reading a model's settings and tokenizer. Most models need
+a third of it."""
 THREAD_BYTES = 32 << 20
 """What a thread takes for a slice of `pxd.models.convert.copy_tasks`."""
 MAX_THREADS = 32
@@ -56,11 +56,21 @@ class Converter:
         *,
         limited: bool = False,
     ) -> None:
-        self._cluster, self._shrunk, self._limited = cluster, shrunk, limited
-        self._on_start, self._lock = on_start, trio.Lock()
+        self._cluster = cluster
+        self._shrunk = shrunk
+        self._limited = limited
+        self._on_start = on_start
+        self._lock = trio.Lock()
 
     async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
-        """Raises `ConversionError`, `DiskFull` and `OSError`, and may leave files."""
+        """Run `job` in a child process. A failure may leave files in the job's target.
+
+        Args:
+            doing: Names the job in errors, such as "merging its adapter".
+            progress: Gets the fraction done.
+
+        Raises `ConversionError`, `DiskFull` and `OSError`.
+        """
         async with self._lock:
             try:
                 await self._reserve(START_BYTES)
@@ -76,8 +86,9 @@ class Converter:
 
     @asynccontextmanager
     async def lend(self, wanted: int) -> AsyncIterator[None]:
-        """Meanwhile, have the KV caches leave so many bytes to a short-lived process, if they can.
-        That process must run in any case, so this waits only briefly, and not for a copy."""
+        """Borrow up to `wanted` bytes from the KV caches during the block, for a short-lived
+        process. That process must run in any case, so this waits only briefly, and never for a
+        running copy."""
         if self._lock.locked():
             yield
             return
@@ -90,15 +101,16 @@ class Converter:
                 self._cluster.update(copy_bytes=0)
 
     async def _run(self, job: CopyJob, progress: Callable[[float], None]) -> None:
-        environment = worker_environment() | {"OPENBLAS_NUM_THREADS": "1"}  # It has its own.
+        # The child has its own thread pool.
+        environment = worker_environment() | {"OPENBLAS_NUM_THREADS": "1"}
         child = await ChildProcess.start(COMMAND, "copy", environment)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
                 if self._limited:
-                    nursery.start_soon(self._watch, child)
+                    nursery.start_soon(self._enforce_memory_limit, child)
                 with suppress(EOFError, ConnectionError, trio.BrokenResourceError, WireError):
-                    await self._follow(child, job, progress)
+                    await self._drive_job(child, job, progress)
                 with trio.move_on_after(REAP_TIMEOUT_S):
                     await child.wait()
                 nursery.cancel_scope.cancel()
@@ -108,66 +120,72 @@ class Converter:
         if child.exit_code != 0:
             raise ConversionError(child.explain())
 
-    async def _follow(
+    async def _drive_job(
         self, child: ChildProcess, job: CopyJob, progress: Callable[[float], None]
     ) -> None:
         """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
         it ends."""
         await child.stream.send_all(encode(job, 0))
-        written = None
+        report_written = None
         with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
             while True:
                 match (await read_frame(child.read_exactly, report_decoder))[0]:
-                    case Needs(disk, memory) if not written:
+                    case Needs(disk, memory) if not report_written:
                         reserve = reserve_disk("the copy", Path(job.target).parent, disk)
-                        written = stack.enter_context(reserve)
-                        threads = await self._threads(child.resident, memory)
-                        await child.stream.send_all(encode(Threads(threads), 0))
-                    case Progress(done) if written:
+                        report_written = stack.enter_context(reserve)
+                        num_threads = await self._choose_num_threads(child.resident, memory)
+                        await child.stream.send_all(encode(Threads(num_threads), 0))
+                    case Progress(done) if report_written:
                         scope.deadline = trio.current_time() + STALL_TIMEOUT_S
-                        written(done)
+                        report_written(done)
                         progress(done)
                     case Failed(reason):
                         raise ConversionError(reason)
         raise ConversionError(f"no progress for {STALL_TIMEOUT_S:g} s")
 
-    async def _threads(self, resident: int, more: int) -> int:
-        """How many threads fit beside what a process has, and `more` bytes."""
-        cores = min(_cores(), MAX_THREADS)
+    async def _choose_num_threads(self, resident_bytes: int, extra_bytes: int) -> int:
+        """Return how many threads fit beside the memory that the child has and still needs."""
+        num_cores = min(_count_cores(), MAX_THREADS)
         if not self._limited:
-            return max(1, min(cores, (hardware.memory_available() - more) // THREAD_BYTES))
-        await self._reserve(resident + more + (cores + 1) * THREAD_BYTES)
-        spare = self._cluster.record.copy_bytes - resident - more
-        if spare < THREAD_BYTES:
-            raise self._too_little(resident + more + THREAD_BYTES)
-        return min(cores, spare // THREAD_BYTES)
+            spare_bytes = hardware.memory_available() - extra_bytes
+            return max(1, min(num_cores, spare_bytes // THREAD_BYTES))
+        await self._reserve(resident_bytes + extra_bytes + (num_cores + 1) * THREAD_BYTES)
+        spare_bytes = self._cluster.record.copy_bytes - resident_bytes - extra_bytes
+        if spare_bytes < THREAD_BYTES:
+            raise self._out_of_memory_error(resident_bytes + extra_bytes + THREAD_BYTES)
+        return min(num_cores, spare_bytes // THREAD_BYTES)
 
     async def _reserve(self, wanted: int) -> None:
-        """Take so many bytes from the KV caches, or as many as they can spare."""
+        """Take `wanted` bytes from the KV caches, or as many as they can spare."""
         if not self._limited:
             return
         cluster = self._cluster
-        cluster.update(copy_bytes=min(wanted, self._free(whole_cache=False)))
+
+        def obtainable_bytes() -> int:
+            return min(wanted, self._unreserved_bytes(whole_cache=False))
+
+        cluster.update(copy_bytes=obtainable_bytes())
         with trio.move_on_after(SHRINK_TIMEOUT_S):
-            while self._free(whole_cache=True) < min(wanted, self._free(whole_cache=False)):
+            while self._unreserved_bytes(whole_cache=True) < obtainable_bytes():
                 await cluster.changed.event.wait()
             await self._shrunk()
             return
         raise ConversionError("running requests are using the memory it needs: try again later")
 
-    def _free(self, *, whole_cache: bool) -> int:
-        """The bytes that the plan in force leaves; see `reservations_of`."""
-        record, plan = self._cluster.record, self._cluster.plan
+    def _unreserved_bytes(self, *, whole_cache: bool) -> int:
+        """Return the bytes that the plan in force leaves; see `reservations_of`."""
+        record = self._cluster.record
+        plan = self._cluster.plan
         reservations = all_reservations(plan.models if plan else (), whole_cache=whole_cache)
         return (usable_bytes([record]) - reservations)[record.id]
 
-    async def _watch(self, child: ChildProcess) -> None:
+    async def _enforce_memory_limit(self, child: ChildProcess) -> None:
         while not child.ended:
             if (resident := child.resident) > self._cluster.record.copy_bytes:
-                raise self._too_little(resident)
+                raise self._out_of_memory_error(resident)
             await trio.sleep(POLL_S)
 
-    def _too_little(self, needed: int) -> ConversionError:
+    def _out_of_memory_error(self, needed: int) -> ConversionError:
         return ConversionError(
             f"it needs at least {math.ceil(needed / 2**20)} MiB of memory, and got "
             f"{self._cluster.record.copy_bytes >> 20} MiB of this node's `--memory`: "
@@ -175,7 +193,7 @@ class Converter:
         )
 
 
-def _cores() -> int:
+def _count_cores() -> int:
     if sys.platform == "linux":
         cores = len(os.sched_getaffinity(0))
     else:

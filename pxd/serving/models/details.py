@@ -23,7 +23,7 @@ _MIXES = {
 
 
 def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
-    """Raises `ModelError` and `OSError`."""
+    """Read a model's family, size, precision and date. Raises `ModelError` and `OSError`."""
     config = ModelConfig.read(directory)
     if model_files.format == "gguf":
         parameters, precision = _from_gguf(directory)
@@ -31,21 +31,21 @@ def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
         parameters, precision = _from_headers(directory, model_files)
     else:
         parameters, precision = _from_config(config)
-    dated = (
+    dated_file = (
         weight_files(directory)[0] if model_files.format == "gguf" else directory / "config.json"
     )
     return ModelDetails(
-        family=_word(model_files.architecture),
+        family=_sanitize(model_files.architecture),
         parameters=min(parameters, MAX_COUNT),
-        precision=_word(precision),
+        precision=_sanitize(precision),
         hidden_size=model_files.hidden_size or 0,
         format=model_files.format,
-        modified=min(max(0, int(dated.stat().st_mtime)), MAX_DATE),
+        modified=min(max(0, int(dated_file.stat().st_mtime)), MAX_DATE),
     )
 
 
 def _from_headers(directory: Path, model_files: ModelFiles) -> tuple[int, str]:
-    """The number of weights, and the type that most of them have."""
+    """Return the number of weights, and the type that most of them have."""
     by_type: Counter[str] = Counter()
     for file in set(model_files.shards.values()):
         for tensor in read_header(directory / file).values():
@@ -63,19 +63,25 @@ def _from_gguf(directory: Path) -> tuple[int, str]:
 
 
 def _from_config(config: ModelConfig) -> tuple[int, str]:
-    """The same where the shapes of tensors do not tell, as those of packed weights."""
+    """Estimate the number of weights and their precision, for packed or missing tensors."""
     settings = config.quantization or {}
-    bits, method = settings.get("bits"), str(settings.get("quant_method", "")).upper()
+    bits = settings.get("bits")
+    method = str(settings.get("quant_method", "")).upper()
     plain = {"bfloat16": "BF16", "float16": "F16", "float32": "F32"}[config.dtype]
-    precision = f"{bits}-bit" if isinstance(bits, int) else method if settings else plain
-    unquantised: dict[str, object] = {"quantization": {}, "quantization_config": {}}
+    if isinstance(bits, int):
+        precision = f"{bits}-bit"
+    elif settings:
+        precision = method
+    else:
+        precision = plain
+    unquantized: dict[str, object] = {"quantization": {}, "quantization_config": {}}
     try:
-        cost = cost_from_config(config.raw | unquantised)
+        cost = cost_from_config(config.raw | unquantized)
     except ValueError:
         return 0, precision  # Only the model's own code knows its shape.
     return cost.total_bytes // cost.activation_bytes, precision
 
 
-def _word(text: str) -> str:
-    """Clients print it unescaped."""
+def _sanitize(text: str) -> str:
+    """Return `text` if it is one short, plain word, else "". Clients print it unescaped."""
     return text if re.fullmatch(r"[\w.-]{1,32}", text, re.ASCII) else ""

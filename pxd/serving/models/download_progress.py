@@ -23,32 +23,41 @@ async def publish_downloads(cluster: Cluster) -> None:
     history: dict[RunningDownload, deque[tuple[float, int]]] = {}
     while True:
         running = running_downloads()[:MAX_DOWNLOADS]
-        history = {each: history.get(each, deque(maxlen=SAMPLES)) for each in running}
-        found = []
+        history = {download: history.get(download, deque(maxlen=SAMPLES)) for download in running}
+        downloads = []
         for download, samples in history.items():
-            samples.append((trio.current_time(), download.done))
-            (began, first), (now, done) = samples[0], samples[-1]
-            speed = max(0, round((done - first) / (now - began))) if now > began else None
+            done = download.done  # Read once: another thread updates it.
+            samples.append((trio.current_time(), done))
+            speed = _bytes_per_second(samples)
             source = download.source
             name = download.model or known_name(cluster, source) or name_for(source)
             repository = source.partition(":")[0]
             sizes = min(done, MAX_COUNT), min(download.total, MAX_COUNT)
-            found.append(HubDownload(name[:256], repository, *sizes, speed))
-        if tuple(found) != cluster.record.downloads:
-            cluster.update(downloads=tuple(found))
+            downloads.append(HubDownload(name[:256], repository, *sizes, speed))
+        if tuple(downloads) != cluster.record.downloads:
+            cluster.update(downloads=tuple(downloads))
         await trio.sleep(EVERY_S)
+
+
+def _bytes_per_second(samples: deque[tuple[float, int]]) -> int | None:
+    """Return the average speed over samples of (time, bytes done); None if no time has passed."""
+    start_time, start_bytes = samples[0]
+    end_time, end_bytes = samples[-1]
+    if end_time <= start_time:
+        return None
+    return max(0, round((end_bytes - start_bytes) / (end_time - start_time)))
 
 
 def download_views(records: Iterable[NodeRecord]) -> list[DownloadView]:
     return [
         DownloadView(
             node=record.id,
-            model=each.model,
-            repository=each.repository,
-            done=min(each.done, each.total),
-            total=each.total,
-            bytes_per_s=each.speed,
+            model=download.model,
+            repository=download.repository,
+            done=min(download.done, download.total),
+            total=download.total,
+            bytes_per_s=download.speed,
         )
         for record in sorted(records, key=lambda record: record.name)
-        for each in record.downloads
+        for download in record.downloads
     ]

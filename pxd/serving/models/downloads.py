@@ -39,7 +39,7 @@ MAX_ADDED = MAX_MODELS - 8
 """The node's record must also hold the models that are served."""
 
 SetRevision = Callable[[str, Revision], Awaitable[None]]
-"""Has a name mean a revision in the whole cluster."""
+"""Sets the revision that a model's name refers to, for the whole cluster."""
 
 
 class Downloads:
@@ -55,15 +55,20 @@ class Downloads:
         set_revision: SetRevision,
     ) -> None:
         self._set_revision = set_revision
-        self._pulling = {name: Revision(*fields) for name, fields in cluster.state.updates.items()}
+        self._pending_revisions = {
+            name: Revision(*fields) for name, fields in cluster.state.updates.items()
+        }
         """A name keeps its old revision until all of the new one is here."""
         self._cluster = cluster
-        self._models, self._specs = models, specs
+        self._models = models
+        self._specs = specs
         self._library = library
         self._inventory = inventory
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
         self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
-        self._wanted, self._retry, self._shown = ChangeSignal(), ChangeSignal(), ChangeSignal()
+        self._wanted = ChangeSignal()
+        self._retry = ChangeSignal()
+        self._views_changed = ChangeSignal()
         self._lock = trio.Lock()
 
     @property
@@ -107,37 +112,37 @@ class Downloads:
                     notes.append(
                         f"Hugging Face has a newer revision of {name}, which replaces this one."
                     )
-                    self._pulling[name] = revision
-                    await self._remember({*self.names})
+                    self._pending_revisions[name] = revision
+                    await self._save_state({*self.names})
                 else:
-                    self._pulling.pop(name, None)
+                    self._pending_revisions.pop(name, None)
                     await self._set_revision(name, revision)
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             is_named = isinstance(error, NoSuchModel)
             message = str(error) if is_named else f"{name_for(asked)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
-            view = await self._begin(name)
+            view = await self._start_download(name)
         return msgspec.structs.replace(view, notes=tuple(notes))
 
     def _check_disk(self, name: str, revision: Revision) -> None:
-        """Raises `DiskFull` unless the rest of a model fits into its copy here. Blocks."""
+        """Raise `DiskFull` unless the rest of a model fits into its copy here. Blocks."""
         directory = self._library.current(name, revision)
         if directory is not None and (absent := describe_files(directory).absent):
             advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
             check_disk(name, directory, missing_bytes(directory, absent), advice)
 
-    async def _begin(self, name: str) -> AddedView:
+    async def _start_download(self, name: str) -> AddedView:
         if name not in self._views:
             if len(self._views) >= MAX_ADDED:
                 message = f"a node keeps {MAX_ADDED} models at most; `pxd rm` one of them"
                 raise ChoiceError("full", message)
-            await self._remember({*self.names, name})
+            await self._save_state({*self.names, name})
             self._views[name] = AddedView(name=name, state="fetching")
             self._inventory.invalidate(name)
         elif self._views[name].state != "fetching":
             # Also if all files were here before: users delete files.
-            self._show(name, state="fetching", reason="")
+            self._update_view(name, state="fetching", reason="")
             self._retry.notify()
         self._wanted.notify()
         return self._views[name]
@@ -145,13 +150,13 @@ class Downloads:
     async def completed(self, name: str) -> None:
         """Wait until an added model is here. Raises `ChoiceError` if that fails."""
         while (view := self._views.get(name)) and view.state == "fetching":
-            await self._shown.event.wait()
+            await self._views_changed.event.wait()
         if view is None or view.state == "failed":
             reason = view.reason if view else "it has since been removed"
             raise ChoiceError("bad_model", f"{name} is not available: {reason}")
 
     def refuse_in_use(self, name: str) -> None:
-        """Raises `ChoiceError` if this node needs a model's files now."""
+        """Raise `ChoiceError` if this node needs the model's files now."""
         if any(stage.model == name for stage in self._cluster.record.stages):
             message = f"it is loaded; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
@@ -161,8 +166,8 @@ class Downloads:
         async with self._lock:
             self.refuse_in_use(name)
             self._views.pop(name, None)
-            self._pulling.pop(name, None)
-            self._shown.notify()
+            self._pending_revisions.pop(name, None)
+            self._views_changed.notify()
             if name in self._fetching:
                 scope, ended = self._fetching[name]
                 scope.cancel()
@@ -175,15 +180,15 @@ class Downloads:
                 raise ChoiceError("storage", f"its files cannot be deleted: {error}") from error
             await self._inventory.drop(name)
             # Only now: deleting the files may be what frees space on a full disk.
-            await self._remember({*self.names})
+            await self._save_state({*self.names})
             return deleted
 
-    async def _remember(self, names: set[str]) -> None:
+    async def _save_state(self, names: set[str]) -> None:
         try:
             sources = dict(self._cluster.local_sources)
             updates = {
                 name: (revision.fingerprint, revision.commit, revision.files_digest)
-                for name, revision in self._pulling.items()
+                for name, revision in self._pending_revisions.items()
             }
             await self._cluster.save(
                 added=tuple(sorted(names)),
@@ -207,41 +212,44 @@ class Downloads:
         """Fetch a model. Returns the seconds until the next try; 0 if it is complete."""
 
         def progress(done: float, text: str = "") -> None:
-            self._show(name, state="fetching", progress=done, reason=text)
+            self._update_view(name, state="fetching", progress=done, reason=text)
 
         try:
             await self._fetch_revision(name, progress)
         except (ModelError, OSError, ChoiceError) as error:
             log.error("%s cannot be downloaded: %s", name, error)
-            self._show(name, state="failed", reason=str(error))
+            self._update_view(name, state="failed", reason=str(error))
             if isinstance(error, ChecksumError):
                 return math.inf  # Each try would read all of it, and only its user can repair it.
             return CONVERSION_RETRY_S if isinstance(error, ConversionError) else RETRY_S
-        self._show(name, state="here", progress=1.0, reason="")
+        self._update_view(name, state="here", progress=1.0, reason="")
         return 0.0
 
     async def _fetch_revision(self, name: str, progress: Progress) -> None:
-        """Another pull may ask for another revision meanwhile."""
-        fetched, cluster = None, self._cluster
-        while (
-            wanted := self._pulling.get(name, cluster.model_settings.revision_of(name))
-        ) != fetched:
+        """Fetch the wanted revision, and switch the name to it. Repeat if another pull asks for a
+        different revision in the meantime."""
+        cluster = self._cluster
+        fetched = None
+        while True:
+            wanted = self._pending_revisions.get(name, cluster.model_settings.revision_of(name))
+            if wanted == fetched:
+                break
             await self._models.verified(
                 name, wanted.fingerprint, 0, None, progress, commit=wanted.commit
             )
             fetched = wanted
-        if self._pulling.pop(name, None):
+        if self._pending_revisions.pop(name, None):
             replaced = cluster.model_settings.revision_of(name).commit
             await self._set_revision(name, wanted)
-            await self._remember({*self.names})
+            await self._save_state({*self.names})
             if replaced != wanted.commit:
                 await in_thread(delete_commit, cluster.sources_of(name)[0], replaced)
         await self._inventory.refresh(name)
 
-    def _show(self, name: str, **changes: object) -> None:
+    def _update_view(self, name: str, **changes: object) -> None:
         if name in self._views:
             self._views[name] = msgspec.structs.replace(self._views[name], **changes)
-            self._shown.notify()
+            self._views_changed.notify()
 
 
 def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord]) -> list[str]:

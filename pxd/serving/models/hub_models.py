@@ -91,13 +91,13 @@ class HubModels:
                 needed |= model_files.tensors_for(stage.start, stage.end, vision=vision)
             async with self._peers.lock(name):
                 with disk_errors(name):
-                    await trio.to_thread.run_sync(_make_room, directory, needed)
+                    await trio.to_thread.run_sync(_evict_unused_layers, directory, needed)
         transfer = HubTransfer(self._peers, name, self.source_of(name), directory, progress)
         await transfer.fetch(start, end, vision=vision, use_peers=use_peers)
         return directory
 
 
-def _make_room(directory: Path, needed: set[str]) -> None:
+def _evict_unused_layers(directory: Path, needed: set[str]) -> None:
     """Delete the layers of earlier plans if the `needed` tensors do not fit beside them."""
     [free] = free_bytes(directory)
     if missing_bytes(directory, needed) > free:

@@ -40,13 +40,14 @@ FREE_DISK_TOLERANCE = 0.01
 """Smaller changes of the free disk are not worth a new record."""
 
 
-class _Found(NamedTuple):
+class _ScanResult(NamedTuple):
     """The contents of a directory at the time of `stamp`."""
 
     held: HeldModel
     directory: Path | None = None
     stamp: Stamp = ()
-    own: bool = False
+    is_original: bool = False
+    """Whether the directory is the user's own, rather than a copy or a download."""
 
 
 class Inventory:
@@ -56,11 +57,11 @@ class Inventory:
     def __init__(self, cluster: Cluster, library: ModelLibrary) -> None:
         self._cluster = cluster
         self._library = library
-        self._found: dict[str, _Found] = {}
-        self._scanned: dict[str, float] = {}
+        self._results: dict[str, _ScanResult] = {}
+        self._scanned_at: dict[str, float] = {}
         self._revisions: set[RevisionEntry] = set()
         self._stored: list[str] = []
-        self._listed = -math.inf
+        self._listed_at = -math.inf
         self._stale: set[str] = set()
         self._scanning = trio.Lock()
         self._choosing: list[str] = []
@@ -99,14 +100,14 @@ class Inventory:
         try:
             yield
         except Exception:
-            if is_new and self._choosing.count(name) == 1 and name not in self._needed():
+            if is_new and self._choosing.count(name) == 1 and name not in self._needed_names():
                 await self._discard_outdated(name, set())
             raise
         finally:
             self._choosing.remove(name)
 
     def _wanted_digests(self, name: str) -> set[str]:
-        """The files digests of a model's revisions that are in use; empty if any may be."""
+        """Return the files digests of a model's revisions that are in use; empty if any may be."""
         cluster = self._cluster
         current = cluster.model_settings.revision_of(name).files_digest
         if not current or name in self._choosing or rival_sources(name, cluster.live_records()):
@@ -134,42 +135,47 @@ class Inventory:
             with trio.move_on_after(RESCAN_S):
                 await event.wait()
 
-    def _needed(self) -> list[str]:
-        """The models that others may have to fetch now."""
-        choice, plan = self._cluster.choice, self._cluster.plan
+    def _needed_names(self) -> list[str]:
+        """Return the models that others may have to fetch now."""
+        choice = self._cluster.choice
+        plan = self._cluster.plan
         planned = (model.name for model in (plan.models if plan else ()))
         names = {*choice.names, *planned}
         return [*sorted(names), *sorted({*self._cluster.state.added} - names)]
 
-    def _others(self) -> list[str]:
+    def _other_names(self) -> list[str]:
         cluster = self._cluster
         names = {*dict(cluster.choice.sources), *cluster.local_sources, *self._stored}
-        return sorted({*names, DEMO} - {*self._needed()}, key=lambda name: (name == DEMO, name))
+        return sorted(
+            {*names, DEMO} - {*self._needed_names()}, key=lambda name: (name == DEMO, name)
+        )
 
     async def _scan(self) -> None:
+        """Read the models that have changed or are due for a rescan, and publish the result."""
         async with self._scanning:
             revisions = {*self._cluster.model_settings.revisions}
-            stale = self._stale | {each.model for each in revisions - self._revisions}
-            self._stale, self._revisions = set(), revisions
+            stale = self._stale | {entry.model for entry in revisions - self._revisions}
+            self._stale = set()
+            self._revisions = revisions
             for name in stale:
-                self._scanned.pop(name, None)
-                if name in self._found:
-                    self._found[name] = self._found[name]._replace(directory=None)
-            if stale or self._listed <= trio.current_time() - RESCAN_S:
-                self._listed = trio.current_time()
-                await self._list(exact=bool(stale))
+                self._scanned_at.pop(name, None)
+                if name in self._results:
+                    self._results[name] = self._results[name]._replace(directory=None)
+            if stale or self._listed_at <= trio.current_time() - RESCAN_S:
+                self._listed_at = trio.current_time()
+                await self._list_stores(exact=bool(stale))
                 for name in self._stored:
                     if wanted := self._wanted_digests(name):
                         await self._discard_outdated(name, wanted)
-            await self._read_all(self._needed())
+            await self._read_all(self._needed_names())
             # Models that are served must not wait for the others, of which there may be many.
             self._publish()
-            await self._read_all(self._others())
+            await self._read_all(self._other_names())
             self._publish()
 
-    async def _list(self, *, exact: bool) -> None:
+    async def _list_stores(self, *, exact: bool) -> None:
         """Find the models in pxd's own stores, and the free disk."""
-        cluster, store = self._cluster, self._library.store
+        store = self._library.store
         try:
             self._stored, sources, free = await trio.to_thread.run_sync(
                 lambda: (store.names(), downloaded_sources(), free_bytes(store.root, cache_root())),
@@ -178,53 +184,62 @@ class Inventory:
         except OSError as error:
             log.info("cannot list the models on this disk: %s", error)
             return
-        # A download has no name here if it broke off, or if another node chose it long ago.
+        self._name_downloads(sources)
+        published = self._cluster.record.free_disk
+        is_close = len(free) == len(published) and all(
+            math.isclose(new, old, rel_tol=FREE_DISK_TOLERANCE)
+            for new, old in zip(free, published, strict=True)
+        )
+        if exact or not is_close:
+            self._free_disk = free
+
+    def _name_downloads(self, sources: list[str]) -> None:
+        """Name the downloads that have no name here: they broke off, or another node chose them
+        long ago."""
+        cluster = self._cluster
         for source in sources:
-            if any(is_same_source(each, source) for each in cluster.local_sources.values()):
+            if any(is_same_source(other, source) for other in cluster.local_sources.values()):
                 continue
             known = known_sources(cluster)
-            parts = {name: split_adapter(each)[1] or each for name, each in known.items()}
-            names = (name for name, each in parts.items() if is_same_source(each, source))
+            # For a model with an adapter, the download is the adapter.
+            downloads = {name: split_adapter(other)[1] or other for name, other in known.items()}
+            names = (name for name, other in downloads.items() if is_same_source(other, source))
             name = next(names, None) or name_for(source, known)
             if not split_adapter(known.get(name, ""))[1]:
                 cluster.local_sources.setdefault(name, source)
-        before = cluster.record.free_disk
-        close = len(free) == len(before) and all(
-            math.isclose(*pair, rel_tol=FREE_DISK_TOLERANCE)
-            for pair in zip(free, before, strict=True)
-        )
-        if exact or not close:
-            self._free_disk = free
 
     async def _read_all(self, names: list[str]) -> None:
         for name in names:
             now = trio.current_time()
-            if self._scanned.get(name, -math.inf) <= now - RESCAN_S:
-                here = await trio.to_thread.run_sync(
-                    self._read, name, self._found.get(name), abandon_on_cancel=True
+            if self._scanned_at.get(name, -math.inf) <= now - RESCAN_S:
+                result = await trio.to_thread.run_sync(
+                    self._read, name, self._results.get(name), abandon_on_cancel=True
                 )
-                self._scanned[name] = now
-                self._found.pop(name, None)
-                if here is not None:
-                    self._found[name] = here
+                self._scanned_at[name] = now
+                self._results.pop(name, None)
+                if result is not None:
+                    self._results[name] = result
 
     def _publish(self) -> None:
-        names = [*self._needed(), *self._others()]
+        """Put as many models into the node's record as fit, the needed ones first."""
+        names = [*self._needed_names(), *self._other_names()]
         # Read a model again when it comes back: its files may have changed.
-        self._found = {name: self._found[name] for name in names if name in self._found}
-        self._scanned = {name: self._scanned[name] for name in names if name in self._scanned}
-        models = [self._record_of(name, here) for name, here in self._found.items()]
+        self._results = {name: self._results[name] for name in names if name in self._results}
+        self._scanned_at = {
+            name: self._scanned_at[name] for name in names if name in self._scanned_at
+        }
+        models = [self._record_of(name, result) for name, result in self._results.items()]
         # Other nodes would reject the whole record. A hub's repository chooses its files' names.
-        models = [each for each in models if max(len(each.name), len(each.source)) <= MAX_NAME]
+        models = [model for model in models if max(len(model.name), len(model.source)) <= MAX_NAME]
         totals = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
-        fitting = min(sum(total <= MAX_BYTES for total in totals), MAX_MODELS)
-        published = tuple(sorted(models[:fitting]))
+        num_fitting = min(sum(total <= MAX_BYTES for total in totals), MAX_MODELS)
+        published = tuple(sorted(models[:num_fitting]))
         record = self._cluster.record
         # The planner adds a model's size to the free space, so both change at once.
         if (published, self._free_disk) != (record.models, record.free_disk):
             self._cluster.update(models=published, free_disk=self._free_disk)
         problem = ""
-        if omitted := [model.name for model in models[fitting:] if model.name != DEMO]:
+        if omitted := [model.name for model in models[num_fitting:] if model.name != DEMO]:
             problem = (
                 f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
                 f"as {omitted[0]}; `pxd rm` the ones you do not need"
@@ -232,46 +247,49 @@ class Inventory:
         if problem != self._cluster.problem_of("inventory"):
             self._cluster.report_problem("inventory", problem)
 
-    def _record_of(self, name: str, here: _Found) -> HeldModel:
+    def _record_of(self, name: str, result: _ScanResult) -> HeldModel:
         [source, *_] = self._cluster.sources_of(name)
         source = source if source != name else ""
-        capabilities = here.held.capabilities
-        if here.held.fingerprint in self._without_tools:
+        capabilities = result.held.capabilities
+        if result.held.fingerprint in self._without_tools:
             capabilities = tuple(ability for ability in capabilities if ability != "tools")
         return msgspec.structs.replace(
-            here.held, capabilities=capabilities, source=source, is_original=here.own
+            result.held, capabilities=capabilities, source=source, is_original=result.is_original
         )
 
-    def _read(self, name: str, before: _Found | None) -> _Found | None:
-        """None if there are no files."""
+    def _read(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
+        """Describe a model and measure its disk usage. Return None if it has no files. Blocks."""
         try:
-            found = self._describe(name, before)
+            result = self._describe(name, previous)
         except (ModelError, OSError) as error:
             log.info("cannot read the revision of %s: %s", name, error)
-            found = _Found(HeldModel(name))
+            result = _ScanResult(HeldModel(name))
         except Exception:
             # Every start reads all models, so one of them could keep the node from ever running.
             log.exception("cannot read %s; this is a bug in pxd", name)
-            found = _Found(HeldModel(name, readable=False))
+            result = _ScanResult(HeldModel(name, readable=False))
         try:
             files = self._library.files_of(name)
         except OSError as error:
             log.info("cannot measure the files of %s: %s", name, error)
-            return found
-        own = freeable_bytes(files.own)
-        external = used_bytes(files.own | files.external) - own
-        if found is None and not files.own:
+            return result
+        own_bytes = freeable_bytes(files.own)
+        external_bytes = used_bytes(files.own | files.external) - own_bytes
+        if result is None and not files.own:
             return None
-        found = found or _Found(HeldModel(name, readable=False))
-        return found._replace(held=msgspec.structs.replace(found.held, own=own, external=external))
+        result = result or _ScanResult(HeldModel(name, readable=False))
+        return result._replace(
+            held=msgspec.structs.replace(result.held, own=own_bytes, external=external_bytes)
+        )
 
-    def _describe(self, name: str, before: _Found | None) -> _Found | None:
-        if before and before.directory and stamp_of(before.directory) == before.stamp:
-            return before
+    def _describe(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
+        if previous and previous.directory and stamp_of(previous.directory) == previous.stamp:
+            return previous
         directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
         if directory is None:
             return None
-        stamp, model_files = stamp_of(directory), describe_files(directory)
+        stamp = stamp_of(directory)
+        model_files = describe_files(directory)
         held = HeldModel(
             name,
             digest_files(directory),
@@ -283,7 +301,7 @@ class Inventory:
             details=read_details(directory, model_files),
             lacks_vision=not model_files.has_data(model_files.vision_tensors),
         )
-        return _Found(held, directory, stamp, directory == self._library.own(name))
+        return _ScanResult(held, directory, stamp, directory == self._library.own(name))
 
 
 def _capabilities(directory: Path) -> tuple[str, ...]:

@@ -52,11 +52,13 @@ class ModelManager:
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
     ) -> None:
-        self._cluster, self._set_revision = cluster, set_revision
+        self._cluster = cluster
+        self._set_revision = set_revision
         self._store_settings = store_settings
-        self._library = library = ModelLibrary(
+        library = ModelLibrary(
             cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
         )
+        self._library = library
         library.clean_up()
         file_digests.directory = library.digests
         self._inventory = Inventory(cluster, library)
@@ -76,7 +78,8 @@ class ModelManager:
         )
 
     async def _adopt(self, name: str, revision: Revision) -> None:
-        """Have a name mean these files, with the KV cache for which they were chosen."""
+        """Point `name` to `revision`. Switch to an 8-bit KV cache if the files were chosen for
+        one."""
         if name in self.models.wants_8_bit_kv:
             self.models.wants_8_bit_kv.remove(name)
             try:
@@ -96,7 +99,8 @@ class ModelManager:
         return self._server.sending or self.receiver.expecting
 
     async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
-        """It has started once the node's record lists the models on its disk."""
+        """Run the services until cancelled. Report the start once the node's record lists the
+        models on disk, or after `FIRST_SCAN_S`."""
         async with trio.open_nursery() as nursery:
             with trio.move_on_after(FIRST_SCAN_S):
                 await self._inventory.refresh(DEMO_MODEL)
@@ -114,19 +118,23 @@ class ModelManager:
     async def check_options(
         self, name: str, options: ModelOptions, revision: Revision | None = None
     ) -> None:
-        """Raises what `ModelSpecs.check` raises, also if a model cannot have `options`."""
+        """Check that a model can be served with `options`. Raises `ModelError` and
+        `ExecutorError`."""
         model = await self.specs.check(name, revision)
-        if options.context > (longest := model.description.context if model else 0):
+        native_context = model.description.context if model else 0
+        if options.context > native_context:
             if model and model.cost.encoder:
                 raise ModelError(
-                    f"--context {options.context} is too long: it reads {longest:,} tokens"
+                    f"--context {options.context} is too long: it reads {native_context:,} tokens"
                 )
             yarn_for(await self.models.config(name, revision), options.context)
         try:
-            spec = model and await self.specs.spec(name, options, revision)
+            spec = await self.specs.spec(name, options, revision) if model else None
             if spec and spec.why_no_images and options.vision == "on":
-                refusal = ExecutorError if spec.has_vision_encoder else ModelError
-                raise refusal(f"--vision is not possible: {explain(spec.why_no_images, name, {})}")
+                error_type = ExecutorError if spec.has_vision_encoder else ModelError
+                raise error_type(
+                    f"--vision is not possible: {explain(spec.why_no_images, name, {})}"
+                )
             if spec:
                 check_fits_unsplit(name, spec, options.context, self._cluster.members)
         except ExecutorError:
@@ -143,16 +151,17 @@ class ModelManager:
             await self._use(name, revision)
 
     async def choose_at_start(self, name: str) -> None:
-        """For `--model`: the same without checks, which the leader makes. A restart with an old
-        copy of a directory does not replace what another machine has. Raises `ModelError`."""
+        """Choose the files for `--model` like `choose`, but leave the checks to the leader. A
+        restart with an old copy of a directory does not replace what another machine has. Raises
+        `ModelError`."""
         current = self._cluster.model_settings.revision_of(name).files_digest
-        if all(
-            each.fingerprint != current for each in self._fetcher.user_directories(name).values()
-        ):
+        originals = self._fetcher.user_directories(name).values()
+        if all(original.fingerprint != current for original in originals):
             async with self._inventory.choosing(name):
                 await self._use(name, await self.models.choose(name))
 
     async def _use(self, name: str, revision: Revision) -> None:
+        """Adopt a revision, and wait a while for the plan to stop serving any other."""
         await self._inventory.refresh(name)
         await self._adopt(name, revision)
         with trio.move_on_after(REPLACED_WITHIN_S):

@@ -33,7 +33,7 @@ DIGEST_TIMEOUT_S = 10.0
 
 
 def known_sources(cluster: Cluster) -> dict[str, str]:
-    """All models that have a name in the cluster, with their sources."""
+    """Return all models that have a name in the cluster, with their sources."""
     known = {name: name for name in (DEMO_MODEL, *cluster.state.added)}
     for member in cluster.members.values():
         known |= {model.name: model.source or model.name for model in member.record.models}
@@ -41,8 +41,8 @@ def known_sources(cluster: Cluster) -> dict[str, str]:
 
 
 def resolve_alias(cluster: Cluster, asked: str) -> str:
-    """The name of the model that the alias `asked` stands for; anything else unchanged. An alias
-    never hides a model, not even one that came after it."""
+    """Return the name of the model that the alias `asked` stands for; anything else unchanged. An
+    alias never hides a model, not even one that came after it."""
     table = cluster.model_settings
     alias = table.alias_called(asked)
     if alias is None or called(asked, known_sources(cluster)) is not None:
@@ -51,15 +51,15 @@ def resolve_alias(cluster: Cluster, asked: str) -> str:
 
 
 def aliases_in_force(cluster: Cluster) -> dict[str, str]:
-    """The model of each alias that `resolve_alias` resolves."""
+    """Return the model of each alias that `resolve_alias` resolves."""
     targets = cluster.model_settings.targets
     known = known_sources(cluster) if targets else {}
     return {alias: model for alias, model in targets.items() if called(alias, known) is None}
 
 
 def known_name(cluster: Cluster, asked: str) -> str | None:
-    """The name of `asked`, without reading any files; None if that is needed, because another
-    source already has the name."""
+    """Return the model name for `asked` without reading files. Return None if another source
+    already has that name, so that the files must be compared."""
     known = known_sources(cluster)
     if asked in known:
         return asked
@@ -82,10 +82,14 @@ def remember_source(cluster: Cluster, name: str, asked: str) -> None:
 async def named(
     cluster: Cluster, asked: str, wanted: str = "", *, typed: str = ""
 ) -> AsyncIterator[str]:
-    """Provide the name of `asked`, and remember what it stands for unless the block fails. Two
-    directories with the same files are the same model. A new model with an adapter is called as
-    `wanted`, if that is given. Any other new model is called as the user has `typed` it, unless
-    that is a path. Raises `ModelError`."""
+    """Yield the model name for the source `asked`, and remember the source unless the block fails.
+
+    Two directories with the same files are the same model. Raises `ModelError`.
+
+    Args:
+        wanted: The name for a new model with an adapter.
+        typed: What the user typed. It names any other new model, unless it is a path.
+    """
     model, adapter = split_adapter(asked)
     if not adapter:
         async with _named(cluster, asked, _first_name(cluster, asked, typed)) as name:
@@ -99,20 +103,18 @@ async def named(
 
 
 def _first_name(cluster: Cluster, source: str, typed: str) -> str:
-    """The name for a `source` that nobody has pulled or pinned yet; empty for the usual one."""
-    name, known = without_affixes(typed), known_sources(cluster)
+    """Return the name for a `source` that nobody has pulled or pinned yet; empty for the usual
+    one."""
+    name = without_affixes(typed)
+    known = known_sources(cluster)
     entry = entry_called(name)
     # Ollama's `smollm2` has another size than the one in pxd's list.
     if entry and (entry.name == name.lower() or not os.path.isabs(source)):
         name = entry.name
     elif name.endswith(GGUF) and not os.path.isabs(name):
         name = full_name(source) if os.path.isabs(source) else source
-    if (
-        not name
-        or os.path.isabs(name)
-        or "/" not in source
-        or name.lower() in map(str.lower, known)
-    ):
+    is_usable = bool(name) and not os.path.isabs(name)
+    if not is_usable or "/" not in source or name.lower() in map(str.lower, known):
         return ""
     if (present := known_name(cluster, source)) in known:
         in_use = (*cluster.state.added, *cluster.choice.names, *dict(cluster.choice.sources))
@@ -125,7 +127,9 @@ def _first_name(cluster: Cluster, source: str, typed: str) -> str:
 
 @asynccontextmanager
 async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str]:
-    name, known = known_name(cluster, asked), known_sources(cluster)
+    """Do the work of `named` for one source. `wanted` overrides the usual name."""
+    name = known_name(cluster, asked)
+    known = known_sources(cluster)
     if wanted:
         name = next((name for name in known if name.lower() == wanted.lower()), wanted)
         if not is_same_source(known.get(name, asked), asked):
@@ -136,24 +140,27 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
         name = name_for(asked)
         if not await _has_files_of(cluster, name, asked):
             name = name_for(asked, known_sources(cluster))
-    before = cluster.local_sources.get(name)
+    previous_source = cluster.local_sources.get(name)
     remember_source(cluster, name, asked)
     try:
         yield name
     except BaseException:
         cluster.local_sources.pop(name, None)
-        if before is not None:
-            cluster.local_sources[name] = before
+        if previous_source is not None:
+            cluster.local_sources[name] = previous_source
         raise
 
 
 async def _has_files_of(cluster: Cluster, name: str, source: str) -> bool:
-    """Whether a directory or GGUF file here has exactly the files of the model `name`."""
+    """Return whether a directory or GGUF file here has exactly the files of the model `name`."""
     if not os.path.isabs(source) or not os.path.exists(source):
         return False
     files_digest = await trio.to_thread.run_sync(_digest, source, abandon_on_cancel=True)
     with trio.move_on_after(DIGEST_TIMEOUT_S):
-        while not (digests := _files_digests(cluster, name)) and name in cluster.choice.names:
+        while True:
+            digests = _files_digests(cluster, name)
+            if digests or name not in cluster.choice.names:
+                break
             await cluster.changed.event.wait()
     return files_digest in digests
 
@@ -168,12 +175,15 @@ def _digest(source: str) -> str:
 def _files_digests(cluster: Cluster, name: str) -> set[str]:
     planned = cluster.planned(name)
     records = cluster.live_records()
-    held = {model.fingerprint for each in records for model in each.models if model.name == name}
+    held = {
+        model.fingerprint for record in records for model in record.models if model.name == name
+    }
     return (held | {planned.spec.files_digest if planned else ""}) - {""}
 
 
 def means_gguf(cluster: Cluster, asked: str) -> bool:
-    """Whether a name or source is that of a GGUF model, as far as that shows without any file."""
+    """Return whether a name or source is that of a GGUF model, as far as that shows without any
+    file."""
     name = called(asked, known_sources(cluster))
     return any(
         is_gguf_source(source) or ("gguf" in source.lower() and not os.path.isabs(source))

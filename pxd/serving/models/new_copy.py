@@ -61,4 +61,5 @@ async def ensure_copy(
 
 
 def percent(report: ReportStep, doing: str) -> Callable[[float], None]:
+    """Return a callback that reports a fraction as "`doing`: N% done"."""
     return lambda done: report(f"{doing}: {math.floor(100 * done)}% done")

@@ -77,7 +77,8 @@ def alternatives(cluster: Cluster, name: str) -> list[str]:
 
 
 def _lacks_memory_of(machines: list[FormerMember], cluster: Cluster, name: str) -> bool:
-    """Whether a model is short of memory that `machines` have, with no online node left out."""
+    """Return whether a model is short of memory that `machines` have, with no online node left
+    out."""
     cause = cluster.status(name).cause
     if cause is None or cause.code not in ("no-memory", "no-executor"):
         return False

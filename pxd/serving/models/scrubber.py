@@ -1,5 +1,5 @@
-"""Reads the weights on this node's disk again now and then, as a disk can change them without a
-trace, and loads trust files that look unchanged."""
+"""Verifies the weights on this node's disk periodically. A disk can corrupt a file silently, and
+loading trusts files that look unchanged."""
 
 import logging
 import time
@@ -26,7 +26,7 @@ BUSY_PAUSE_S = 60.0
 
 
 class Scrubber:
-    """Names and repairs what it finds. `on_damage` gets the model's name before the repair."""
+    """Reports and repairs damaged weights. `on_damage` gets the model's name before the repair."""
 
     def __init__(
         self,
@@ -35,11 +35,13 @@ class Scrubber:
         models: ModelSource,
         on_damage: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._cluster, self._library, self._models = cluster, library, models
+        self._cluster = cluster
+        self._library = library
+        self._models = models
         self._on_damage = on_damage
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Scrub the models on disk, one at a time, until cancelled."""
         while True:
             await trio.sleep(POLL_S)
             for model in self._cluster.record.models:
@@ -55,7 +57,8 @@ class Scrubber:
 
     async def _scrub(self, model: HeldModel) -> None:
         await self._pause(model, 0.0)
-        name, library = model.name, self._library
+        name = model.name
+        library = self._library
         revision = self._models.revision(name)
         if (directory := await in_thread(library.current, name, revision)) is None:
             return
@@ -65,7 +68,8 @@ class Scrubber:
 
             def pace(_done: float) -> None:
                 nonlocal used
-                before, used = used, time.thread_time()
+                before = used
+                used = time.thread_time()
                 trio.from_thread.run(self._pause, model, (used - before) / CPU_SHARE)
 
             since = self._cluster.now() - SCRUB_AFTER_S
@@ -80,7 +84,8 @@ class Scrubber:
                 await self._models.verified(name, "", start, last, lambda _, __="": None)
 
     async def _pause(self, model: HeldModel, seconds: float) -> None:
-        """Wait so long, and then until no request runs and no stage loads. Raises `ModelError`."""
+        """Sleep, then wait until no request runs and no stage loads. Raises `ModelError` if the
+        model has been removed."""
         await trio.sleep(seconds)
         cluster = self._cluster
         while cluster.works or any(stage.state == "loading" for stage in cluster.record.stages):

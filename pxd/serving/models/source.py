@@ -86,7 +86,7 @@ class ModelSource:
         """`check` raises for a model that cannot run, before its weights are fetched for a copy."""
         self.check_results = CheckResults(library.checks)
         self.wants_8_bit_kv: set[str] = set()
-        """The short names whose files were just chosen for such a KV cache."""
+        """The short names whose files were just chosen on the assumption of an 8-bit KV cache."""
         self._check = check
         self._library = library
         self._fetcher = fetcher
@@ -105,7 +105,8 @@ class ModelSource:
 
     @contextmanager
     def working_on(self, name: str) -> "Iterator[Step]":
-        """Meanwhile, `describing` shows the model with the text that the step is called with."""
+        """Show the model in `describing` during the block. Call the yielded step to set the
+        text."""
         step = Step(name)
         self._steps.append(step)
         try:
@@ -114,7 +115,7 @@ class ModelSource:
             self._steps.remove(step)
 
     def revision(self, name: str) -> Revision:
-        """The files that a name means: those of the plan in force, or else the cluster's."""
+        """Return the files that a name means: those of the plan in force, or else the cluster's."""
         model = self._cluster.planned(name)
         if model and model.spec.fingerprint:
             return model.spec.revision
@@ -129,21 +130,25 @@ class ModelSource:
         """
         # This says what is wrong with a GGUF file.
         await in_thread(self._library.linked, self._cluster.local_sources.get(name, ""))
-        wanted = await self._adapted(name)
+        wanted = await self._merge_adapter(name)
         async with self._fetching[name]:
             with self.working_on(name) as step:
-                wanted = wanted or await self._meant(name, update=update)
+                wanted = wanted or await self._intended_revision(name, update=update)
                 path = await self._metadata(name, step, wanted, asked=True)
                 source = await in_thread(self._library.source, name)
                 await in_thread(hugging_face.fetch_mtp_head, source, path, step.downloaded)
         return await in_thread(self._library.identify, name, path)
 
-    async def _meant(self, name: str, *, update: bool) -> Revision:
+    async def _intended_revision(self, name: str, *, update: bool) -> Revision:
+        """Return the revision for `choose`. An empty one matches any files."""
         if await in_thread(self._library.own, name):
             return Revision()
         current = self._cluster.model_settings.revision_of(name)
-        if digests := {each.fingerprint for each in self._fetcher.user_directories(name).values()}:
-            return current if current.files_digest in digests else Revision("", "", min(digests))
+        originals = self._fetcher.user_directories(name).values()
+        if digests := {original.fingerprint for original in originals}:
+            if current.files_digest in digests:
+                return current
+            return Revision(files_digest=min(digests))
         source = await in_thread(self._library.source, name)
         gguf = self._hub_models.source_of(name)
         if gguf and not self._is_complete(name):
@@ -165,28 +170,29 @@ class ModelSource:
         return await in_thread(self._library.identify, name, path)
 
     def _is_complete(self, name: str) -> bool:
-        """Whether the online nodes together have all layers of a model."""
+        """Return whether the online nodes together have all layers of a model."""
         stored = stored_models(self._cluster.live_records(), self._cluster.model_settings)
         return any(model.name == name and model.complete for model in stored)
 
     async def files(self, name: str, revision: Revision | None) -> tuple[Path, Revision]:
-        """Everything but the weights of a `revision`, or of the cluster's."""
+        """Return a directory with everything but the weights, and its revision. `revision` defaults
+        to the cluster's."""
         wanted = revision or self.revision(name)
         if await in_thread(self._library.store.find, name) is None:
-            await self._adapted(name)
+            await self._merge_adapter(name)
         # Weights without an index come with the metadata. Other models must not wait for those.
         async with self._fetching[name]:
             with self.working_on(name) as step:
                 path = await self._metadata(name, step, wanted)
-        found = await in_thread(self._library.identify, name, path)
-        if not wanted.matches(found):
+        actual = await in_thread(self._library.identify, name, path)
+        if not wanted.matches(actual):
             [source, *_] = self._cluster.sources_of(name)
             changed = source if is_gguf_source(source) else path
             raise ModelError(
                 f"{changed} has changed since it was last pulled or pinned, and no online "
                 f"machine has the old files; `pxd pull {source}` switches to the new ones"
             )
-        return path, found
+        return path, actual
 
     async def located(
         self, asked: str, *, hub_only: bool = False, notes: list[str] | None = None
@@ -215,21 +221,23 @@ class ModelSource:
         # Users delete GGUF files, and may want the model again.
         if known and await self._has_files(known):
             return known  # It keeps its source.
-        if found := await in_thread(partial(find_local, asked, hub_only=hub_only)):
-            has_other = entry_called(asked) is not None
-            why = await self._why_unusable(found.source, asks_executor=has_other)
+        if local_model := await in_thread(partial(find_local, asked, hub_only=hub_only)):
+            is_in_catalog = entry_called(asked) is not None
+            why = await self._why_unusable(local_model.source, asks_executor=is_in_catalog)
             if not why:
-                return found.source
-            note = f"{found.program} has {found.name}, but pxd cannot run that file: {why}"
+                return local_model.source
+            note = (
+                f"{local_model.program} has {local_model.name}, but pxd cannot run that file: {why}"
+            )
             if entry_called(asked) is None and "/" not in asked:
                 raise ModelError(f"{note}; {unknown_model_advice(asked, ())}")
             log.warning("%s", note)
             notes.append(f"{note}. Using the model from Hugging Face instead.")
         if entry := entry_called(asked):
-            return await self._chosen_for(entry, notes)
-        return await self._on_hub(asked, notes)
+            return await self._source_for_entry(entry, notes)
+        return await self._resolve_on_hub(asked, notes)
 
-    async def _on_hub(self, asked: str, notes: list[str]) -> str:
+    async def _resolve_on_hub(self, asked: str, notes: list[str]) -> str:
         """Return the source of the GGUF file that `asked` means on the hub, or else `asked`."""
         name = with_repository(without_affixes(asked))
         if not hugging_face.is_hub_id(name.partition(":")[0]):
@@ -246,23 +254,25 @@ class ModelSource:
             return name  # It probably has safetensors, whose download reports the error.
         if source.lower() != asked.lower():
             notes.append(f"Using {source}.")
-        return await self._cached_or(source)
+        return await self._prefer_cached(source)
 
-    async def _cached_or(self, source: str) -> str:
+    async def _prefer_cached(self, source: str) -> str:
         """Prefer a file that another program has downloaded into the hub's cache."""
         cached = await in_thread(partial(find_local, source, hub_only=True))
         if cached and not await in_thread(why_unusable, cached.source):
             return cached.source
         return source
 
-    async def _chosen_for(self, entry: CatalogueEntry, notes: list[str]) -> str:
-        """The source for a short name. A name keeps its files, though nodes come and go."""
-        chosen, known = served(self._cluster.choice), known_sources(self._cluster)
+    async def _source_for_entry(self, entry: CatalogueEntry, notes: list[str]) -> str:
+        """Return the source for a short name. A name keeps its files, though nodes come and go."""
+        chosen = served(self._cluster.choice)
+        known = known_sources(self._cluster)
         if name := asked_for(entry.name, chosen):
             return chosen[name]
-        if (name := asked_for(entry.name, known)) and await self._has_files(name):
+        name = asked_for(entry.name, known)
+        if name and await self._has_files(name):
             return name
-        nodes = [each for each in self._cluster.live_records() if each.devices and not each.drained]
+        nodes = [node for node in self._cluster.live_records() if node.devices and not node.drained]
         choice = await in_thread(choose_files, entry, nodes)
         repository = choice.repository
         self.wants_8_bit_kv.discard(entry.name)
@@ -284,16 +294,15 @@ class ModelSource:
                 "To save memory, its KV cache gets 8 bits if the engine supports that; "
                 f"`pxd set {entry.name} --kv-bits 16` changes it."
             )
-        why = (
-            ""
-            if repository == entry.gguf[0]
-            else " because a larger quantization does not suit these machines"
-        )
+        why = ""
+        if repository != entry.gguf[0]:
+            why = " because a larger quantization does not suit these machines"
         notes.append(f"Using {repository.id}{why}.")
-        return await self._cached_or(source)
+        return await self._prefer_cached(source)
 
     async def _why_unusable(self, source: str, *, asks_executor: bool) -> str:
-        """Why pxd cannot run another program's file. Ollama has some for an engine of its own."""
+        """Return why pxd cannot run another program's file. Ollama has some for an engine of its
+        own."""
         why = await in_thread(why_unusable, source)
         if not why and asks_executor and os.path.isfile(source):
             try:
@@ -303,10 +312,10 @@ class ModelSource:
         return why
 
     async def _has_files(self, name: str) -> bool:
-        """Whether this node or another one has files of a model."""
+        """Return whether this node or another one has files of a model."""
         return await in_thread(self._library.find, name) is not None or bool(self.holders(name))
 
-    async def _adapted(self, name: str) -> Revision | None:
+    async def _merge_adapter(self, name: str) -> Revision | None:
         """Merge the adapter that the user gave for a model here, if any, into a copy of it."""
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
@@ -328,7 +337,8 @@ class ModelSource:
                 return None
 
             def report(done: float, text: str = "") -> None:
-                step(f"{model} {done:.0%} downloaded{text and f', {text}'}")
+                detail = f", {text}" if text else ""
+                step(f"{model} {done:.0%} downloaded{detail}")
 
             async def fetch() -> Path:
                 return await self.verified(model, base.fingerprint, 0, None, report)
@@ -350,10 +360,11 @@ class ModelSource:
         return await self._metadata(name, Step(name), revision or self.revision(name))
 
     async def config(self, name: str, revision: Revision | None = None) -> ModelConfig:
-        """The configuration of a model of which some node has files. This never asks the hub."""
-        revision, find = revision or self.revision(name), self._library.find
+        """Return the configuration of a model of which some node has files. This never asks the
+        hub."""
+        revision = revision or self.revision(name)
         path = await in_thread(
-            find, name, revision.fingerprint, revision.commit, revision.files_digest
+            self._library.find, name, revision.fingerprint, revision.commit, revision.files_digest
         )
         if path is None and not self.holders(name):
             raise ModelError("no online machine has its files")
@@ -363,22 +374,23 @@ class ModelSource:
         return await in_thread(ModelConfig.read, path)
 
     def holders(self, name: str) -> list[str]:
-        """The members that have files of a model."""
+        """Return the members that have files of a model."""
         return self._fetcher.holders(name)
 
     async def _metadata(
         self, name: str, step: "Step", revision: Revision, *, asked: bool = False
     ) -> Path:
-        """Return a directory with everything but the weights. A user may have `asked` for it."""
+        """Return a directory with everything but the weights. For a model that is loaded on demand,
+        the hub is used only if a user has `asked` for the model."""
         find = self._library.find
-        found = await in_thread(
+        directory = await in_thread(
             find, name, revision.fingerprint, revision.commit, revision.files_digest
         )
-        if found is not None:
+        if directory is not None:
             if asked or not self._cluster.is_on_demand(name):
-                await self._complete(name, found)
-            return found
-        from_peers = NOBODY
+                await self._complete_snapshot(name, directory)
+            return directory
+        peer_error = NOBODY
         if self._fetcher.holders(name):
             step("fetching configuration and tokenizer from other nodes")
             try:
@@ -386,7 +398,7 @@ class ModelSource:
                     name, revision.fingerprint, revision.files_digest
                 )
             except ModelError as error:
-                from_peers = await self._instead_of(name, error)
+                peer_error = await self._raise_unless_fallback(name, error)
         step("fetching configuration and tokenizer")
         try:
             source = await self._source(name, hub=asked or not self._cluster.is_on_demand(name))
@@ -396,16 +408,16 @@ class ModelSource:
         except DownloadCancelled:
             raise
         except ModelError as error:
-            reason = _with_peer_error(error, from_peers)
+            reason = _with_peer_error(error, peer_error)
             is_unknown = isinstance(error, NoSuchModel) and not self.holders(name)
-            if is_unknown and (unknown := self._unknown(name, str(error))):
-                raise NoSuchModel(str(await self._explained(name, unknown))) from error
-            raise await self._explained(name, reason) from error
+            if is_unknown and (unknown := self._suggest_names(name, str(error))):
+                raise NoSuchModel(str(await self._error_with_advice(name, unknown))) from error
+            raise await self._error_with_advice(name, reason) from error
 
     def _fetch_metadata(self, source: str, progress: Callable[[float], None], commit: str) -> Path:
         return self._library.linked(source) or hugging_face.fetch_metadata(source, progress, commit)
 
-    def _unknown(self, name: str, reason: str) -> str:
+    def _suggest_names(self, name: str, reason: str) -> str:
         """Suggest other names for one that nobody has chosen before."""
         [source, *_] = self._cluster.sources_of(name)
         if name in self._cluster.choice.names or os.path.isabs(source):
@@ -415,7 +427,7 @@ class ModelSource:
         return f"{reason}; {unknown_model_advice(source, sorted(known))}"
 
     async def _source(self, name: str, *, hub: bool) -> str:
-        """Where to fetch what no node has. Without `hub`, raises if that is the hub."""
+        """Return where to fetch what no node has. Without `hub`, raises if that is the hub."""
         gguf = self._hub_models.source_of(name)
         source = gguf or await in_thread(self._library.source, name)
         if not hub and (gguf or hugging_face.is_hub_id(source)):
@@ -425,10 +437,10 @@ class ModelSource:
             )
         return source
 
-    async def _explained(self, name: str, reason: str) -> ModelError:
+    async def _error_with_advice(self, name: str, reason: str) -> ModelError:
         return ModelError(await in_thread(self._library.advice, name) + reason)
 
-    async def _complete(self, name: str, directory: Path) -> None:
+    async def _complete_snapshot(self, name: str, directory: Path) -> None:
         """Fetch the other small files of a hub snapshot without a chat template or an image
         processor: other programs fetch only those that they read, and downloads break off."""
         commit = revision_of(directory)
@@ -442,7 +454,7 @@ class ModelSource:
                 log.warning("%s may be missing some small files: %s", name, error)
         self._completed.add(directory)
 
-    async def _instead_of(self, name: str, error: ModelError) -> str:
+    async def _raise_unless_fallback(self, name: str, error: ModelError) -> str:
         """Return `error` as text; raise it instead if neither the hub nor local files can help."""
         here = await in_thread(self._library.elsewhere, name)
         source = await in_thread(self._library.source, name)
@@ -450,7 +462,7 @@ class ModelSource:
             raise error
         is_on_hub = hugging_face.is_hub_id(source) or self._hub_models.source_of(name)
         if here is None and not is_on_hub:
-            raise await self._explained(name, str(error)) from error
+            raise await self._error_with_advice(name, str(error)) from error
         return str(error)
 
     async def directory(
@@ -465,47 +477,55 @@ class ModelSource:
         commit: str = "",
         use_peers: bool = True,
     ) -> Path:
-        """Return a local directory with what layers [start, end) need; None means to the last.
-        Without `hub`, only other nodes are asked. `fingerprint` and `commit` are the cluster's
-        unless they are given. Without `use_peers`, GGUF weights come only from the hub."""
-        own = await in_thread(self._library.own, name)
-        revision, find = self.revision(name), self._library.find_layers
-        fingerprint, commit = fingerprint or revision.fingerprint, commit or revision.commit
+        """Return a local directory with what layers [start, end) need, and fetch what is missing.
+
+        Args:
+            fingerprint: Defaults to the cluster's if empty, as does `commit`.
+            end: None means through the last layer.
+            hub: If false, only other nodes are asked.
+            use_peers: If false, a GGUF model of the hub is downloaded only from there.
+        """
+        user_directory = await in_thread(self._library.own, name)
+        revision = self.revision(name)
+        find = self._library.find_layers
+        fingerprint = fingerprint or revision.fingerprint
+        commit = commit or revision.commit
         vision = self._needs_vision(name, end)
-        found = await in_thread(find, name, fingerprint, start, end, commit, vision)
-        if found is not None:
+        directory = await in_thread(find, name, fingerprint, start, end, commit, vision)
+        if directory is not None:
             progress(1.0)
-            return found
+            return directory
         if hub and self._hub_models.source_of(name):
             wanted = Revision(fingerprint, commit)
             copy = await self._metadata(name, Step(name), wanted, asked=True)
             return await self._hub_models.fill(
                 name, copy, wanted, start, end, progress, vision=vision, use_peers=use_peers
             )
-        from_peers = NOBODY
+        peer_error = NOBODY
         if self._fetcher.holders(name):
             try:
                 return await self._fetcher.layers(name, fingerprint, start, end, progress, vision)
             except ModelError as error:
-                from_peers = await self._instead_of(name, error)
+                peer_error = await self._raise_unless_fallback(name, error)
         source = await in_thread(self._library.source, name)
         is_file = await in_thread(self._library.linked, source) is not None
-        if is_file or (own is not None and await in_thread(_is_whole, own)):
-            changed = source if is_file else own
+        if is_file or (user_directory is not None and await in_thread(_is_whole, user_directory)):
+            changed = source if is_file else user_directory
             raise ModelError(
-                f"{changed} has changed since it was last pulled or pinned, and {from_peers}; "
+                f"{changed} has changed since it was last pulled or pinned, and {peer_error}; "
                 f"`pxd pull {changed}` switches to the new files"
             )
         try:
-            return await self._elsewhere(
+            return await self._fetch_from_source(
                 name, await self._source(name, hub=hub), start, end, commit, progress
             )
         except ModelError as error:
-            raise await self._explained(name, _with_peer_error(error, from_peers)) from error
+            reason = _with_peer_error(error, peer_error)
+            raise await self._error_with_advice(name, reason) from error
 
     def _needs_vision(self, name: str, end: int | None) -> bool:
-        """Whether layers from the first on come with the vision encoder: if the plan has it, and
-        for whoever asks for the whole model."""
+        """Return whether the first stage's files include the vision encoder. They do if the plan
+        uses the encoder, or if the whole model is wanted."""
         model = self._cluster.planned(name)
         return end is None or bool(model and model.spec.is_known and not model.why_no_images)
 
@@ -521,36 +541,44 @@ class ModelSource:
         commit: str = "",
         again: bool = False,
     ) -> Path:
-        """Like `directory`, but compares the weights with their digests, if their files are new or
-        have changed, or else `again`. What is damaged is fetched again."""
-        library, vision = self._library, self._needs_vision(name, end)
+        """Return what `directory` returns, after verifying the weights and replacing damaged ones.
+        Files that are unchanged since they last matched are read only if `again` is set."""
+        library = self._library
+        vision = self._needs_vision(name, end)
         # The hub's cache may be damaged, and then a copy from other nodes, too.
         for attempt in range(MAX_REPAIRS + 1):
             use_peers = attempt < MAX_REPAIRS  # They may have the same bad download.
-            found = await self.directory(
+            directory = await self.directory(
                 name, fingerprint, start, end, progress, hub=hub, commit=commit, use_peers=use_peers
             )
             try:
-                with _from_threads(name, progress, CHECKING_WEIGHTS) as report:
+                with _progress_from_threads(name, progress, CHECKING_WEIGHTS) as report:
                     damaged = await in_thread(
-                        verify_weights, found, start, end, library.digests, report, vision, again
+                        verify_weights,
+                        directory,
+                        start,
+                        end,
+                        library.digests,
+                        report,
+                        vision,
+                        again,
                     )
             except ChecksumError as error:
                 self._cluster.faults.add(name, "model-file", str(error))
                 raise
             if not damaged:
                 library.repaired(name)
-                return found
+                return directory
             library.damaged(name, damaged)
         raise ChecksumError(
             f"{damaged} keeps getting corrupted: test this node's disk and memory, and any mirror"
         )
 
     async def weight_stamps(self, directory: Path) -> WeightStamps:
-        """Those of a directory, as they are now."""
+        """Return the current stamps of the weights files in `directory`."""
         return await in_thread(WeightStamps, directory)
 
-    async def _elsewhere(
+    async def _fetch_from_source(
         self,
         name: str,
         source: str,
@@ -561,20 +589,22 @@ class ModelSource:
     ) -> Path:
         """Fetch the layers from the hub, or from local files."""
         text = "downloading from Hugging Face" if hugging_face.is_hub_id(source) else ""
-        with _from_threads(name, progress, text) as report:
-            fetch, vision = hugging_face.fetch_layers, self._needs_vision(name, end)
-            return await in_thread(fetch, source, start, end, report, revision, vision)
+        with _progress_from_threads(name, progress, text) as report:
+            vision = self._needs_vision(name, end)
+            return await in_thread(
+                hugging_face.fetch_layers, source, start, end, report, revision, vision
+            )
 
 
-def _with_peer_error(error: ModelError, from_peers: str) -> str:
+def _with_peer_error(error: ModelError, peer_error: str) -> str:
     """Add why other nodes did not send a model, unless that distracts from a failed download."""
-    if from_peers == NOBODY and not isinstance(error, NoSuchModel):
+    if peer_error == NOBODY and not isinstance(error, NoSuchModel):
         return str(error)
-    return f"{error}; {from_peers}"
+    return f"{error}; {peer_error}"
 
 
 @contextmanager
-def _from_threads(
+def _progress_from_threads(
     name: str, progress: FetchProgress, text: str
 ) -> Iterator[Callable[[float], None]]:
     """Let any thread report progress. After the block, a report raises and so ends its thread."""

@@ -38,7 +38,8 @@ class DescribedModel(NamedTuple):
 
 
 class ModelSpecs:
-    """`describe` asks an executor about a directory, one at a time. Methods raise `ModelError`."""
+    """Describes models one at a time, and caches the results. The `describe` callback asks an
+    executor about a directory. Methods raise `ModelError`."""
 
     def __init__(
         self,
@@ -49,22 +50,23 @@ class ModelSpecs:
     ) -> None:
         """`on_tools_refused` gets the digest of a model whose tool calls cannot be read."""
         self._on_tools_refused = on_tools_refused
-        self._cluster, self._source, self._describe = cluster, source, describe
+        self._cluster = cluster
+        self._source = source
+        self._describe = describe
         self._described: dict[str, DescribedModel] = {}
         self._describing = trio.Lock()
 
     async def describe(self, name: str, revision: Revision | None = None) -> DescribedModel:
         """Describe a `revision` of a model, or the cluster's. Check that its tokenizer and template
         can handle chats; otherwise it cannot be served. Raises `ExecutorError`, too."""
-        path, found = await self._source.files(name, revision)
+        path, actual_revision = await self._source.files(name, revision)
         async with self._describing:
-            known = self._described.get(name)
-            if known is None or (known.path, known.revision) != (path, found):
+            model = self._described.get(name)
+            if model is None or (model.path, model.revision) != (path, actual_revision):
                 with self._source.working_on(name) as step:
-                    known = self._described[name] = await self._describe_files(
-                        name, path, found, step
-                    )
-            return known
+                    model = await self._describe_files(name, path, actual_revision, step)
+                    self._described[name] = model
+            return model
 
     async def check(self, name: str, revision: Revision | None = None) -> DescribedModel | None:
         """Like `describe`, but None for a model that only other nodes may run."""
@@ -87,10 +89,12 @@ class ModelSpecs:
         """Describe a model with `options`: sizes as the executor sees them, arithmetic from the
         files. Raises `ExecutorError` if the executor refuses it, but not for its vision encoder."""
         model = await self.describe(name, revision)
-        variant, cost = options.variant(model.description.context), model.cost
+        variant = options.variant(model.description.context)
+        cost = model.cost
         if variant != DEFAULT_VARIANT:
-            text, doing = _as_text(variant, model.vision), "testing it with its options"
-            cost = merged_cost(await self._describe_variant(name, model, text, doing), cost)
+            text_variant = _as_text(variant, model.vision)
+            doing = "testing it with its options"
+            cost = merged_cost(await self._describe_variant(name, model, text_variant, doing), cost)
         spec = ModelSpec(
             revision=model.revision,
             context=model.description.context,
@@ -113,7 +117,8 @@ class ModelSpecs:
         return ToolSupport()
 
     def holders(self, name: str) -> list[str]:
-        """The members that have files of a model, and so can describe it without a download."""
+        """Return the members that have files of a model, and so can describe it without a
+        download."""
         return self._source.holders(name)
 
     async def _describe_files(
@@ -141,6 +146,7 @@ class ModelSpecs:
     async def _cost_with_vision(
         self, name: str, model: DescribedModel, variant: ModelVariant
     ) -> ModelCost | Cause:
+        """Return the model's cost with its vision encoder, or why it cannot take images."""
         if model.vision is None:
             return Cause("text-model")
         try:
@@ -179,6 +185,7 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
 
 
 def _as_text(variant: ModelVariant, vision: Vision | None) -> ModelVariant:
+    """Return `variant` with the model's vision encoder switched off, if it has one."""
     return msgspec.structs.replace(variant, vision=vision is None)
 
 

@@ -54,7 +54,13 @@ async def _fetch(models: ModelSource, layers: _Layers, scope: trio.CancelScope) 
     with scope:
         while True:
             try:
-                await models.verified(*layers, lambda _, __="": None)
+                await models.verified(
+                    layers.model,
+                    layers.fingerprint,
+                    layers.start,
+                    layers.end,
+                    lambda _, __="": None,
+                )
             except (ModelError, OSError) as error:
                 log.warning("cannot fetch %s to stand by: %s", what, error)
                 # Files that keep getting corrupted would be downloaded again and again.

@@ -17,53 +17,60 @@ from pxd.views.status_types import StoredCopy, StoredModel
 def stored_models(
     records: Iterable[NodeRecord], settings: SettingsTable | None = None
 ) -> list[StoredModel]:
-    """The models of which any of `records`, those of live nodes, has files; in order of name.
-    Their `settings` say which revision counts, and may switch off vision."""
-    own = settings or SettingsTable()
+    """List the models that the live nodes in `records` have files of, sorted by name. `settings`
+    say which revision counts, and may switch off vision."""
+    table = settings or SettingsTable()
     by_name: defaultdict[str, dict[str, HeldModel]] = defaultdict(dict)
     for record in sorted(records, key=lambda record: (record.name, record.id)):
         for held in record.models:
             by_name[held.name][record.id] = held
     names = sorted(by_name, key=lambda name: name.lower())
     return [
-        _joined(by_name[name], own.revision_of(name), vision=own.of(name).vision != "off")
+        _summarize_copies(
+            by_name[name], table.revision_of(name), vision=table.of(name).vision != "off"
+        )
         for name in names
     ]
 
 
 def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
-    """The hub ids and directories of different models that all have this name, because machines
-    got them while they were apart. Empty if the name means one model."""
-    held = (each for record in records for each in record.models if each.name == name)
+    """Return the hub ids and directories of different models that all have this name, because
+    machines got them while they were apart. Empty if the name means one model."""
+    held = (model for record in records for model in record.models if model.name == name)
     # A copy of a directory has that as its source, and may just be out of date.
-    given = {
-        (each.source, each.fingerprint)
-        for each in held
-        if each.fingerprint and (each.is_original or each.source[:1] not in ("", "/"))
+    origins = {
+        (model.source, model.fingerprint)
+        for model in held
+        if model.fingerprint and (model.is_original or model.source[:1] not in ("", "/"))
     }
     rivals = (
         source or name
-        for (source, files), (other, other_files) in permutations(given, 2)
-        if files != other_files and not is_same_source(source, other)
+        for (source, digest), (other, other_digest) in permutations(origins, 2)
+        if digest != other_digest and not is_same_source(source, other)
     )
     return sorted({*rivals})
 
 
-def _joined(copies: dict[str, HeldModel], revision: Revision, *, vision: bool) -> StoredModel:
+def _summarize_copies(
+    copies: dict[str, HeldModel], revision: Revision, *, vision: bool
+) -> StoredModel:
+    """Summarize the copies of one model, which are given by node id."""
     current = [held for held in copies.values() if revision.files_digest in ("", held.fingerprint)]
     complete = [held for held in current if is_complete(held, current)]
     best = max(complete or current or copies.values(), key=lambda held: (held.readable, held.whole))
     # Nodes that fetch it later have not modified it.
-    same = [held for held in copies.values() if held.fingerprint == best.fingerprint]
-    modified = min((each.details.modified for each in same if each.details.modified), default=0)
-    missing = set() if vision and not lack_vision(same) else {"vision"}
-    if any(held.capabilities and "tools" not in held.capabilities for held in same):
-        missing.add("tools")  # Only the node that described the model knows.
+    identical = [held for held in copies.values() if held.fingerprint == best.fingerprint]
+    modified = min(
+        (held.details.modified for held in identical if held.details.modified), default=0
+    )
+    unavailable = set() if vision and not lack_vision(identical) else {"vision"}
+    if any(held.capabilities and "tools" not in held.capabilities for held in identical):
+        unavailable.add("tools")  # Only the node that described the model knows.
     return StoredModel(
         name=best.name,
         source=next((held.source for held in (best, *copies.values()) if held.source), ""),
         size=best.size,
-        capabilities=[ability for ability in best.capabilities if ability not in missing],
+        capabilities=[ability for ability in best.capabilities if ability not in unavailable],
         max_context=best.context,
         complete=bool(complete),
         is_outdated=not current and best.readable,

@@ -26,12 +26,14 @@ log = logging.getLogger("pxd.serving.models")
 
 
 class Tokenizers:
-    """The processes run in `nursery`. Methods raise `ModelError`."""
+    """Starts and stops tokenizer processes, which run in `nursery`. Methods raise `ModelError`."""
 
     def __init__(
         self, cluster: Cluster, source: ModelSource, library: ModelLibrary, nursery: trio.Nursery
     ) -> None:
-        self._cluster, self._source, self._library = cluster, source, library
+        self._cluster = cluster
+        self._source = source
+        self._library = library
         self._nursery = nursery
         self._tokenizers: dict[tuple[str, Revision], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
@@ -39,18 +41,23 @@ class Tokenizers:
         self._spare: ChildProcess | None = None
 
     async def run(self) -> None:
-        """Load a tokenizer beside the model that this node's requests wait for. Stop it when the
-        plan no longer has these files. A spare process replaces the last one."""
-        cluster, awaited = self._cluster, set[str]()
+        """Follow the plan until cancelled. Start a model's tokenizer while requests wait for the
+        model to load, and stop it when the plan drops its revision. After the last tokenizer has
+        stopped, keep a spare process ready."""
+        cluster = self._cluster
+        awaited = set[str]()
         try:
             while True:
-                change, had_any = cluster.changed.event, bool(self._tokenizers)
+                change = cluster.changed.event
+                had_any = bool(self._tokenizers)
                 for name, revision in list(self._tokenizers):
                     if self._source.revision(name) != revision or cluster.planned(name) is None:
                         self._tokenizers.pop((name, revision)).stop()
-                before = awaited
-                awaited = {each.name for each in cluster.record.demands if self._is_loading(each)}
-                for name in awaited - before:
+                awaited_before = awaited
+                awaited = {
+                    demand.name for demand in cluster.record.demands if self._is_loading(demand)
+                }
+                for name in awaited - awaited_before:
                     self._nursery.start_soon(self._load_early, name)
                 if had_any and not (self._tokenizers or awaited or self._spare):
                     await self._start_spare()
@@ -85,11 +92,14 @@ class Tokenizers:
     @property
     def optional_capabilities(self) -> dict[str, list[str]]:
         """Which served models can reason and fill in the middle, as Ollama names that."""
-        loaded = ((name, chat.vocabulary) for (name, _), chat in self._tokenizers.items())
-        return {
-            name: ["thinking"] * bool(own.markers) + ["insert"] * bool(own.infill_eos)
-            for name, own in loaded
-        }
+        capabilities: dict[str, list[str]] = {}
+        for (name, _), process in self._tokenizers.items():
+            capabilities[name] = []
+            if process.vocabulary.markers:
+                capabilities[name].append("thinking")
+            if process.vocabulary.infill_eos:
+                capabilities[name].append("insert")
+        return capabilities
 
     async def tokenizer(self, name: str) -> TokenizerProcess:
         async with self._tokenizing[name]:
@@ -131,8 +141,8 @@ class Tokenizers:
         return process
 
     async def _allowed_code(self, name: str, path: Path, revision: Revision) -> Path | None:
-        """A directory with the files of `path` and its remote code, if this node's user trusts
-        its source. Other nodes' code is never used."""
+        """Return a directory with the files of `path` and its remote code, if this node's user
+        trusts its source. Other nodes' code is never used."""
         trusted = self._cluster.state.trusted
         for source in self._cluster.sources_of(name):
             if source not in trusted:
@@ -141,7 +151,8 @@ class Tokenizers:
                 fetch = partial(hugging_face.fetch_metadata, source, revision=revision.commit)
                 return await in_thread(partial(fetch, code=True))
             # Another node may have named another directory here for the same model.
-            own, there = await in_thread(self._library.own, name), Path(source)
-            if own == path == await in_thread(there.resolve):
+            user_directory = await in_thread(self._library.own, name)
+            trusted_path = Path(source)
+            if user_directory == path == await in_thread(trusted_path.resolve):
                 return path
         return None

@@ -43,7 +43,7 @@ def node(offer: int) -> Cluster:
 @pytest.fixture
 def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Runs a process that reports its number of threads as its progress."""
-    monkeypatch.setattr(converter, "_cores", lambda: 8)
+    monkeypatch.setattr(converter, "_count_cores", lambda: 8)
 
     async def run(own: Converter, memory: int = 0, takes: int = 0) -> int:
         code = WORKER.format(memory=memory, takes=takes)

@@ -1,0 +1,1 @@
+"""Transfers model files between nodes: the messages, the server, and the fetching side."""

@@ -1,10 +1,15 @@
-"""Fetches the weights that a stage lacks, in chunks, from all nodes that have them."""
+"""Fetches the weights that a stage lacks, in chunks, from all nodes that have them.
 
-import itertools
+A *source* is a peer with the same revision of the model. A *run* is a list of consecutive chunks
+of one file. One task looks for sources. Another asks them for the chunks' digests, and queues the
+chunks whose digests are known. For each source, `MAX_IN_FLIGHT` tasks (its *lanes*) fetch runs
+from that queue. A chunk is written only if it matches its digest. A source that sends damaged
+data, or is outvoted on a digest, is excluded.
+"""
+
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from itertools import takewhile
 from typing import Protocol
 
 import trio
@@ -111,7 +116,7 @@ class ChunkTransfer:
         tensor = self._files[first.file].tensor_of(first.number)
         size = sum(self._span([chunk])[1] for chunk in self._missing)
         excluded = "".join(
-            f"; {self._cluster.name_of(p)} {why}" for p, why in self._excluded.items()
+            f"; {self._cluster.name_of(peer)} {why}" for peer, why in self._excluded.items()
         )
         return (
             f"no reachable node can send {tensor} of {self._label.name}; {size / (1 << 20):.1f} "
@@ -120,10 +125,10 @@ class ChunkTransfer:
 
     async def _find_sources(self, nursery: trio.Nursery) -> None:
         while True:
-            found = await self._manifests()
+            manifests = await self._manifests()
             self._sources = {
-                peer: {file.name: file for file in manifest.weights if self._is_same(file)}
-                for peer, manifest in found.items()
+                peer: {file.name: file for file in manifest.weights if self._has_same_layout(file)}
+                for peer, manifest in manifests.items()
                 if manifest.files_digest == self._label.files_digest and peer not in self._excluded
             }
             if self._deadline == math.inf:
@@ -137,43 +142,46 @@ class ChunkTransfer:
             self._changed.notify()
             await trio.sleep(FIND_SOURCES_EVERY_S)
 
-    def _is_same(self, file: WeightsFile) -> bool:
-        """Whether a source's file has the same chunks as the file here."""
-        own = self._files.get(file.name)
-        return own is not None and (own.size, own.header_size) == (file.size, file.header_size)
+    def _has_same_layout(self, file: WeightsFile) -> bool:
+        """Return whether a source's file has the same chunks as the file here."""
+        local = self._files.get(file.name)
+        if local is None:
+            return False
+        return local.size == file.size and local.header_size == file.header_size
 
     def _has(self, peer: str, chunk: Chunk) -> bool:
         file = self._sources.get(peer, {}).get(chunk.file)
         return file is not None and file.has(chunk.number)
 
-    def _run(self, peer: str, chunks: Sequence[Chunk]) -> list[Chunk]:
-        """The consecutive chunks at the beginning of `chunks` that a source has."""
+    def _leading_run(self, peer: str, chunks: Sequence[Chunk]) -> list[Chunk]:
+        """Return the consecutive chunks at the beginning of `chunks` that a source has."""
         file, first = chunks[0]
-        run = (Chunk(file, number) for number in itertools.count(first))
-        pairs = zip(chunks, run, strict=False)
-        return [
-            one for one, _ in takewhile(lambda p: p[0] == p[1] and self._has(peer, p[0]), pairs)
-        ]
+        run = []
+        for number, chunk in enumerate(chunks, start=first):
+            if chunk != Chunk(file, number) or not self._has(peer, chunk):
+                break
+            run.append(chunk)
+        return run
 
     async def _fetch_digests(self, wanted: Sequence[Chunk]) -> None:
         """Fetch the chunks' digests well before the chunks themselves arrive."""
-        done = 0
-        while done < len(wanted):
+        num_done = 0
+        while num_done < len(wanted):
             while len(self._waiting) > MAX_DIGESTS:
                 await self._changed.event.wait()
             event = self._changed.event
-            known = await self._agreed(wanted[done : done + MAX_DIGESTS])
-            if known:
-                self._digests.update(known)
-                self._waiting.extend(known)
-                done += len(known)
+            digests = await self._vote_on_digests(wanted[num_done : num_done + MAX_DIGESTS])
+            if digests:
+                self._digests.update(digests)
+                self._waiting.extend(digests)
+                num_done += len(digests)
                 self._changed.notify()
             else:
                 await event.wait()
 
-    async def _agreed(self, chunks: Sequence[Chunk]) -> dict[Chunk, bytes]:
-        """The digests of the longest run at the start of `chunks` that any source has."""
-        runs = {peer: self._run(peer, chunks) for peer in self._sources}
+    async def _vote_on_digests(self, chunks: Sequence[Chunk]) -> dict[Chunk, bytes]:
+        """Return the digests of the longest run at the start of `chunks` that any source has."""
+        runs = {peer: self._leading_run(peer, chunks) for peer in self._sources}
         run = max(runs.values(), key=len, default=[])
         if not run:
             return {}
@@ -187,15 +195,18 @@ class ChunkTransfer:
             request = DigestsRequest(self._ref(file), first, len(run))
             try:
                 async with self._calls:
-                    call = self._network.call
-                    found = await call(peer, DIGESTS, request, timeout=DIGESTS_TIMEOUT_S)
+                    response = await self._network.call(
+                        peer, DIGESTS, request, timeout=DIGESTS_TIMEOUT_S
+                    )
                     self._extend_deadline()
             except NetworkError as error:
                 log.info("%s has no digests: %s", peer, error)
                 return
-            offsets = range(0, len(found.digests), DIGEST_BYTES)
-            responses[peer] = [found.digests[offset : offset + DIGEST_BYTES] for offset in offsets]
-            if len(found.digests) != DIGEST_BYTES * len(run):
+            offsets = range(0, len(response.digests), DIGEST_BYTES)
+            responses[peer] = [
+                response.digests[offset : offset + DIGEST_BYTES] for offset in offsets
+            ]
+            if len(response.digests) != DIGEST_BYTES * len(run):
                 del responses[peer]
                 self._exclude(peer, "sent digests of the wrong chunks")
 
@@ -206,8 +217,8 @@ class ChunkTransfer:
         voters = [peer for peer in holders if peer in responses]
         agreed = [majority(votes) for votes in zip(*(responses[p] for p in voters), strict=True)]
         for peer in voters:
-            for chunk, one, other in zip(run, responses[peer], agreed, strict=True):
-                if one != other:
+            for chunk, vote, winner in zip(run, responses[peer], agreed, strict=True):
+                if vote != winner:
                     tensor = self._files[file].tensor_of(chunk.number)
                     self._exclude(
                         peer, f"has a copy of {tensor} that differs from the other nodes'"
@@ -232,19 +243,20 @@ class ChunkTransfer:
         while peer not in self._excluded:
             event = self._changed.event
             throttled = self._busy[peer] or self._cluster.works
-            run = (
-                []
-                if throttled and lane
-                else self._take(peer, 1 if throttled else MAX_WEIGHTS_BYTES)
-            )
+            if not throttled:
+                run = self._take_run(peer, MAX_WEIGHTS_BYTES)
+            elif lane == 0:
+                run = self._take_run(peer, limit=1)
+            else:
+                run = []
             if not run:
                 await event.wait()
                 continue
             ref = self._ref(run[0].file)
             try:
                 async with self._calls:
-                    read = self._receiver.read
-                    data, self._busy[peer] = await read(peer, ref, *self._span(run))
+                    offset, size = self._span(run)
+                    data, self._busy[peer] = await self._receiver.read(peer, ref, offset, size)
                     self._extend_deadline()
             except NetworkError as error:
                 log.info("%s sent nothing: %s", peer, error)
@@ -258,11 +270,11 @@ class ChunkTransfer:
                 self.received += len(data)
                 await self._store(peer, run, data)
 
-    def _take(self, peer: str, limit: int) -> list[Chunk]:
+    def _take_run(self, peer: str, limit: int) -> list[Chunk]:
         """Take consecutive waiting chunks that a source has: one, or more within `limit` bytes."""
         for offset, chunk in enumerate(self._waiting):
             if self._has(peer, chunk):
-                run = self._run(peer, self._waiting[offset : offset + MAX_RUN_CHUNKS])
+                run = self._leading_run(peer, self._waiting[offset : offset + MAX_RUN_CHUNKS])
                 while len(run) > 1 and self._span(run)[1] > limit:
                     run.pop()
                 del self._waiting[offset : offset + len(run)]
@@ -270,7 +282,7 @@ class ChunkTransfer:
         return []
 
     def _span(self, run: Sequence[Chunk]) -> tuple[int, int]:
-        """The offset and size of consecutive chunks."""
+        """Return the offset and size of consecutive chunks."""
         return self._files[run[0].file].span(run[0].number, len(run))
 
     def _requeue(self, run: Sequence[Chunk]) -> None:
@@ -300,7 +312,8 @@ class ChunkTransfer:
 
     def _write(self, run: Sequence[Chunk], data: memoryview) -> Chunk | None:
         """Write a run of chunks, or return its first damaged one. Runs in a thread."""
-        file, offset = self._files[run[0].file], 0
+        file = self._files[run[0].file]
+        offset = 0
         for chunk in run:
             size = self._span([chunk])[1]
             if digest_of(data[offset : offset + size]) != self._digests[chunk]:

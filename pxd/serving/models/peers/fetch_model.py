@@ -61,17 +61,18 @@ class PeerFetcher:
         self.receiver = ChunkReceiver(network)
 
     def holders(self, name: str) -> list[str]:
-        """The members that have files of a model, the leader first."""
+        """Return the members that have files of a model, the leader first."""
         leader = self._cluster.leader
-        found = [
+        peers = [
             peer
             for peer, member in self._cluster.members.items()
             if member.live and peer != self._network.peer_id and member.record.offers(name)
         ]
-        return sorted(found, key=lambda peer: (peer != leader, peer))
+        return sorted(peers, key=lambda peer: (peer != leader, peer))
 
     def user_directories(self, name: str) -> dict[str, HeldModel]:
-        """The other members on which a user keeps a directory of that name, with its contents."""
+        """Return the other members on which a user keeps a directory of that name, with its
+        contents."""
         return {
             peer: model
             for peer in self.holders(name)
@@ -112,24 +113,25 @@ class PeerFetcher:
         offered = [file for manifest in manifests.values() for file in manifest.weights]
         files = await _in_thread(model_store.open_weights, directory)
         missing = await _in_thread(model_store.missing_chunks, files, tensors)
-        await self._transfer(directory, files, await _in_thread(_among, missing, offered), progress)
+        available = await _in_thread(_filter_offered, missing, offered)
+        await self._transfer(directory, files, available, progress)
 
     def announce(self, name: str) -> None:
         """Tell the members that this node's copy of a model has changed."""
         self._inventory.invalidate(name)
 
     def lock(self, name: str) -> trio.Lock:
-        """Whoever writes to a model's copies holds this lock."""
+        """Return the lock that must be held while writing to a model's copies."""
         return self._locks.setdefault(name, trio.Lock())
 
     async def _manifests(self, name: str) -> dict[str, Manifest]:
-        """What members have of a model, in any revision; the leader first."""
+        """Return what members have of a model, in any revision; the leader first."""
         responses: dict[str, Manifest] = {}
 
         async def find(peer: str) -> None:
             try:
-                call = self._network.call
-                manifest = await call(peer, OPEN, ManifestRequest(name), timeout=OPEN_TIMEOUT_S)
+                request = ManifestRequest(name)
+                manifest = await self._network.call(peer, OPEN, request, timeout=OPEN_TIMEOUT_S)
             except NetworkError as error:
                 log.info("%s cannot send %s: %s", peer, name, error)
                 return
@@ -145,18 +147,21 @@ class PeerFetcher:
         return {peer: responses[peer] for peer in holders if peer in responses}
 
     async def _metadata(self, name: str, fingerprint: str, files_digest: str = "") -> Path:
-        found = await self._manifests(name)
-        while sources := one_revision(found, fingerprint, files_digest):
+        manifests = await self._manifests(name)
+        while sources := one_revision(manifests, fingerprint, files_digest):
             directory = await self._fetch_metadata(name, sources)
             if directory is not None:
                 self._inventory.invalidate(name)
                 return directory
             # These members announced other files than they sent.
-            found = {peer: each for peer, each in found.items() if peer not in sources}
+            manifests = {
+                peer: manifest for peer, manifest in manifests.items() if peer not in sources
+            }
         raise ModelError(f"no reachable node has {name}")
 
     async def _fetch_metadata(self, name: str, sources: Mapping[str, Manifest]) -> Path | None:
-        """Return None if the files that arrived differ from those announced."""
+        """Fetch the small files and headers, and return their directory. Return None if they differ
+        from what the sources announced."""
         manifest = next(iter(sources.values()))
         directory = self._store.directory_of(name, manifest)
         files: list[MetadataFile | WeightsFile] = [*manifest.files, *layout(sources.values())]
@@ -164,10 +169,10 @@ class PeerFetcher:
         files = [f for f in files if not await _in_thread(model_store.has_header, directory, f)]
         with reserve_disk(name, directory, sum(file.header_size for file in files)):
             for file in files:
-                header_size = await self._fetch_header(name, sources, file)
-                await _in_thread(model_store.write_header, directory, file, header_size)
-        found = await _in_thread(describe_files, directory)
-        if found.layout != manifest.fingerprint[: len(found.layout)]:
+                header = await self._fetch_header(name, sources, file)
+                await _in_thread(model_store.write_header, directory, file, header)
+        model_files = await _in_thread(describe_files, directory)
+        if model_files.layout != manifest.fingerprint[: len(model_files.layout)]:
             names = ", ".join(map(self._cluster.name_of, sources))
             log.error("%s: the fetched files are not those that %s announced", name, names)
             await _in_thread(shutil.rmtree, directory)
@@ -183,7 +188,7 @@ class PeerFetcher:
         right digest. Raises `ModelError`."""
         why = "no node has it"
         for peer, manifest in sources.items():
-            if all(file.digest != each.digest for each in manifest.everything):
+            if all(file.digest != offered.digest for offered in manifest.everything):
                 continue
             ref = FileRef(name, *manifest.identity, file.name)
             data = bytearray()
@@ -211,13 +216,13 @@ class PeerFetcher:
     ) -> Path:
         directory = await _in_thread(self._store.find, name, fingerprint)
         model_files = await _in_thread(_describe, directory) if directory else None
-        if model_files is None or _lacking(model_files, start, end, vision):
+        if model_files is None or _missing_files(model_files, start, end, vision):
             # No node had the headers of these files when the metadata was fetched.
             progress(0.0, "fetching configuration and tokenizer")
             known = model_files.fingerprint if model_files else fingerprint
             directory = await self._metadata(name, known)
             model_files = await _in_thread(describe_files, directory)
-            if lacking := _lacking(model_files, start, end, vision):
+            if lacking := _missing_files(model_files, start, end, vision):
                 raise ModelError(f"no reachable node has {min(lacking)} of {name}")
         assert directory is not None
         tensors = model_files.tensors_for(start, end, vision=vision)
@@ -251,16 +256,18 @@ class PeerFetcher:
         size = sum(wanted.values())
         log.info("fetching %.1f MiB of %s from other nodes", size / (1 << 20), label.name)
 
-        def report(left: int, step: str) -> None:
-            done = 1 - left / len(wanted)
+        def report(num_missing: int, step: str) -> None:
+            done = 1 - num_missing / len(wanted)
             written(done)
             progress(round(done * size), step)
 
         find = partial(self._sources_of, label)
-        run = ChunkTransfer(self._network, self._cluster, self.receiver, label, files, find, report)
+        transfer = ChunkTransfer(
+            self._network, self._cluster, self.receiver, label, files, find, report
+        )
         with reserve_disk(label.name, directory, size) as written:
-            await run.fetch(list(wanted))
-        log.info("fetched %d bytes of %s; %d transferred", size, label.name, run.received)
+            await transfer.fetch(list(wanted))
+        log.info("fetched %d bytes of %s; %d transferred", size, label.name, transfer.received)
 
     async def _sources_of(self, label: ModelLabel) -> dict[str, Manifest]:
         manifests = await self._manifests(label.name)
@@ -273,14 +280,14 @@ def _label_of(directory: Path) -> ModelLabel:
     raise ModelError(f"{directory} is being deleted")
 
 
-def _lacking(model_files: ModelFiles, start: int, end: int | None, vision: bool) -> set[str]:
-    """Files with needed tensors of which nothing is here."""
+def _missing_files(model_files: ModelFiles, start: int, end: int | None, vision: bool) -> set[str]:
+    """Return the files that the stage needs and of which not even the header is here."""
     tensors = model_files.tensors_for(start, end, vision=vision)
     return {model_files.shards[tensor] for tensor in tensors} & {*model_files.missing}
 
 
-def _among(chunks: dict[Chunk, int], offered: list[WeightsFile]) -> dict[Chunk, int]:
-    """Those of `chunks` that any of the `offered` files has."""
+def _filter_offered(chunks: dict[Chunk, int], offered: list[WeightsFile]) -> dict[Chunk, int]:
+    """Return those of `chunks` that any of the `offered` files has."""
     return {
         chunk: size
         for chunk, size in chunks.items()
@@ -289,7 +296,7 @@ def _among(chunks: dict[Chunk, int], offered: list[WeightsFile]) -> dict[Chunk, 
 
 
 def _describe(directory: Path) -> ModelFiles | None:
-    """None if the existing files cannot be used; their valid chunks stay."""
+    """Describe a copy, or return None if its files cannot be used. Its valid chunks stay."""
     if damaged_metadata(directory):
         return None
     try:

@@ -58,7 +58,7 @@ class FileServer:
         return (await self._files(request.model)).manifest
 
     async def _files(self, name: str) -> SharedFiles:
-        """The model's current files. Raises `CallFailed`."""
+        """Return the model's current files. Raises `CallFailed`."""
         if not self._cluster.record.offers(name):
             raise CallFailed("not-here", "this node has no such model")
         async with self._opening:
@@ -82,8 +82,8 @@ class FileServer:
         revision = self._library.revision(name, directory)
         return SharedFiles(directory, self._library.digests, revision)
 
-    async def _of(self, ref: FileRef) -> SharedFiles:
-        """The files of the requested revision. Raises `CallFailed`."""
+    async def _files_for(self, ref: FileRef) -> SharedFiles:
+        """Return the files of the requested revision. Raises `CallFailed`."""
         files = self._opened.get(ref.model)
         if files is None or files.manifest.identity != (ref.fingerprint, ref.files_digest):
             files = await self._files(ref.model)
@@ -92,14 +92,14 @@ class FileServer:
         return files
 
     async def _on_digests(self, _peer: str, request: DigestsRequest) -> DigestsResponse:
-        files = await self._of(request.ref)
+        files = await self._files_for(request.ref)
         async with self._hashing:
             return DigestsResponse(
                 await self._read(files.digests, request.ref, request.first, request.count)
             )
 
     async def _on_read(self, peer: str, request: ReadRequest) -> ReadResponse:
-        files = await self._of(request.ref)
+        files = await self._files_for(request.ref)
         busy = self._cluster.works
         self._reads.total_tokens = READS_WHILE_BUSY if busy else READS_AT_ONCE
         async with self._reads:
