@@ -38,7 +38,10 @@ UNNOTICED = {
         "MAX_EVICTED",
     ),
     *("MAX_WEIGHTS_BYTES", "MAX_CAUTION", "MAX_RANKS", "MAX_COUNT", "MAX_NAME"),
+    # They limit advice, and a setting.
+    *("_MAX_SUGGESTIONS", "MAX_REPLICAS"),
     # They choose a pipeline, or when to try another.
+    "MAX_CACHED_SLOWDOWN",
     *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
     "SUBMIT_TIMEOUT_S",
     # Another way gives the same result.

@@ -220,9 +220,9 @@ class ChatSession:
                 self._images = []
                 _note("Started a new conversation.")
             case "/save":
-                path = Path(text or time.strftime("chat-%Y-%m-%d-%H%M%S.md")).expanduser()
+                path = Path(text or time.strftime("chat-%Y-%m-%d-%H%M%S.md"))
                 try:
-                    with path.open("x", encoding="utf-8") as file:
+                    with path.expanduser().open("x", encoding="utf-8") as file:
                         file.write(conversation.transcript())
                 except (OSError, RuntimeError) as error:
                     raise CommandError(f"cannot write {path}: {error}") from error
