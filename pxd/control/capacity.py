@@ -23,10 +23,14 @@ Needs = Mapping[str, int]
 
 
 class Capacity:
-    """The pinned models are part of every plan here, whether or not the `Needs` name them."""
+    """Plans sets of models for one snapshot, and caches the results.
+
+    The pinned models are part of every plan, whether or not the `Needs` name them.
+    """
 
     def __init__(self, requests: Mapping[str, PlanRequest], snapshot: Snapshot) -> None:
-        self._requests, self._snapshot = requests, snapshot
+        self._requests = requests
+        self._snapshot = snapshot
         self._pinned = dict.fromkeys(requests.keys() & snapshot.choice.names, 0)
         self._plans: dict[object, dict[str, ModelPlan]] = {}
         self._contexts: dict[str, int] = {}
@@ -40,7 +44,7 @@ class Capacity:
         return not lacking or lacking <= self._pinned_without_room
 
     def plan(self, needs: Needs, *, now: bool = False) -> dict[str, ModelPlan]:
-        """The plans of these models, as in `fits`."""
+        """Plan these models as if all others were unloaded or, with `now`, beside them."""
         needs = self._pinned | dict(needs)
         others = [model for model in self._snapshot.models if now and model.name not in needs]
         requests = [
@@ -48,23 +52,24 @@ class Capacity:
             for name, request in self._requests.items()
             if name in needs
         ]
-        floors = ((each.model.name, each.basis.inputs.settings) for each in requests)
-        key = tuple(floors), bool(taken := all_reservations(others))
+        settings = ((request.model.name, request.basis.inputs.settings) for request in requests)
+        taken = all_reservations(others)
+        key = (tuple(settings), bool(taken))
         if key not in self._plans:
             self._plans[key] = {plan.name: plan for plan in plan_beside(requests, taken)}
         return self._plans[key]
 
     def context(self, name: str) -> int:
-        """The tokens that the plan in force gives a model."""
+        """Return a model's context in the current plan, in tokens; 0 if it is not planned."""
         model = self._snapshot.model(name)
         return planned_context(model) if model else 0
 
     def full_context(self, name: str) -> int:
-        """The tokens that a model has if all others give back what they can; 0 if it does not
-        fit."""
+        """Return a model's context in tokens if all other models free what memory they can; 0 if
+        the model does not fit even then."""
         if name not in self._contexts:
-            pinned = (each for key, each in self._requests.items() if key in self._pinned)
-            others = [each for each in pinned if each.model.name != name]
+            pinned = (request for key, request in self._requests.items() if key in self._pinned)
+            others = [request for request in pinned if request.model.name != name]
             taken = all_reservations(plan_shortest(others))
             self._contexts[name] = longest_context(self._requests[name], taken)
         return self._contexts[name]

@@ -52,20 +52,24 @@ def describe(name: str, snapshot: Snapshot) -> Description:
 
 
 def _from_executors(name: str, snapshot: Snapshot) -> Description:
-    """The plan in force describes a loaded model, so nobody is asked after a leader's death."""
-    options, members = snapshot.settings.of(name).options, snapshot.members
-    own = members[snapshot.leader].record.software
-    kinds = sorted(nodes_by_software(members), key=lambda kind: (kind != own, kind))
+    """Describe a model from the executors' answers so far, and list the queries to send.
+
+    A loaded model keeps the spec of the current plan, so a new leader need not wait for answers.
+    """
+    options = snapshot.settings.of(name).options
+    members = snapshot.members
+    leader_software = members[snapshot.leader].record.software
+    kinds = sorted(nodes_by_software(members), key=lambda kind: (kind != leader_software, kind))
     variant = ModelOptions(context=options.context, kv_bits=options.kv_bits)
     revision = snapshot.settings.revision_of(name)
     queries = {kind: SpecQuery(name, kind, variant, revision) for kind in kinds}
     answers = {kind: snapshot.specs[q] for kind, q in queries.items() if q in snapshot.specs}
     current = _of_revision(snapshot.model(name), revision)
-    if current and (current.all_pipelines or current.spares) and _suits(current, options):
+    if current and (current.all_pipelines or current.spares) and _is_same_variant(current, options):
         spec = current.spec
-        able = {each.software for each in spec.support if each.runs}
+        able = {entry.software for entry in spec.support if entry.runs}
         asked = [query for kind, query in queries.items() if kind not in able and spec.support]
-        return Description(options, asked, _merged(name, spec, answers, current, members))
+        return Description(options, asked, _merge_specs(name, spec, answers, current, members))
     # The others are asked later, and can then fetch the small files from the first.
     first = next((kind for kind in kinds if kind not in answers or answers[kind].is_known), None)
     if first is None and kinds:
@@ -76,7 +80,9 @@ def _from_executors(name: str, snapshot: Snapshot) -> Description:
     asked = [query for kind, query in queries.items() if first in answers or kind == first]
     asked += [queries[kind] for kind in answers]
     if first is not None and len(answers) == len(kinds):
-        return Description(options, asked, _merged(name, answers[first], answers, current, members))
+        return Description(
+            options, asked, _merge_specs(name, answers[first], answers, current, members)
+        )
     if current is not None:
         # It stays as it is meanwhile.
         return Description(current.options, asked, current.spec)
@@ -84,16 +90,16 @@ def _from_executors(name: str, snapshot: Snapshot) -> Description:
 
 
 def _of_revision(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
-    """Rule 2: what is planned with other files than the name means does not count."""
+    """Return `model` if it was planned with the files of `revision`, else None (rule 2)."""
     is_valid = model and model.spec.is_known and revision.matches(model.spec.revision)
     return model if is_valid else None
 
 
-def _suits(model: ModelPlan, options: ModelOptions) -> bool:
+def _is_same_variant(model: ModelPlan, options: ModelOptions) -> bool:
     return model.options.variant(model.spec.context) == options.variant(model.spec.context)
 
 
-def _merged(
+def _merge_specs(
     name: str,
     spec: ModelSpec,
     answers: Mapping[str, ModelSpec],
@@ -104,16 +110,20 @@ def _merged(
     model allow. The cuts of the `current` pipelines stay."""
     if not spec.support:
         return spec
-    cost, with_vision = spec.cost, spec.cost_with_vision
+    cost = spec.cost
+    with_vision = spec.cost_with_vision
     kinds = {member.record.software for member in members.values()}
-    support = {each.software: each for each in spec.support if each.runs}
+    support = {entry.software: entry for entry in spec.support if entry.runs}
     if kinds.isdisjoint(support):
         # All nodes that have answered were updated since.
         cost = replace(cost, refusals=())
-        with_vision = with_vision and replace(with_vision, refusals=())
-    lines = current.pipelines if current and current.spec.fingerprint == spec.fingerprint else ()
-    in_use = {stage.end for line in lines for stage in line.stages} - {cost.layers}
-    in_use |= {stage.start for line in lines for stage in line.stages} - {0}
+        if with_vision is not None:
+            with_vision = replace(with_vision, refusals=())
+    pipelines = (
+        current.pipelines if current and current.spec.fingerprint == spec.fingerprint else ()
+    )
+    cuts_in_use = {stage.end for pipeline in pipelines for stage in pipeline.stages} - {cost.layers}
+    cuts_in_use |= {stage.start for pipeline in pipelines for stage in pipeline.stages} - {0}
     for software, answer in sorted(answers.items()):
         if software in support:
             continue
@@ -121,19 +131,24 @@ def _merged(
         if not answer.is_known:
             continue
         narrowed = _with_common_cuts(cost, answer.cost)
-        alike = {id: each for id, each in members.items() if each.record.software == software}
-        inputs = inputs_of(name, narrowed, alike)
+        same_software = {
+            node: member for node, member in members.items() if member.record.software == software
+        }
+        inputs = inputs_of(name, narrowed, same_software)
         # Giving up all cuts is worth it only for a node that holds the whole model.
-        whole = any(max_copies([offer], narrowed, inputs.settings) for offer in inputs.offers)
-        if (narrowed.splits or not cost.splits or whole) and in_use <= {*narrowed.splits}:
+        fits_one_device = any(
+            max_copies([offer], narrowed, inputs.settings) for offer in inputs.offers
+        )
+        loses_all_cuts = bool(cost.splits) and not narrowed.splits
+        if (fits_one_device or not loses_all_cuts) and cuts_in_use <= {*narrowed.splits}:
             cost = narrowed
             if other := answer.cost_with_vision:
                 with_vision = _with_common_cuts(with_vision, other) if with_vision else other
         else:
             support[software] = Support(software, "other-cuts", answer.why_unsplit)
     # Until they have answered a new leader, those that did not run it keep their reasons.
-    support = {each.software: each for each in spec.support if each.software in kinds} | support
-    ranked = sorted(support.values(), key=lambda each: (each.software not in kinds, each))
+    support = {entry.software: entry for entry in spec.support if entry.software in kinds} | support
+    ranked = sorted(support.values(), key=lambda entry: (entry.software not in kinds, entry))
     return replace(
         spec,
         cost=cost,
@@ -144,12 +159,15 @@ def _merged(
 
 
 def _with_common_cuts(cost: ModelCost, other: ModelCost) -> ModelCost:
-    """Executors that send different values across a cut have none in common."""
-    alike = (cost.layers, cost.hidden_size) == (other.layers, other.hidden_size)
-    common = {*cost.splits} & {*other.splits} if alike else set()
+    """Merge two executors' costs of a model, keeping only the cuts that both allow.
+
+    Executors that send different values across a cut have no cuts in common.
+    """
+    same_shape = (cost.layers, cost.hidden_size) == (other.layers, other.hidden_size)
+    common = {*cost.splits} & {*other.splits} if same_shape else set()
     if cost.layers == other.layers:
         cost = with_larger_sizes(cost, other)
-    refused = {each.executor: each for each in (*other.refusals, *cost.refusals)}
+    refused = {refusal.executor: refusal for refusal in (*other.refusals, *cost.refusals)}
     shardings = dict((*other.shardings, *cost.shardings))
     return replace(
         cost,

@@ -21,25 +21,30 @@ from pxd.planning.result import Basis
 FAILED_S = 3.0
 """How long a group may have a failed rank before it is given up."""
 MAX_BREAKS = 3
-"""So often a group may break before it gives up a backend for TLS."""
-RETRY_S, FORGET_S = 120.0, 6 * 3600.0
-"""When a group that failed over TLS is tried again. That doubles each time up to `FORGET_S`, which
-is also how long a backend is given up."""
+"""How many times a group may break before it falls back from its backend to TLS."""
+RETRY_S = 120.0
+"""The delay before a group that failed over TLS is tried again. It doubles with each failure."""
+FORGET_S = 6 * 3600.0
+"""The longest retry delay, and also how long a failed backend is avoided."""
 
 
 def grouping_goal(
     basis: Basis, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
 ) -> GroupingGoal | None:
-    """None unless a node has `--tp`. `current` is the same variant in the plan in force."""
+    """Return the constraints on a model's TP groups, or None if no node has `--tp`.
+
+    `current` is the same variant of the model in the plan in force.
+    """
     if all(offer.ranks == 1 for offer in basis.inputs.offers):
         return None
     if current is None:
         return GroupingGoal()
-    waits, failures = _waits(basis, current, snapshot, timers), _failures(current, snapshot, timers)
-    over_tls = [each.devices for each in failures if not each.expired]
+    waits = _waits(basis, current, snapshot, timers)
+    failures = _failures(current, snapshot, timers)
+    over_tls = [failure.devices for failure in failures if not failure.expired]
     if waits == "busy":
         # Changing to a backend loads the stage again.
-        stages = (stage for line in current.pipelines for stage in _groups(line))
+        stages = (stage for pipeline in current.pipelines for stage in _groups(pipeline))
         over_tls += [_devices(stage) for stage in stages if stage.collective == "tls"]
     return GroupingGoal(
         waits=waits,
@@ -51,7 +56,10 @@ def grouping_goal(
 def _waits(
     basis: Basis, current: ModelPlan, snapshot: Snapshot, timers: Timers
 ) -> Literal["", "loading", "busy"]:
-    """Rule 6: a pipeline that works is regrouped only when it is idle, or when people ask."""
+    """Return why regrouping must wait, or an empty string if it need not.
+
+    Rule 6: a working pipeline is regrouped only when it is idle, or when a user asks.
+    """
     if basis.rebalance:
         return ""
     if lacks_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
@@ -60,7 +68,7 @@ def _waits(
 
 
 def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[GroupFailure, ...]:
-    """Those of the plan that still count, and those that its pipelines add."""
+    """Return the plan's group failures that still count, plus any new ones."""
     failures = {}
     for failure in current.grouping.failures if current.grouping else ():
         pause_s = min(RETRY_S * 2.0 ** min(failure.times - 1, 16), FORGET_S)
@@ -69,34 +77,36 @@ def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[G
             failures[failure.devices, failure.collective] = failure
         elif not is_long:
             failures[failure.devices, failure.collective] = replace(failure, expired=True)
-    for line in current.pipelines:
-        for stage in _groups(line):
+    for pipeline in current.pipelines:
+        for stage in _groups(pipeline):
             key = _devices(stage), stage.collective
             last = failures.get(key)
-            why = _why_failing(line, stage, snapshot.members, timers)
-            if why is not None and (last is None or last.expired):
-                failures[key] = GroupFailure(*key, why[:MAX_REFUSAL], last.times + 1 if last else 1)
+            reason = _why_failing(pipeline, stage, snapshot.members, timers)
+            if reason is not None and (last is None or last.expired):
+                failures[key] = GroupFailure(
+                    *key, reason[:MAX_REFUSAL], last.times + 1 if last else 1
+                )
     return tuple(failures.values())[-MAX_FAILURES:]
 
 
 def _why_failing(
-    line: PipelinePlan, stage: StagePlan, members: Members, timers: Timers
+    pipeline: PipelinePlan, stage: StagePlan, members: Members, timers: Timers
 ) -> str | None:
-    """What went wrong, if a group of a pipeline is to be given up."""
-    status = pipeline_status(line, members)
+    """Return why the TP group of `stage` should be given up, or None if it should not."""
+    status = pipeline_status(pipeline, members)
     # Whatever is wrong may come from a node that is about to be declared dead.
     if status.lost or any(member.state == "suspect" for member in members.values()):
         return None
-    if "failed" in status.states and timers.has_lasted(("group failed", line.id), FAILED_S):
-        return next((each.detail for each in status.unready if each.state == "failed"), "")
-    first = stage_report(members[stage.node].record, line.id, stage.device)
-    if stage.collective != "tls" and first is not None and first.breaks >= MAX_BREAKS:
-        return f"it broke {first.breaks} times"
+    if "failed" in status.states and timers.has_lasted(("group failed", pipeline.id), FAILED_S):
+        return next((unready.detail for unready in status.unready if unready.state == "failed"), "")
+    first_rank = stage_report(members[stage.node].record, pipeline.id, stage.device)
+    if stage.collective != "tls" and first_rank is not None and first_rank.breaks >= MAX_BREAKS:
+        return f"it broke {first_rank.breaks} times"
     return None
 
 
-def _groups(line: PipelinePlan) -> Iterator[StagePlan]:
-    return (stage for stage in line.stages if stage.other_ranks)
+def _groups(pipeline: PipelinePlan) -> Iterator[StagePlan]:
+    return (stage for stage in pipeline.stages if stage.other_ranks)
 
 
 def _devices(stage: StagePlan) -> tuple[str, ...]:

@@ -142,7 +142,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
             record.max_layers,
             record.tensor_parallel,
             record.slow > 0,
-            tuple(each.model for each in record.quarantined),
+            tuple(entry.model for entry in record.quarantined),
             record.rejected_cuts,
         )
         for record in present_nodes(members)
@@ -151,22 +151,22 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
 
 def quarantined_for(record: NodeRecord) -> dict[str, str]:
     """The models that a node keeps failing to run, each with the reason."""
-    return {each.model: each.reason for each in record.quarantined}
+    return {entry.model: entry.reason for entry in record.quarantined}
 
 
 def nodes_by_software(members: Members) -> dict[str, list[NodeRecord]]:
     """The nodes that take part in plans. Those with the same software run the same models."""
-    found: dict[str, list[NodeRecord]] = {}
+    records: dict[str, list[NodeRecord]] = {}
     for record in present_nodes(members):
-        found.setdefault(record.software, []).append(record)
-    return found
+        records.setdefault(record.software, []).append(record)
+    return records
 
 
 def able_members(support: Sequence[Support], members: Members) -> Members:
     """The members that are known to run a model."""
     if not support:
         return members
-    able = {each.software for each in support if each.runs}
+    able = {entry.software for entry in support if entry.runs}
     return {node: member for node, member in members.items() if member.record.software in able}
 
 
@@ -174,9 +174,9 @@ def present_nodes(members: Members) -> Iterator[NodeRecord]:
     """The nodes that take part in plans, in the order of their ids."""
     for _, member in sorted(members.items()):
         record = member.record
-        there = member.live
-        away = record.leaving or record.drained
-        if there and record.devices and not away:
+        is_live = member.live
+        is_away = record.leaving or record.drained
+        if is_live and record.devices and not is_away:
             yield record
 
 
@@ -191,22 +191,22 @@ def offer_labels(records: Iterable[NodeRecord]) -> dict[str, str]:
 
 
 def _devices_for(record: NodeRecord, cost: ModelCost) -> list[int]:
-    devices = [index for index, each in enumerate(record.devices) if each.runs(cost.gguf)]
+    devices = [index for index, device in enumerate(record.devices) if device.runs(cost.gguf)]
     # The CPU beside a GPU lacks the preferred executor, which may alone run the model.
     return [index for index in devices if executors_for(record.devices[index], cost)] or devices
 
 
 def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeOffer:
     device = record.devices[index]
-    reports = (each for each in record.stages if (each.model, each.device) == (model, index))
-    report = next((each for each in reports if each.decode_s > 0 and each.shard is None), None)
+    reports = (stage for stage in record.stages if (stage.model, stage.device) == (model, index))
+    report = next((stage for stage in reports if stage.decode_s > 0 and stage.shard is None), None)
     # Speeds that a stage measured since the node became slow already include the slowness.
     slow = max(1.0, record.slow if report is None else report.slow)
     able = executors_for(device, cost) or device.executors_of(cost.gguf)
     kinds = [KINDS[name] for name in able if name in KINDS]
     planned = KINDS.get(executor := planned_executor(record, index, model, cost))
     offloads = device.has_own_memory and all(kind.offloads_experts for kind in kinds[-1:])
-    cpus = [each for each in range(len(record.devices)) if record.is_fallback(each, cost.gguf)]
+    cpus = [i for i in range(len(record.devices)) if record.is_fallback(i, cost.gguf)]
     executor_overhead = planned.gpu_overhead if planned and device.kind == "cuda" else 0
     return NodeOffer(
         id=offer_id(record.id, index),

@@ -25,7 +25,7 @@ CROWDED_S = 5.0
 CROWDED_REQUESTS = 4
 """So many requests on each pipeline slow each other markedly on any device."""
 CROWDED_SLOWDOWN = 1.5
-"""Fewer do, if their tokens were measured to take so many times as long as one request's."""
+"""Fewer requests also crowd a pipeline if they slow its tokens down by this factor."""
 
 
 def basis_for(
@@ -36,8 +36,9 @@ def basis_for(
     memory: Memory,
     timers: Timers,
 ) -> Basis:
-    """What the planner starts from. `current` is the same variant in the plan in force."""
-    name, is_pinned = wanted.name, wanted.name in snapshot.choice.names
+    """Return the planner's starting point. `current` is the same variant in the plan in force."""
+    name = wanted.name
+    is_pinned = wanted.name in snapshot.choice.names
     limit, load = _wanted_pipelines(wanted, current, snapshot, timers)
     on_disk = _machines_with_files(wanted, current, snapshot)
     if current is None:
@@ -135,44 +136,51 @@ def _with_full_replan(
     *,
     is_asked: bool,
 ) -> Basis:
-    """Plan from scratch once for each set of nodes and speeds, when another model has left and
-    none takes its place, when further pipelines end, and when new options ask for it.
+    """Return `basis`, with `rebalance` set if the model is due to be planned from scratch.
 
-    A new leader takes over from its predecessor's plan what was tried.
+    That happens once for each set of nodes and speeds, when another model has left and none takes
+    its place, when extra pipelines end, and when the options have changed (`is_asked`). A new
+    leader learns from its predecessor's plan which nodes were tried.
     """
     name = current.name
     inputs = basis.inputs
-    key, others = offers_key(inputs), _others(name, snapshot)
+    key = offers_key(inputs)
+    num_others = _count_other_models(name, snapshot)
     last = memory.full_replans.get(name)
     if last is None:
         tried = offers_key(current.basis.inputs) if current.basis else frozenset()
-        last = FullReplan(tried, others)
-    last = memory.full_replans[name] = replace(last, others=max(last.others, others))
-    there = {offer.id for offer in inputs.offers}
-    is_away = any(offer not in there for offer, *_ in last.key)
+        last = FullReplan(tried, num_others)
+    last = memory.full_replans[name] = replace(last, others=max(last.others, num_others))
+    offer_ids = {offer.id for offer in inputs.offers}
+    is_away = any(offer not in offer_ids for offer, *_ in last.key)
     may_return = is_away and not timers.has_lasted(("away", name), AWAY_S)
     if lacks_device(inputs, basis.previous):
         memory.full_replans[name] = replace(last, was_mended=True)
         return basis
     if not is_asked:
         # Stages that load would be dropped for others that are not loaded either.
-        loads = is_loading(current, snapshot)
-        if loads or may_return or (current.pipelines and not is_idle(name, snapshot, timers)):
+        still_loading = is_loading(current, snapshot)
+        if (
+            still_loading
+            or may_return
+            or (current.pipelines and not is_idle(name, snapshot, timers))
+        ):
             return basis
     is_swap = any(use.waiting for other, use in snapshot.uses.items() if other != name)
     load_has_ended = not current.options.replicas and len(current.pipelines) > 1
     nodes_changed = last.was_mended or key != last.key
-    if is_asked or load_has_ended or nodes_changed or (others < last.others and not is_swap):
+    memory_was_freed = num_others < last.others and not is_swap
+    if is_asked or load_has_ended or nodes_changed or memory_was_freed:
         _note_full_replan(name, inputs, snapshot, memory)
         return replace(basis, rebalance=True)
     return basis
 
 
 def _note_full_replan(name: str, inputs: PlanInputs, snapshot: Snapshot, memory: Memory) -> None:
-    memory.full_replans[name] = FullReplan(offers_key(inputs), _others(name, snapshot))
+    memory.full_replans[name] = FullReplan(offers_key(inputs), _count_other_models(name, snapshot))
 
 
-def _others(name: str, snapshot: Snapshot) -> int:
+def _count_other_models(name: str, snapshot: Snapshot) -> int:
     """How many other models have stages on any node."""
     loaded = {model.name for model in snapshot.models if model.all_pipelines or model.spares}
     return len(loaded - {name})

@@ -21,7 +21,7 @@ from pxd.planning.result import Basis, PlanInputs
 def plan_requests(
     described: Mapping[str, Description], snapshot: Snapshot, memory: Memory, timers: Timers
 ) -> dict[str, PlanRequest]:
-    """One for each model that has a spec, in the same order."""
+    """Return a request for each model that has a spec, in the order of `described`."""
     variants = {
         name: _variants(name, description, snapshot, memory, timers)
         for name, description in described.items()
@@ -33,8 +33,10 @@ def plan_requests(
 def _variants(
     name: str, description: Description, snapshot: Snapshot, memory: Memory, timers: Timers
 ) -> list[PlanRequest]:
-    """The model as it is wanted, and then as text if memory may decide that."""
-    spec, options, current = description.spec, description.options, snapshot.model(name)
+    """Return the request for the preferred variant, then any text-only fallback."""
+    spec = description.spec
+    options = description.options
+    current = snapshot.model(name)
     causes = [spec.why_no_images or _why_left_out(name, description, snapshot)]
     if causes == [None] and options.vision == "auto":
         causes.append(Cause("vision-no-memory"))
@@ -51,7 +53,7 @@ def _variants(
         for why in causes
     ]
     same = next((plan for plan in plans if current and plan.variant_id == current.variant_id), None)
-    before = same and current
+    before = current if same else None
     first = same or plans[0]
     basis = basis_for(first, _inputs(first, snapshot), before, snapshot, memory, timers)
     goal = grouping_goal(basis, before, snapshot, timers)
@@ -97,26 +99,33 @@ def _inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
 def _with_vision_that_fits(
     variants: Mapping[str, list[PlanRequest]], pinned: Collection[str]
 ) -> dict[str, PlanRequest]:
-    """A model has its vision encoder unless it, or a pinned one, fits only without. A change loads
-    all stages again, so one that serves as text gets it only if it may move anyway."""
+    """Choose one variant of each model.
+
+    A model gets its vision encoder unless that keeps it, or a pinned model, from fitting. A change
+    reloads all stages, so a model that serves text only gains the encoder when it may move anyway.
+    """
     chosen = {
-        name: next((each for each in requests if each.before), requests[0])
+        name: next((variant for variant in requests if variant.before), requests[0])
         for name, requests in variants.items()
     }
 
-    def missing(request: PlanRequest) -> int:
+    def count_unplaced(request: PlanRequest) -> int:
         name = request.model.name
-        beside = (each for other, each in chosen.items() if other in pinned and other != name)
+        beside = (variant for other, variant in chosen.items() if other in pinned and other != name)
         return sum(not plan.pipelines for plan in plan_beside([*beside, request], Reservations()))
 
     for name in sorted(variants, key=lambda name: name not in pinned):
-        with_it, *without = variants[name]
-        if not without:
+        with_vision, *text_only = variants[name]
+        if not text_only:
             continue
         request = chosen[name]
         is_decided = request.before and request.before.why_no_images == request.model.why_no_images
-        may_gain = request is not with_it and (request.basis.rebalance or not is_decided)
+        may_gain = request is not with_vision and (request.basis.rebalance or not is_decided)
         if may_gain or not kept_pipelines(request, Reservations()):
-            lacking = missing(with_it)
-            chosen[name] = without[0] if lacking and missing(without[0]) < lacking else with_it
+            num_unplaced = count_unplaced(with_vision)
+            chosen[name] = (
+                text_only[0]
+                if num_unplaced and count_unplaced(text_only[0]) < num_unplaced
+                else with_vision
+            )
     return chosen

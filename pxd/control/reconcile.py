@@ -40,7 +40,7 @@ def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
         memory.placements.clear()
         without = replace(merged, plan=replace(merged.plan, models=others))
         models, pending, queries = _plan(without, memory, timers)
-    models = [_acceptable(model) for model in models]
+    models = [_fail_if_invalid(model) for model in models]
     memory.since = timers.since
     return Decision(_next_plan(snapshot, models, pending), memory, timers.wake_at, queries)
 
@@ -48,8 +48,11 @@ def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
 def _plan(
     snapshot: Snapshot, memory: Memory, timers: Timers
 ) -> tuple[list[ModelPlan], dict[str, Cause], frozenset[SpecQuery]]:
+    """Return the models' plans, why other models are pending, and the specs to ask nodes for."""
     described = {name: describe(name, snapshot) for name in _candidates(snapshot)}
-    undescribed = {name: each.cause for name, each in described.items() if each.cause}
+    undescribed = {
+        name: description.cause for name, description in described.items() if description.cause
+    }
     capacity = Capacity(plan_requests(described, snapshot, memory, timers), snapshot)
     residents = choose_residents(snapshot, capacity, undescribed, timers)
     wanted = _place(residents, capacity, snapshot) | {
@@ -64,8 +67,10 @@ def _plan(
     models = roll_out(models, snapshot, timers, owner_waits=owner_waits)
     models = with_standby(models, snapshot)
     _remember(memory, models, described)
-    queries = frozenset(query for each in described.values() for query in each.queries)
-    return _completed(models, residents.needs, snapshot), residents.pending, queries
+    queries = frozenset(
+        query for description in described.values() for query in description.queries
+    )
+    return _finalize(models, residents.needs, snapshot), residents.pending, queries
 
 
 def _candidates(snapshot: Snapshot) -> list[str]:
@@ -111,12 +116,14 @@ def _without_spec(name: str, description: Description) -> ModelPlan:
     )
 
 
-def _completed(models: Sequence[ModelPlan], needs: Needs, snapshot: Snapshot) -> list[ModelPlan]:
+def _finalize(models: Sequence[ModelPlan], needs: Needs, snapshot: Snapshot) -> list[ModelPlan]:
     """Give the memory that is left to the KV caches, and add what only nodes need to know."""
     records = [member.record for member in snapshot.members.values()]
     copies = Reservations({record.id: record.copy_bytes for record in records})
-    held = {each.name: each.source for record in records for each in record.models if each.source}
-    sources = held | dict(snapshot.choice.sources)
+    disk_sources = {
+        entry.name: entry.source for record in records for entry in record.models if entry.source
+    }
+    sources = disk_sources | dict(snapshot.choice.sources)
     return [
         replace(
             with_allocated_context(model, snapshot.model(model.name), needs.get(model.name, 0)),
@@ -128,16 +135,19 @@ def _completed(models: Sequence[ModelPlan], needs: Needs, snapshot: Snapshot) ->
 
 
 def _remember(memory: Memory, models: Sequence[ModelPlan], candidates: Collection[str]) -> None:
+    """Record where the on-demand models are placed, and drop stale entries from `memory`."""
     placed = {m.name: placements_before(m) for m in models if m.on_demand and m.pipelines}
     earlier = {
         name: placements for name, placements in memory.placements.items() if name not in placed
     }
     memory.placements = dict([*(earlier | placed).items()][-MAX_PLACEMENTS:])
-    memory.full_replans = {n: each for n, each in memory.full_replans.items() if n in candidates}
+    memory.full_replans = {
+        n: replan for n, replan in memory.full_replans.items() if n in candidates
+    }
 
 
-def _acceptable(model: ModelPlan) -> ModelPlan:
-    """Rule 1: a model whose plan the other nodes would refuse fails, and the others go on."""
+def _fail_if_invalid(model: ModelPlan) -> ModelPlan:
+    """Mark a model as failed if nodes would refuse its plan, so that the others go on (rule 1)."""
     if not (flaw := model_flaw(model)):
         return model
     cause = Cause("bad-plan", detail=flaw[:MAX_REASON])
@@ -153,12 +163,13 @@ def _acceptable(model: ModelPlan) -> ModelPlan:
 def _next_plan(
     snapshot: Snapshot, models: Sequence[ModelPlan], pending: Mapping[str, Cause]
 ) -> Plan | None:
-    """None if nodes would do nothing else than under the plan in force."""
+    """Return the plan to publish, or None if the current plan can stay in force."""
 
     def essence(plan: Plan) -> object:
-        return [_essence(model) for model in plan.models], plan.pending
+        return [_strip_volatile_fields(model) for model in plan.models], plan.pending
 
-    before, term = snapshot.plan, snapshot.term
+    before = snapshot.plan
+    term = snapshot.term
     version = before.epoch.version + 1 if before and before.epoch.term == term else 1
     epoch = Epoch(term, snapshot.leader, version)
     plan = Plan(
@@ -172,7 +183,12 @@ def _next_plan(
     return None if essence(plan) == essence(before) else plan
 
 
-def _essence(model: ModelPlan) -> ModelPlan:
-    """Each try to describe a model may fail in other words."""
-    has_failed = model.cause and any(each.problem == "no-answer" for each in model.cause.support)
+def _strip_volatile_fields(model: ModelPlan) -> ModelPlan:
+    """Strip the fields whose change does not justify a new plan.
+
+    That includes the cause if a node did not answer, as its wording may differ on every attempt.
+    """
+    has_failed = model.cause and any(
+        support.problem == "no-answer" for support in model.cause.support
+    )
     return replace(model, basis=None, resumes=False, cause=None if has_failed else model.cause)

@@ -9,6 +9,7 @@ loading takes a bounded share of the time, and no model starves.
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -18,8 +19,10 @@ from pxd.control.capacity import Capacity, Needs
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 
-TURN_FACTOR, MIN_TURN_S = 2.0, 10.0
-"""A model that is in use makes room after this multiple of its load time, and at least that."""
+TURN_FACTOR = 2.0
+"""A busy model can be evicted once it has served for this multiple of its load time."""
+MIN_TURN_S = 10.0
+"""The shortest turn of a busy model, however fast it loaded."""
 FAILED_S = 5.0
 """How long a load must have failed before that counts: the cause may be a node that has died."""
 RETRY_S = 30.0
@@ -42,11 +45,22 @@ class Residents(msgspec.Struct, frozen=True):
 def choose_residents(
     snapshot: Snapshot, capacity: Capacity, undescribed: Mapping[str, Cause], timers: Timers
 ) -> Residents:
-    """`undescribed` are the wanted models that `capacity` knows nothing of."""
+    """Decide which models to have loaded, and why the other requested models must wait.
+
+    `undescribed` gives the cause for each wanted model that has no spec, and is therefore unknown
+    to `capacity`.
+    """
     return _Residency(snapshot, capacity, undescribed, timers).decide()
 
 
+class _LoadTimes(NamedTuple):
+    started_at: float
+    ready_at: float
+
+
 class _Residency:
+    """The state of one call of `choose_residents`."""
+
     def __init__(
         self,
         snapshot: Snapshot,
@@ -54,7 +68,9 @@ class _Residency:
         undescribed: Mapping[str, Cause],
         timers: Timers,
     ) -> None:
-        self._snapshot, self._capacity, self._timers = snapshot, capacity, timers
+        self._snapshot = snapshot
+        self._capacity = capacity
+        self._timers = timers
         self._undescribed = undescribed
         self._pinned = [name for name in snapshot.choice.names if name not in undescribed]
         self._statuses = {
@@ -62,18 +78,22 @@ class _Residency:
             for model in snapshot.models
             if model.on_demand and model.name not in snapshot.choice.names
         }
-        """Of the models on demand. One that is stopping stays after all if nobody needs its
-        memory any more."""
-        self._loads = {name: self._load_times(name, each) for name, each in self._statuses.items()}
+        """The status of each on-demand model. A stopping model may still stay, if no other needs
+        its memory any more."""
+        self._loads = {
+            name: self._load_times(name, status) for name, status in self._statuses.items()
+        }
         self._pending = self._failures()
         self._granted: dict[str, int] = {}
+        """The models to have loaded, each with its tokens of context."""
         self._promised: dict[str, int] = {}
-        """Who gets the memory that is being freed."""
+        """The models that get the memory that is being freed, each with its tokens of context."""
 
     def decide(self) -> Residents:
-        staying = [name for name in self._statuses if self._stays(name)]
+        staying = [name for name in self._statuses if self._is_still_wanted(name)]
         stranded = self._keep_what_fits(staying)
-        uses, pinned = self._snapshot.uses, self._snapshot.choice.names
+        uses = self._snapshot.uses
+        pinned = self._snapshot.choice.names
         queue = [name for name, use in uses.items() if use.waiting and name not in stranded]
         for name in sorted(queue, key=lambda n: (n not in pinned, uses[n].waiting_since, n)):
             if name not in self._pending and (cause := self._admit(name)):
@@ -86,15 +106,19 @@ class _Residency:
         owner_waits = not self._promised.keys().isdisjoint(pinned)
         return Residents(self._granted, stranded, pending, owner_waits)
 
-    def _load_times(self, name: str, status: ModelStatus) -> tuple[float, float] | None:
-        """When a model's last load began and ended; None while it does not serve."""
+    def _load_times(self, name: str, status: ModelStatus) -> _LoadTimes | None:
+        """Return when a model's last load began and ended, or None while it does not serve."""
         timers = self._timers
-        began = timers.began(("load", name), anew=not status.ready and timers.held(("ready", name)))
-        return (began, timers.began(("ready", name))) if status.ready else None
+        is_reloading = not status.ready and timers.held(("ready", name))
+        started_at = timers.began(("load", name), anew=is_reloading)
+        if not status.ready:
+            return None
+        return _LoadTimes(started_at, ready_at=timers.began(("ready", name)))
 
     def _failures(self) -> dict[str, Cause]:
-        """The models whose load has failed lately."""
-        timers, plan = self._timers, self._snapshot.plan
+        """Return the cause for each model whose load failed recently."""
+        timers = self._timers
+        plan = self._snapshot.plan
         failures = {
             name: cause
             for name, cause in (plan.pending.items() if plan else ())
@@ -110,54 +134,70 @@ class _Residency:
             if timers.has_lasted(("failed", name), FAILED_S)
         }
 
-    def _stays(self, name: str) -> bool:
+    def _is_still_wanted(self, name: str) -> bool:
         """Whether a model on demand is still wanted. `pxd stop` sets its `keep_alive` to 0."""
-        use, load = self._snapshot.use(name), self._loads[name]
+        use = self._snapshot.use(name)
+        load = self._loads[name]
         if name in self._pending or name in self._undescribed:
             return False
         if use.busy or not use.keep_alive:
             return use.busy
         # A client that has given up on a long load usually asks again.
-        return not load or not self._timers.is_past(max(use.used_at, load[1]) + use.keep_alive)
+        if load is None:
+            return True
+        idle_since = max(use.used_at, load.ready_at)
+        return not self._timers.is_past(idle_since + use.keep_alive)
 
     def _keep_what_fits(self, residents: list[str]) -> list[str]:
-        """Rule 3: the pinned models get their memory first, also after the loss of a node. Returns
-        the `residents` that wait for that node."""
-        everything = {name: self._in_use(name) for name in (*self._pinned, *residents)}
-        if self._capacity.fits(everything):
-            self._granted = everything
+        """Grant memory to the pinned models first, and then to the `residents` that fit (rule 3).
+
+        Returns the models that no longer fit, but keep their stages in case a lost node returns.
+        """
+        tokens_in_use = {name: self._tokens_in_use(name) for name in (*self._pinned, *residents)}
+        if self._capacity.fits(tokens_in_use):
+            self._granted = tokens_in_use
             return []
         self._granted = dict.fromkeys(self._pinned, 0)
         stranded = []
         for name in (*self._pinned, *self._most_wanted_first(residents)):
-            for tokens in (everything[name], 0):
+            for tokens in (tokens_in_use[name], 0):
                 if self._capacity.fits(self._granted | {name: tokens}):
                     self._granted[name] = tokens
                     break
             else:
-                stranded += [name] if self._waits_for_node(name) else []
+                if self._waits_for_node(name):
+                    stranded.append(name)
         return stranded
 
     def _waits_for_node(self, name: str) -> bool:
-        model, members = self._snapshot.model(name), self._snapshot.members
+        """Return whether a model that no longer fits should wait for a lost node."""
+        model = self._snapshot.model(name)
+        members = self._snapshot.members
         if model is None or self._capacity.fits({name: 0}):
             return False
         if self._capacity.refusal(name).code == "crowded":
             return False
-        nodes = {node for line in model.all_pipelines for node in line.nodes} & members.keys()
+        nodes = {
+            node for pipeline in model.all_pipelines for node in pipeline.nodes
+        } & members.keys()
         if not self._snapshot.use(name).busy and any(members[n].record.drained for n in nodes):
             return False
         return not self._timers.has_lasted(("no fit", name), NO_FIT_S)
 
-    def _in_use(self, name: str) -> int:
-        """Rule 5: of its context, a model keeps only what its requests need."""
+    def _tokens_in_use(self, name: str) -> int:
+        """Return the tokens of its current context that a model's requests need (rule 5)."""
         use = self._snapshot.use(name)
         holds = use.running or (use.waiting and not self._is_stopping(name))
         return min(use.tokens, self._capacity.context(name)) if holds else 0
 
     def _admit(self, name: str) -> Cause | None:
-        """Rule 4: give a model the memory that its requests wait for, or begin to free it."""
-        capacity, granted, promised = self._capacity, self._granted, self._promised
+        """Grant a model the memory that its requests wait for, or begin to free it (rule 4).
+
+        Returns None if the memory is granted, and otherwise the reason why not.
+        """
+        capacity = self._capacity
+        granted = self._granted
+        promised = self._promised
         if name in self._undescribed:
             return self._undescribed[name]
         need = {name: min(self._snapshot.use(name).tokens, capacity.full_context(name))}
@@ -165,23 +205,28 @@ class _Residency:
             return None
         if not capacity.fits({name: 0}):
             return capacity.refusal(name)
-        pinned = {each: granted[each] for each in self._pinned}
-        if not capacity.fits(pinned | promised | need):
-            return _turn([*promised] or [each for each in pinned if pinned[each]])
-        others = [each for each in granted if each not in pinned | promised | need]
-        victims = self._victims(others, pinned | promised | need)
-        if not victims and capacity.fits(granted | promised | need, now=True):
-            granted |= need
-            return None
-        promised |= need
-        if all(self._yields(each, name) for each in victims):
-            for each in victims:
-                del granted[each]
-        leaving = [model.name for model in self._snapshot.models if model.name not in granted]
-        return _turn(victims or [each for each in (*leaving, *promised) if each != name])
 
-    def _victims(self, residents: list[str], needs: Needs) -> list[str]:
-        """The fewest and least recently used `residents` that have to go for `needs`."""
+        # Pinned models and earlier waiters cannot be evicted for this model.
+        pinned = {other: granted[other] for other in self._pinned}
+        required = pinned | promised | need
+        if not capacity.fits(required):
+            return _turn([*promised] or [other for other in pinned if pinned[other]])
+        evictable = [other for other in granted if other not in required]
+        victims = self._choose_victims(evictable, required)
+        if not victims and capacity.fits(granted | promised | need, now=True):
+            granted.update(need)
+            return None
+
+        # Claim the memory now, but evict only when the turns of all victims are over.
+        promised.update(need)
+        if all(self._is_turn_over(other, name) for other in victims):
+            for other in victims:
+                del granted[other]
+        leaving = [model.name for model in self._snapshot.models if model.name not in granted]
+        return _turn(victims or [other for other in (*leaving, *promised) if other != name])
+
+    def _choose_victims(self, residents: list[str], needs: Needs) -> list[str]:
+        """Return the `residents` to evict so that `needs` fit. The most wanted ones stay."""
         held = {name: self._granted[name] for name in self._most_wanted_first(residents)}
         if self._capacity.fits(held | dict(needs)):
             return []
@@ -191,9 +236,11 @@ class _Residency:
                 staying[name] = tokens
         return [name for name in held if name not in staying]
 
-    def _yields(self, name: str, waiter: str) -> bool:
-        """Whether a model's turn is over."""
-        use, load, timers = self._snapshot.use(name), self._loads.get(name), self._timers
+    def _is_turn_over(self, name: str, waiter: str) -> bool:
+        """Return whether the model `name` must now give up its memory to the model `waiter`."""
+        use = self._snapshot.use(name)
+        load = self._loads.get(name)
+        timers = self._timers
         if waiter in self._pinned or self._is_stopping(name):
             return True
         if use.waiting_since is not None:
@@ -203,19 +250,23 @@ class _Residency:
                 return False
         if load is None or not use.busy:
             return True
-        return timers.is_past(load[1] + max(MIN_TURN_S, TURN_FACTOR * (load[1] - load[0])))
+        load_s = load.ready_at - load.started_at
+        turn_s = max(MIN_TURN_S, TURN_FACTOR * load_s)
+        return timers.is_past(load.ready_at + turn_s)
 
     def _is_stopping(self, name: str) -> bool:
         return name in self._statuses and self._statuses[name].state == "stopping"
 
     def _most_wanted_first(self, names: Iterable[str]) -> list[str]:
         def rank(name: str) -> tuple[bool, bool, bool, float, str]:
-            use, serves = self._snapshot.use(name), self._loads.get(name) is not None
+            use = self._snapshot.use(name)
+            serves = self._loads.get(name) is not None
             return not self._is_stopping(name), use.busy, serves, use.used_at, name
 
         return sorted(names, key=rank, reverse=True)
 
 
-def _turn(before: list[str]) -> Cause:
-    names = tuple(dict.fromkeys(before))[:MAX_NAMED]
+def _turn(models_ahead: list[str]) -> Cause:
+    """Return the cause to report for a model that waits behind `models_ahead`."""
+    names = tuple(dict.fromkeys(models_ahead))[:MAX_NAMED]
     return Cause("turn", names) if names else Cause("planning")

@@ -26,16 +26,17 @@ from pxd.control.timers import Timers
 GRACE_S = 30.0
 """How long requests may go on where they are before they are moved to another pipeline."""
 LEAVE_GRACE_S = 10.0
-"""The same if a node is waiting to leave."""
+"""Replaces `GRACE_S` if a node is waiting to leave."""
 PROPAGATION_S = 2.0
 """Time until all nodes know that a model was stopped, and have reported their requests since."""
 REPLACED_GRACE_S = 60.0
 """How long requests may go on with a model that is no longer pinned."""
 OWNER_GRACE_S = 5.0
-"""The same with a model on demand while a pinned one waits for its memory. Otherwise they have all
-the time that they need."""
-OFFLOAD_S, OFFLOAD_WAITED_S = 20.0, 2.0
-"""How long a stopped model may go on offloading its KV; the second if another one is waited for."""
+"""How long requests to an on-demand model may go on while a pinned model waits for its memory."""
+OFFLOAD_S = 20.0
+"""How long a stopped model may go on offloading its KV cache."""
+OFFLOAD_WAITED_S = 2.0
+"""Replaces `OFFLOAD_S` while requests wait for a model."""
 DISUSE_S = 600.0
 """How long an unneeded stage stays loaded while nothing else needs its memory."""
 
@@ -55,105 +56,122 @@ def roll_out(
     for model in models:
         if (old := snapshot.model(model.name)) is None:
             continue
-        for pipeline in _still_needed(model, old, snapshot, timers, owner_waits=owner_waits):
-            if _fits(own := reservations_of(old, [pipeline]), reservations, usable):
+        for pipeline in _pipelines_to_retire(model, old, snapshot, timers, owner_waits=owner_waits):
+            needed = reservations_of(old, [pipeline])
+            if _fits(needed, reservations, usable):
                 retiring[model.name].append(_as_reserved(old, pipeline))
-                reservations += own
-    arranged = []
+                reservations += needed
+    rolled_out = []
     for model in models:
         model = msgspec.structs.replace(model, retiring=tuple(retiring[model.name]))
         unused = [
             stage
-            for stage in _unused(model, snapshot.model(model.name), members)
+            for stage in _unused_stages(model, snapshot.model(model.name), members)
             if not timers.has_lasted((model.name, stage.offer, stage.start, stage.end), DISUSE_S)
         ]
-        spares, reservations = _spares(model, unused, reservations, usable, members)
+        spares, reservations = _choose_spares(model, unused, reservations, usable, members)
         if model.retiring or model.state not in ("outgoing", "stopped"):
-            arranged.append(msgspec.structs.replace(model, spares=spares))
-    return arranged
+            rolled_out.append(msgspec.structs.replace(model, spares=spares))
+    return rolled_out
 
 
-def _still_needed(
+def _pipelines_to_retire(
     model: ModelPlan, old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool
 ) -> Iterator[PipelinePlan]:
-    """The pipelines of the plan in force that are to retire."""
+    """Yield the pipelines of the `old` plan that should keep serving as retiring pipelines."""
     members = snapshot.members
-    candidates = list(_candidates(model, old, members))
+    candidates = list(_retirement_candidates(model, old, members))
     if model.state == "stopped":
         if candidates and not _has_stopped(old, snapshot, timers, owner_waits=owner_waits):
             yield from candidates
         return
     # A node that leaves need not wait for a still newer pipeline, such as one with groups.
     has_stand_in = model.state != "outgoing" and any(
-        pipeline_status(each, members).ready and not has_leaving_node(each, members)
-        for each in candidates
+        pipeline_status(candidate, members).ready and not has_leaving_node(candidate, members)
+        for candidate in candidates
     )
     for pipeline in candidates:
         is_leaving = has_leaving_node(pipeline, members)
         if is_replaced(model, members) or (has_stand_in and is_leaving):
-            report, grace = head_report(pipeline, members), LEAVE_GRACE_S if is_leaving else GRACE_S
-            if (report and report.requests == 0) or timers.has_lasted(pipeline.id, grace):
+            report = head_report(pipeline, members)
+            grace_s = LEAVE_GRACE_S if is_leaving else GRACE_S
+            if (report and report.requests == 0) or timers.has_lasted(pipeline.id, grace_s):
                 continue
         yield pipeline
 
 
 def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool) -> bool:
-    """Rule 4: only requests that are running hold a model that takes no new ones, and then
-    for a moment the offloading of its KV."""
-    grace = (OWNER_GRACE_S if owner_waits else math.inf) if old.on_demand else REPLACED_GRACE_S
-    stopped, plan = ("stopped", old.name), snapshot.plan
+    """Return whether a model that takes no new requests can be unloaded now (rule 4).
+
+    The model stays until its running requests have ended and its KV cache is offloaded, or until
+    its grace period is over.
+    """
+    if not old.on_demand:
+        grace_s = REPLACED_GRACE_S
+    elif owner_waits:
+        grace_s = OWNER_GRACE_S
+    else:
+        grace_s = math.inf
+    stop_timer = ("stopped", old.name)
+    plan = snapshot.plan
     live = (member for member in snapshot.members.values() if member.live)
-    is_known = old.state == "stopped" and all(plan and m.record.plan == plan.epoch for m in live)
-    is_known |= timers.has_lasted(stopped, PROPAGATION_S)
-    if timers.has_lasted(stopped, grace):
+    all_nodes_know = old.state == "stopped" and all(
+        plan and m.record.plan == plan.epoch for m in live
+    )
+    all_nodes_know |= timers.has_lasted(stop_timer, PROPAGATION_S)
+    if timers.has_lasted(stop_timer, grace_s):
         return True
-    if not is_known or snapshot.use(old.name).running:
+    if not all_nodes_know or snapshot.use(old.name).running:
         return False
     heads = (head_report(pipeline, snapshot.members) for pipeline in old.all_pipelines)
-    is_waited = owner_waits or any(use.waiting for use in snapshot.uses.values())
-    limit = OFFLOAD_WAITED_S if is_waited else OFFLOAD_S
+    has_waiters = owner_waits or any(use.waiting for use in snapshot.uses.values())
+    offload_limit_s = OFFLOAD_WAITED_S if has_waiters else OFFLOAD_S
     is_offloading = any(head and head.offloading for head in heads)
-    return not is_offloading or timers.has_lasted(("offloading", old.name), limit)
+    return not is_offloading or timers.has_lasted(("offloading", old.name), offload_limit_s)
 
 
 def _as_reserved(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
-    """A pipeline with only the KV that it reserves now: the new plan may be for a longer
-    context."""
+    """Return the pipeline with only the KV cache that it reserves now, because the new plan may be
+    for a longer context."""
     stages = (as_reserved(model, stage) for stage in pipeline.stages)
     return msgspec.structs.replace(pipeline, stages=tuple(stages))
 
 
-def _fits(own: Reservations, others: Reservations, usable: Reservations) -> bool:
-    return all(own[node] + others[node] <= usable[node] for node in own)
+def _fits(needed: Reservations, reserved: Reservations, usable: Reservations) -> bool:
+    return all(needed[node] + reserved[node] <= usable[node] for node in needed)
 
 
-def _spares(
+def _choose_spares(
     model: ModelPlan,
     unused: Sequence[StagePlan],
     reservations: Reservations,
     usable: Reservations,
     members: Members,
 ) -> tuple[tuple[StagePlan, ...], Reservations]:
-    """Choose spares. Loaded stages in `unused` come first. Others are added if there is memory
-    beside them and beside retiring pipelines."""
+    """Return the spares that fit, and `reservations` with their memory added.
+
+    The `unused` stages are already loaded, so they come before the planner's spares.
+    """
     kept: dict[tuple[str, int, int], StagePlan] = {}
     stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
-    layers = Counter({rank.offer: s.end - s.start for s in stages for rank in s.ranks})
+    layers_by_offer = Counter({rank.offer: s.end - s.start for s in stages for rank in s.ranks})
     for spare in (*unused, *model.spares):
-        member, link = members.get(spare.node), (spare.offer, spare.start, spare.end)
-        if member is None or link in kept:
+        member = members.get(spare.node)
+        key = (spare.offer, spare.start, spare.end)
+        if member is None or key in kept:
             continue
-        own = reservations_of(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
-        count = layers[spare.offer] + spare.end - spare.start
-        limit = member.record.max_layers
-        if _fits(own, reservations, usable) and (limit is None or count <= limit):
-            kept[link] = spare
-            reservations, layers[spare.offer] = reservations + own, count
+        needed = reservations_of(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
+        num_layers = layers_by_offer[spare.offer] + spare.end - spare.start
+        max_layers = member.record.max_layers
+        if _fits(needed, reservations, usable) and (max_layers is None or num_layers <= max_layers):
+            kept[key] = spare
+            reservations, layers_by_offer[spare.offer] = reservations + needed, num_layers
     return tuple(kept.values()), reservations
 
 
 def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
-    """Options for which memory is missing must not stop a model that serves."""
+    """Keep the old variant while the new one waits, so that options that do not fit never stop a
+    serving model."""
     if model.state != "waiting" or old is None or old.spec.fingerprint != model.spec.fingerprint:
         return model
     if old.variant.vision == model.variant.vision:
@@ -163,10 +181,14 @@ def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
     return msgspec.structs.replace(model, variant=old.variant, why_no_images=old.why_no_images)
 
 
-def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterator[StagePlan]:
-    """Loaded stages of the previous plan that no pipeline of the model needs now. Stages of nodes
-    that are away are included, as they may still be loaded when the nodes return. A shard
-    is of no use alone."""
+def _unused_stages(
+    model: ModelPlan, old: ModelPlan | None, members: Members
+) -> Iterator[StagePlan]:
+    """Yield the loaded stages of the previous plan that no pipeline needs now.
+
+    Stages of absent nodes are included, as they may still be loaded when the nodes return.
+    Tensor-parallel stages are not, as a shard is of no use alone.
+    """
     if old is None or old.variant_id != model.variant_id or model.state in ("outgoing", "stopped"):
         return
     needed = {link for pipeline in model.all_pipelines for link in pipeline.placement}
@@ -183,11 +205,11 @@ def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterat
             # The stage may have failed for lack of memory.
             continue
         # If nothing serves, stages that are loading may soon be needed again.
-        worth = {"ready"} if model.pipelines else {"ready", "loading", "restarting"}
+        useful_states = {"ready"} if model.pipelines else {"ready", "loading", "restarting"}
         if any(
             (report.model, report.start, report.end) == (model.name, stage.start, stage.end)
             and (report.device, report.shard) == (stage.device, None)
-            and report.state in worth
+            and report.state in useful_states
             for report in record.stages
         ):
             yield stage
@@ -203,33 +225,35 @@ def is_replaced(model: ModelPlan, members: Members) -> bool:
     )
 
 
-def _candidates(model: ModelPlan, old: ModelPlan, members: Members) -> Iterable[PipelinePlan]:
-    """Pipelines of the previous plan that still serve and are not in the new one."""
+def _retirement_candidates(
+    model: ModelPlan, old: ModelPlan, members: Members
+) -> Iterable[PipelinePlan]:
+    """Yield the pipelines of the previous plan that still serve and are not in the new one."""
     if old.variant_id != model.variant_id or old.spec.files_digest != model.spec.files_digest:
         return
-    current = {pipeline.id for pipeline in model.pipelines}
-    at_once = _needed_to_start(model, old)
+    current_ids = {pipeline.id for pipeline in model.pipelines}
+    reused_stages = _needed_to_start(model, old)
     for pipeline in old.pipelines:
-        goes = pipeline.id not in current and not at_once & set(pipeline.placement)
-        if goes and pipeline_status(pipeline, members).is_loaded:
+        can_retire = pipeline.id not in current_ids and not reused_stages & set(pipeline.placement)
+        if can_retire and pipeline_status(pipeline, members).is_loaded:
             yield pipeline
     for pipeline in old.retiring:
-        if pipeline.id not in current and not pipeline_status(pipeline, members).is_broken:
+        if pipeline.id not in current_ids and not pipeline_status(pipeline, members).is_broken:
             yield pipeline
 
 
 def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, int]]:
-    """The stages of new pipelines if all of them are already loaded; else none."""
+    """Return the new pipelines' stages if the `old` plan has them all, else an empty set."""
     stages = [stage for pipeline in old.pipelines for stage in pipeline.stages]
-    held = {(stage.holder, stage.start, stage.end) for stage in (*stages, *old.spares)}
-    before = {pipeline.id for pipeline in old.pipelines}
-    new = {
+    loaded = {(stage.holder, stage.start, stage.end) for stage in (*stages, *old.spares)}
+    old_ids = {pipeline.id for pipeline in old.pipelines}
+    new_stages = {
         link
         for pipeline in model.pipelines
-        if pipeline.id not in before
+        if pipeline.id not in old_ids
         for link in pipeline.placement
     }
-    return new if new <= held else set()
+    return new_stages if new_stages <= loaded else set()
 
 
 def end_unwanted(
@@ -240,7 +264,8 @@ def end_unwanted(
     A pinned model that is being replaced goes on until the others serve, unless they need its
     memory. If they fail, it goes on until a `pending` model needs that.
     """
-    choice, names = snapshot.choice, {model.name for model in wanted}
+    choice = snapshot.choice
+    names = {model.name for model in wanted}
     pinned = (model for model in wanted if not model.on_demand)
     states = {model_status(model, snapshot.members).state for model in pinned}
     is_settled = "serving" in states and "loading" not in states

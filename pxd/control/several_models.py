@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 import msgspec
+from msgspec.structs import replace
 
 from pxd.cluster.causes import MAX_NAMED, Cause
 from pxd.cluster.plan_memory import Reservations, all_reservations, with_min_kv
@@ -63,50 +64,53 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Reservations) -> list
     secured: list[ModelPlan | None] = [None] * len(requests)
     if len(requests) > 1:
         requests = _with_common_context(requests, reserved)
-        secured = _secured(requests, reserved)
+        secured = _secure_pipelines(requests, reserved)
     # A model that lacks an absent node keeps its stages loaded, unless other models need the memory
     # for their first pipeline.
     loaded = [request.before for request, kept in zip(requests, secured, strict=True) if not kept]
-    waiting = all_reservations(filter(None, loaded))
-    made: list[ModelPlan] = []
+    held_by_waiting = all_reservations(filter(None, loaded))
+    plans: list[ModelPlan] = []
     for index, request in enumerate(requests):
-        taken = (
-            reserved + all_reservations(made) + all_reservations(filter(None, secured[index + 1 :]))
-        )
+        later_plans = filter(None, secured[index + 1 :])
+        taken = reserved + all_reservations(plans) + all_reservations(later_plans)
         plan = None
-        if waiting and request.basis.previous and secured[index] is not None:
-            plan = _planned(request, taken + waiting, secured[index])
+        if held_by_waiting and request.basis.previous and secured[index] is not None:
+            plan = _plan_model(request, taken + held_by_waiting, secured[index])
         if plan is None or not plan.pipelines:
-            plan = _planned(request, taken, secured[index])
+            plan = _plan_model(request, taken, secured[index])
         others = tuple(other.model.name for other in requests if other is not request)
         if plan.cause and taken and others and _fits_alone(request):
-            cause = msgspec.structs.replace(plan.cause, code="crowded", models=others[:MAX_NAMED])
-            plan = msgspec.structs.replace(plan, cause=cause)
-        made.append(plan)
-    return made
+            cause = replace(plan.cause, code="crowded", models=others[:MAX_NAMED])
+            plan = replace(plan, cause=cause)
+        plans.append(plan)
+    return plans
 
 
 def plan_shortest(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
-    """One pipeline for each model that fits, with the shortest context that it may have."""
-    shortest = [_aiming_at(request, 0) for request in requests]
+    """Plan one pipeline for each model that fits, with its minimum context."""
+    shortest = [_with_max_context(request, 0) for request in requests]
     return [*filter(None, _reserve(shortest, Reservations(), first_only=True))]
 
 
 def longest_context(request: PlanRequest, taken: Reservations) -> int:
-    """The tokens that a model can have beside `taken`, in its present pipelines or in a new one; 0
-    if it does not fit."""
-    contexts, high = [0], request.basis.inputs.settings.max_kv_tokens
-    if (kept := kept_pipelines(request, taken)) and kept.basis:
+    """Return a model's longest context in tokens, without the memory that is `taken`.
+
+    Both its current pipelines and a new one count. Returns 0 if the model does not fit.
+    """
+    contexts = [0]
+    max_tokens = request.basis.inputs.settings.max_kv_tokens
+    kept = kept_pipelines(request, taken)
+    if kept and kept.basis:
         inputs = kept.basis.inputs
-        contexts += [free_context(inputs, line.placement, high) for line in kept.pipelines]
+        contexts += [free_context(inputs, line.placement, max_tokens) for line in kept.pipelines]
     if not (kept and request.grouping):
         inputs = with_context(beside(request.basis.inputs, taken))
-        contexts.append(inputs.settings.min_kv_tokens * holds_model(inputs))
+        contexts.append(inputs.settings.min_kv_tokens if holds_model(inputs) else 0)
     return max(contexts)
 
 
 def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
-    """The same model, which does not fit with less than so many tokens of context."""
+    """Raise the request's minimum context to `tokens`, but not beyond its maximum."""
     settings = request.basis.inputs.settings
     low = max(settings.min_kv_tokens, min(whole_blocks(tokens), settings.max_kv_tokens))
     return _with_settings(request, min_kv_tokens=low)
@@ -121,74 +125,92 @@ def _with_common_context(
 ) -> list[PlanRequest]:
     """Limit the contexts to the longest for which all models fit into the sum of all memory. Those
     that do not fit with any are left out of the sum."""
-    offers = {o.id: o for each in requests for o in each.basis.inputs.offers if not o.fallback}
-    memory = sum(max(0, o.memory - o.reserved - reserved[o.id]) for o in offers.values())
+    all_offers = (offer for request in requests for offer in request.basis.inputs.offers)
+    offers = {offer.id: offer for offer in all_offers if not offer.fallback}
+    memory = sum(
+        max(0, offer.memory - offer.reserved - reserved[offer.id]) for offer in offers.values()
+    )
     fitting: list[PlanRequest] = []
     for request in requests:
-        if sum(_min_bytes(each, 0) for each in (*fitting, request)) <= memory:
+        if sum(_min_bytes(candidate, 0) for candidate in (*fitting, request)) <= memory:
             fitting.append(request)
     if len(fitting) <= 1:
         return list(requests)
-    high = max(request.basis.inputs.settings.max_kv_tokens for request in requests)
-    level = longest(0, high, lambda n: sum(_min_bytes(each, n) for each in fitting) <= memory)
-    return [_aiming_at(each, level) for each in requests]
+    max_tokens = max(request.basis.inputs.settings.max_kv_tokens for request in requests)
+
+    def all_fit(tokens: int) -> bool:
+        return sum(_min_bytes(request, tokens) for request in fitting) <= memory
+
+    common_tokens = longest(0, max_tokens, all_fit)
+    return [_with_max_context(request, common_tokens) for request in requests]
 
 
 def _min_bytes(request: PlanRequest, tokens: int) -> int:
-    """The memory of a model on one node, with a context of `tokens` as far as it may have that."""
-    inputs = _aiming_at(request, tokens).basis.inputs
-    model, settings = inputs.model, inputs.settings
+    """Return the memory that a model needs on one node when it aims at a context of `tokens`."""
+    inputs = _with_max_context(request, tokens).basis.inputs
+    model = inputs.model
+    settings = inputs.settings
     weights = (model.total_bytes * offer.expansion + offer.overhead for offer in inputs.offers)
     kv = StageSizes(model, settings.max_kv_tokens).min_kv(0, model.layers)
     return math.ceil(min(weights, default=0)) + model.vision_bytes + settings.working_bytes + kv
 
 
-def _aiming_at(request: PlanRequest, tokens: int) -> PlanRequest:
+def _with_max_context(request: PlanRequest, tokens: int) -> PlanRequest:
+    """Lower the request's maximum context to `tokens`, but not below its minimum."""
     settings = request.basis.inputs.settings
     high = max(settings.min_kv_tokens, min(settings.max_kv_tokens, tokens))
     return _with_settings(request, max_kv_tokens=high)
 
 
 def _with_settings(request: PlanRequest, **changes: int) -> PlanRequest:
-    replace, basis = msgspec.structs.replace, request.basis
+    basis = request.basis
     inputs = replace(basis.inputs, settings=replace(basis.inputs.settings, **changes))
     return replace(request, basis=replace(basis, inputs=inputs))
 
 
-def _secured(requests: Sequence[PlanRequest], reserved: Reservations) -> list[ModelPlan | None]:
-    """Reserve memory for all existing pipelines, and for one pipeline of each model without any.
+def _secure_pipelines(
+    requests: Sequence[PlanRequest], reserved: Reservations
+) -> list[ModelPlan | None]:
+    """Return the pipelines that each model is guaranteed, or None for a model that gets none.
 
-    If these do not get their contexts, reserve it for one pipeline per model. If some then get
-    none, reserve it for the shortest contexts.
+    First try to keep all existing pipelines, and add one for each model without any. If a model
+    then lacks a pipeline, or a new model its target context, allow only one pipeline per model. If
+    a model still has none, use minimum contexts, provided that more models then fit.
     """
-    found = _reserve(requests, reserved, first_only=False)
+    plans = _reserve(requests, reserved, first_only=False)
     if all(
         plan is not None and (request.basis.previous or _has_context(plan, request))
-        for request, plan in zip(requests, found, strict=True)
+        for request, plan in zip(requests, plans, strict=True)
     ):
-        return found
-    found = _reserve(requests, reserved, first_only=True)
-    if None not in found:
-        return found
-    shortest = _reserve([_aiming_at(each, 0) for each in requests], reserved, first_only=True)
-    return shortest if shortest.count(None) < found.count(None) else found
+        return plans
+    plans = _reserve(requests, reserved, first_only=True)
+    if None not in plans:
+        return plans
+    shortest = _reserve(
+        [_with_max_context(request, 0) for request in requests], reserved, first_only=True
+    )
+    return shortest if shortest.count(None) < plans.count(None) else plans
 
 
 def _reserve(
     requests: Sequence[PlanRequest], reserved: Reservations, *, first_only: bool
 ) -> list[ModelPlan | None]:
-    found: list[ModelPlan | None] = [None] * len(requests)
-    # All get the context that they must have, before any keeps more.
-    for aims in ([_aiming_at(request, 0) for request in requests], requests):
-        for index, request in enumerate(aims):
-            others = all_reservations(filter(None, (*found[:index], *found[index + 1 :])))
+    """Keep the existing pipelines that fit, then plan one for each model that has none.
+
+    With `first_only`, a model keeps at most one. A model that does not fit gets None.
+    """
+    plans: list[ModelPlan | None] = [None] * len(requests)
+    # Two passes: every model gets its minimum context before any keeps a longer one.
+    for pass_requests in ([_with_max_context(request, 0) for request in requests], requests):
+        for index, request in enumerate(pass_requests):
+            others = all_reservations(filter(None, (*plans[:index], *plans[index + 1 :])))
             kept = kept_pipelines(request, reserved + others)
-            found[index] = _with_first(kept) if kept and first_only else kept
+            plans[index] = _with_first_pipeline(kept) if kept and first_only else kept
     for index, request in enumerate(requests):
-        if found[index] is None:
-            plan = _planned(request, reserved + all_reservations(filter(None, found)))
-            found[index] = _with_first(plan) if plan.pipelines else None
-    return found
+        if plans[index] is None:
+            plan = _plan_model(request, reserved + all_reservations(filter(None, plans)))
+            plans[index] = _with_first_pipeline(plan) if plan.pipelines else None
+    return plans
 
 
 def _has_context(plan: ModelPlan, request: PlanRequest) -> bool:
@@ -196,28 +218,28 @@ def _has_context(plan: ModelPlan, request: PlanRequest) -> bool:
     return plan.basis.inputs.settings.min_kv_tokens >= target_context(request.basis.inputs.settings)
 
 
-def _with_first(plan: ModelPlan) -> ModelPlan:
-    return msgspec.structs.replace(plan, pipelines=plan.pipelines[:1], spares=())
+def _with_first_pipeline(plan: ModelPlan) -> ModelPlan:
+    return replace(plan, pipelines=plan.pipelines[:1], spares=())
 
 
 def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | None:
-    """The model with its existing pipelines that can stay as they are; None without any."""
-    lines = request.before.all_pipelines if request.before else ()
-    there = [line for line in lines if line.placement in request.basis.previous]
-    if not there:
+    """Return a plan with the existing pipelines that can stay unchanged, or None if none can."""
+    pipelines = request.before.all_pipelines if request.before else ()
+    existing = [pipeline for pipeline in pipelines if pipeline.placement in request.basis.previous]
+    if not existing:
         return None
     inputs = beside(request.basis.inputs, reserved)
-    goal = request.grouping and msgspec.structs.replace(request.grouping, waits="loading")
-    basis, _ = _settled(
-        msgspec.structs.replace(request.basis, inputs=inputs, rebalance=False), goal
-    )
+    goal = request.grouping
+    if goal is not None:
+        goal = replace(goal, waits="loading")
+    basis, _ = _settled(replace(request.basis, inputs=inputs, rebalance=False), goal)
     problem = Problem(basis.inputs)
-    stay = tuple(line for line in there if is_served(problem, line.placement))
-    plan = msgspec.structs.replace(request.model, basis=basis, pipelines=stay)
-    return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if stay else None
+    kept = tuple(pipeline for pipeline in existing if is_served(problem, pipeline.placement))
+    plan = replace(request.model, basis=basis, pipelines=kept)
+    return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if kept else None
 
 
-def _planned(
+def _plan_model(
     request: PlanRequest, taken: Reservations, secured: ModelPlan | None = None
 ) -> ModelPlan:
     """Plan a model beside the reservations of others. `secured` holds the pipelines reserved for
@@ -229,7 +251,7 @@ def _planned(
 def _planned_once(
     request: PlanRequest, reserved: frozenset[tuple[str, int]], secured: ModelPlan | None
 ) -> ModelPlan:
-    """Most calls of `reconcile` ask what the last one did."""
+    """Plan a model. This is cached because most calls of `reconcile` repeat the last one."""
     taken = Reservations(dict(reserved))
     previous = request.basis.previous
     if secured is not None:
@@ -238,15 +260,15 @@ def _planned_once(
         )
     inputs = beside(request.basis.inputs, taken)
     basis, grouping = _settled(
-        msgspec.structs.replace(request.basis, inputs=inputs, previous=previous), request.grouping
+        replace(request.basis, inputs=inputs, previous=previous), request.grouping
     )
-    made = decide(basis)
-    plan = msgspec.structs.replace(request.model, basis=basis, grouping=grouping)
-    if made.shortage is not None:
-        shortage = with_vision_saving(made.shortage, basis.inputs, plan.spec.cost)
+    cluster_plan = decide(basis)
+    plan = replace(request.model, basis=basis, grouping=grouping)
+    if cluster_plan.shortage is not None:
+        shortage = with_vision_saving(cluster_plan.shortage, basis.inputs, plan.spec.cost)
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
-        return msgspec.structs.replace(plan, state="waiting", cause=cause)
-    return _with_pipelines(plan, made, request.before)
+        return replace(plan, state="waiting", cause=cause)
+    return _with_pipelines(plan, cluster_plan, request.before)
 
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
@@ -258,7 +280,9 @@ def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPl
     return choice.basis, GroupingPlan(goal.failures, choice.why_no_group)
 
 
-def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:
+def _with_pipelines(
+    plan: ModelPlan, cluster_plan: ClusterPlan, before: ModelPlan | None
+) -> ModelPlan:
     """Convert the planner's pipelines to stages that nodes can follow, with the KV that they
     reserve.
 
@@ -266,18 +290,22 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
     """
     assert plan.basis is not None, "plans are made from a basis"
     problem = Problem(plan.basis.inputs)
-    stays = not plan.basis.rebalance
-    lines = (*before.all_pipelines, *spare_stages(before)) if before and stays else ()
-    on_host = {(s.offer, s.start, s.end): s.host_layers for line in lines for s in line.stages}
+    keeps_host_layers = not plan.basis.rebalance
+    old_pipelines = (
+        (*before.all_pipelines, *spare_stages(before)) if before and keeps_host_layers else ()
+    )
+    on_host = {
+        (s.offer, s.start, s.end): s.host_layers for line in old_pipelines for s in line.stages
+    }
 
-    def staged(node: str, start: int, end: int) -> StagePlan:
+    def plan_stage(node: str, start: int, end: int) -> StagePlan:
         needs = allocate_stage(problem, node, start, end)
         if group := problem.groups.get(node):
             first, *others = (
-                RankPlan(*node_and_device(offer), share, own.kv_bytes)
-                for (offer, share), own in zip(group.ranks, needs.ranks, strict=True)
+                RankPlan(*node_and_device(offer), share, rank_needs.kv_bytes)
+                for (offer, share), rank_needs in zip(group.ranks, needs.ranks, strict=True)
             )
-            return msgspec.structs.replace(
+            return replace(
                 StagePlan.on(first.offer, start, end, first.kv_bytes),
                 share=first.share,
                 other_ranks=tuple(others),
@@ -286,21 +314,25 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
         limit = problem.sizes.max_host_layers(problem.budgets[node], start, end)
         host_layers = max(needs.host_layers, min(on_host.get((node, start, end), 0), limit))
         stage = StagePlan.on(node, start, end, needs.kv_bytes)
-        return msgspec.structs.replace(stage, host_layers=host_layers)
+        return replace(stage, host_layers=host_layers)
 
     pipelines = []
     slowdowns = {line.id: line.slowdown for line in before.pipelines} if before else {}
-    shortest = min(estimate.session_s for estimate in made.estimates)
-    for allocation, estimate in zip(made.pipelines, made.estimates, strict=True):
-        stages = tuple(staged(*link) for link in allocation.placement)
+    shortest_s = min(estimate.session_s for estimate in cluster_plan.estimates)
+    for allocation, estimate in zip(cluster_plan.pipelines, cluster_plan.estimates, strict=True):
+        stages = tuple(plan_stage(*link) for link in allocation.placement)
         id = pipeline_id(plan.name, plan.variant_id, stages)
-        slowdown = _steady(min(estimate.session_s / shortest, MAX_SLOWDOWN), slowdowns.get(id, 1.0))
+        slowdown = _stabilize_slowdown(
+            min(estimate.session_s / shortest_s, MAX_SLOWDOWN), slowdowns.get(id, 1.0)
+        )
         pipelines.append(PipelinePlan(id, stages, slowdown))
-    spares = tuple(staged(s.node, s.start, s.end) for s in made.spares if s.start < s.end)
-    return msgspec.structs.replace(plan, pipelines=tuple(pipelines), spares=spares)
+    spares = tuple(
+        plan_stage(s.node, s.start, s.end) for s in cluster_plan.spares if s.start < s.end
+    )
+    return replace(plan, pipelines=tuple(pipelines), spares=spares)
 
 
-def _steady(slowdown: float, published: float) -> float:
+def _stabilize_slowdown(slowdown: float, published: float) -> float:
     """Keep a published slowdown through the noise of measurements, as each change is a new plan."""
     if max(slowdown / published, published / slowdown) < NOTICEABLE_RATIO:
         return published
