@@ -7,15 +7,14 @@ In a large cluster, only the most promising machines are tried.
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, combinations, permutations
-from typing import NamedTuple
+from itertools import chain, combinations
 
-import numpy as np
+from msgspec.structs import replace
 
 from pxd.planning.auto.estimate import Cut, score
 from pxd.planning.auto.problem import Problem
 from pxd.planning.session import SessionTimer
-from pxd.planning.speed import Floats
+from pxd.planning.stage_graph import NO_PIPELINE, TIE, StageGraph, TimedPipeline
 from pxd.planning.strategies.farthest import farthest_placement
 
 MACHINE_GAIN = 1.05
@@ -23,20 +22,13 @@ MACHINE_GAIN = 1.05
 MAX_EXACT_MACHINES = 6
 """Up to so many machines, every subset is tried."""
 MAX_PERMUTED_MACHINES = 3
-"""Up to so many machines, every order is tried."""
-_TIE = 1 - 1e-9
+MAX_PERMUTED_DEVICES = 7
+"""Up to so many machines and devices, every order is tried."""
+MAX_CPU_SLOWDOWN = 10.0
+"""A CPU that is so many times slower than every GPU is tried only if its memory is needed."""
 
 Machine = tuple[int, ...]
 """The nodes of a problem that are on one machine, its CPU last."""
-
-
-class _Pipeline(NamedTuple):
-    seconds: float
-    order: tuple[int, ...] = ()
-    ends: tuple[int, ...] = ()
-
-
-_NO_PIPELINE = _Pipeline(math.inf)
 
 
 def machines_of(problem: Problem, nodes: Iterable[int]) -> list[Machine]:
@@ -53,8 +45,11 @@ class SessionSearch:
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
         self._timer = SessionTimer(problem)
-        self._plans: dict[tuple[tuple[Machine, ...], bool], _Pipeline] = {}
-        self._tables: dict[int, tuple[Floats, Floats]] = {}
+        self._plans: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
+        self._graph = StageGraph(problem, self._timer)
+        whole = self._timer.serial.plus(self._timer.num_chunks - 1, self._timer.chunk).sums[:, -1]
+        self._whole_s = [float(whole[kind]) for kind in problem.kinds]
+        """The session on each node alone, if it had the memory."""
 
     def seconds(self, cut: Cut) -> float:
         """The time of the session on a pipeline."""
@@ -75,40 +70,69 @@ class SessionSearch:
                 best = self._tight_fit(machines)
         return score(self._problem, best.order, best.ends) if best.order else None
 
-    def _plan(self, machines: tuple[Machine, ...], frugal: bool) -> _Pipeline:
+    def _plan(self, machines: tuple[Machine, ...], frugal: bool) -> TimedPipeline:
         """The best pipeline on these machines or on a subset of them."""
         if (machines, frugal) in self._plans:
             return self._plans[machines, frugal]
-        best = _NO_PIPELINE
+        best = NO_PIPELINE
         if self._may_hold(machines):
             if len(machines) <= MAX_EXACT_MACHINES:
                 subsets = combinations(machines, len(machines) - 1)
                 best = min(self._plan(subset, frugal) for subset in subsets)
             if not (frugal and best.order):
-                best = min(best, self._on_all(machines, best.seconds / MACHINE_GAIN))
+                for devices in self._device_choices(machines):
+                    best = min(best, self._on_devices(devices, best.seconds / MACHINE_GAIN))
         self._plans[machines, frugal] = best
         return best
 
-    def _on_all(self, machines: Sequence[Machine], limit: float) -> _Pipeline:
-        """The best pipeline through all these machines, if it takes less than `limit` seconds.
-
-        The CPUs beside their GPUs get layers only if the model does not fit otherwise.
-        """
+    def _device_choices(self, machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
+        """The machines without the CPUs beside their GPUs, and then with those that may help. Like
+        another machine, these must shorten the session by `MACHINE_GAIN`."""
         fallbacks = self._problem.fallbacks
-        gpus = [tuple(node for node in machine if node not in fallbacks) for machine in machines]
-        if gpus != list(machines) and all(gpus) and self._fitting_order(gpus):
-            machines = gpus
-        best = _NO_PIPELINE
-        for order in _orders(machines):
-            best = min(best, self._cut(order, min(limit, best.seconds * _TIE)))
+        gpus = [
+            tuple(node for node in machine if node not in fallbacks) or machine
+            for machine in machines
+        ]
+        if gpus == list(machines) or not self._fitting_order(gpus):
+            yield machines
+            return
+        yield gpus
+        limit = MAX_CPU_SLOWDOWN * max(self._whole_s[node] for node in chain(*gpus))
+        with_cpus = [
+            cards
+            if self._whole_s[machine[-1]] > limit or self._holds_without_ram(cards)
+            else machine
+            for cards, machine in zip(gpus, machines, strict=True)
+        ]
+        if with_cpus != gpus and len(machines) <= MAX_PERMUTED_MACHINES:
+            yield with_cpus
+
+    def _holds_without_ram(self, gpus: Machine) -> bool:
+        problem = self._problem
+        names = (problem.nodes[node] for node in gpus)
+        budgets = {name: replace(problem.budgets[name], host=0) for name in names}
+        return farthest_placement(problem.sizes, budgets)[0] == problem.model.layers
+
+    def _on_devices(self, machines: Sequence[Machine], limit: float) -> TimedPipeline:
+        """The best pipeline on these devices, if it takes less than `limit` seconds."""
+        nodes = list(chain(*machines))
+        if len(nodes) == 1:
+            return self._alone(nodes[0], limit)
+        if len(machines) <= MAX_PERMUTED_MACHINES and len(nodes) <= MAX_PERMUTED_DEVICES:
+            return self._graph.in_any_order(nodes, limit)
+        best = NO_PIPELINE
+        # The order matters most for which devices get the model's two ends.
+        for first in sorted({0, 1, len(machines) - 1}):
+            order = list(chain(*machines[first:], *machines[:first]))
+            best = min(best, self._graph.in_order(order, min(limit, best.seconds * TIE)))
         if not best.order and limit == math.inf:
             return self._tight_fit(machines)
         return best
 
-    def _tight_fit(self, machines: Sequence[Machine]) -> _Pipeline:
+    def _tight_fit(self, machines: Sequence[Machine]) -> TimedPipeline:
         """Find a pipeline where only few orders hold the model."""
         order = self._fitting_order(machines)
-        return self._cut([(node,) for node in order], math.inf) if order else _NO_PIPELINE
+        return self._graph.in_order(order, math.inf) if order else NO_PIPELINE
 
     def _fitting_order(self, machines: Sequence[Machine]) -> list[int]:
         """Some nodes of these machines in an order that holds the model; empty if there is none."""
@@ -120,65 +144,15 @@ class SessionSearch:
         reached, order = farthest_placement(problem.sizes, budgets)
         return [problem.index_of[name] for name in order] if reached == problem.model.layers else []
 
-    def _cut(self, machines: Sequence[Machine], limit: float) -> _Pipeline:
-        """The best stages for machines in this order, if they take less than `limit` seconds.
-
-        The time is a sum over the stages, plus a multiple of the slowest stage's chunk. So this
-        minimizes the sum again and again, each time under a lower bound on that chunk.
-        """
-        timer = self._timer
-        nodes = list(chain(*machines))
-        if len(nodes) == 1:
-            return self._alone(nodes[0], limit)
-        # Each stage is charged a hop within its machine, which the machine's first does not make.
-        local_hops = [timer.hops(machine[:2])[0] for machine in machines]
-        hops = sum(timer.hops([machine[0] for machine in machines])) - sum(local_hops)
-        serial = [
-            self._stage_tables(node)[0] + hop
-            for machine, hop in zip(machines, local_hops, strict=True)
-            for node in machine
-        ]
-        chunks = [self._stage_tables(node)[1] for node in nodes]
-        overlapping = timer.num_chunks - 1
-        min_chunk, _ = _shortest_path(chunks, np.maximum)
-
-        best = _NO_PIPELINE
-        # Even stages come first. They are often the best, and then rule out most others.
-        bounds = [math.inf, min_chunk]
-        while bounds and min_chunk < math.inf:
-            bound = bounds.pop()
-            allowed = [np.where(c <= bound, s, np.inf) for s, c in zip(serial, chunks, strict=True)]
-            total, stages = _shortest_path(allowed, np.add)
-            if total + hops + overlapping * min_chunk >= limit:
-                continue
-            order = tuple(nodes[index] for index, _, _ in stages)
-            ends = tuple(end for _, _, end in stages)
-            seconds = timer.seconds(order, ends)
-            if seconds < limit:
-                best = _Pipeline(seconds, order, ends)
-                limit = seconds * _TIE
-            slowest = max(chunks[index][start, end] for index, start, end in stages)
-            if overlapping and slowest > min_chunk:
-                bounds.append(min(slowest * _TIE, (limit - total - hops) / overlapping))
-        return best
-
-    def _alone(self, node: int, limit: float) -> _Pipeline:
+    def _alone(self, node: int, limit: float) -> TimedPipeline:
         problem = self._problem
         if not problem.can_hold(problem.nodes[node], 0, problem.model.layers):
-            return _NO_PIPELINE
+            return NO_PIPELINE
         seconds = self._timer.seconds((node,), (problem.last,))
-        return _Pipeline(seconds, (node,), (problem.last,)) if seconds < limit else _NO_PIPELINE
-
-    def _stage_tables(self, node: int) -> tuple[Floats, Floats]:
-        """The seconds of the serial steps and of one chunk, for every stage on a node."""
-        kind = self._problem.kinds[node]
-        if kind not in self._tables:
-            table = self._problem.stage_table
-            self._tables[kind] = table(self._timer.serial, kind), table(self._timer.chunk, kind)
-        return self._tables[kind]
+        return TimedPipeline(seconds, (node,), (problem.last,)) if seconds < limit else NO_PIPELINE
 
     def _may_hold(self, machines: Iterable[Machine]) -> bool:
-        return sum(map(self._share, machines)) >= _TIE
+        return sum(map(self._share, machines)) >= TIE
 
     def _share(self, machine: Machine) -> float:
         """An upper bound on the share of the model's weights that a machine holds."""
@@ -189,15 +163,13 @@ class SessionSearch:
 
     def _shortlists(self, machines: list[Machine]) -> Iterator[tuple[Machine, ...]]:
         """The fastest machines, the largest, and the best neighbors of the first of each."""
-        timer = self._timer
-        whole = timer.serial.plus(timer.num_chunks - 1, timer.chunk).sums[:, -1]
 
         def seconds(machine: Machine) -> float:
-            return float(whole[self._problem.kinds[machine[0]]])
+            return self._whole_s[machine[0]]
 
         def neighbors(first: Machine) -> list[Machine]:
             def with_hops(machine: Machine) -> float:
-                hop = timer.hops((first[0], machine[0]))[0]
+                hop = self._timer.hops((first[0], machine[0]))[0]
                 return seconds(machine) + hop / min(1.0, self._share(machine))
 
             return sorted(machines, key=with_hops)
@@ -219,34 +191,3 @@ class SessionSearch:
             if reached == problem.last:
                 return count
         return len(machines)
-
-
-def _orders(machines: Sequence[Machine]) -> list[tuple[Machine, ...]]:
-    """The orders to try. They matter most for which devices get the model's two ends."""
-    if len(machines) <= MAX_PERMUTED_MACHINES:
-        orders = list(permutations(machines))
-    else:
-        orders = [tuple(machines), (*machines[1:], machines[0])]
-    backwards = [tuple(machine[::-1] for machine in reversed(order)) for order in orders]
-    return list(dict.fromkeys(orders + backwards))
-
-
-def _shortest_path(
-    tables: Sequence[Floats], join: np.ufunc
-) -> tuple[float, list[tuple[int, int, int]]]:
-    """Cover the model with at most one stage from each table, (from cut, to cut), in order.
-
-    Returns the least joined seconds, and the stages as (table, from cut, to cut).
-    """
-    reached = [np.full(len(tables[0]), np.inf)]
-    reached[0][0] = 0.0
-    for table in tables:
-        reached.append(np.minimum(reached[-1], join(reached[-1][:, None], table).min(axis=0)))
-    stages = []
-    end = len(tables[0]) - 1
-    for index in reversed(range(len(tables))):
-        if reached[index + 1][end] < reached[index][end]:
-            start = int(join(reached[index], tables[index][:, end]).argmin())
-            stages.append((index, start, end))
-            end = start
-    return float(reached[-1][-1]), stages[::-1]

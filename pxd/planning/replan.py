@@ -14,6 +14,7 @@ from pxd.planning.auto.cutting import LoadedRanges, as_cut, as_placement, rename
 from pxd.planning.auto.estimate import Cut, score
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_near
+from pxd.planning.capacity import max_copies
 from pxd.planning.context import context_of_placement, for_tokens, target_context, with_context
 from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, machines_of
 from pxd.planning.fixed_layers import has_fixed
@@ -87,20 +88,26 @@ class _Replanner:
         basis = self._basis
         if len(kept) > self._wanted:
             kept = sorted(kept, key=self._seconds)[: self._wanted]
-        is_regrouped = self._problem.groups and not any(map(self._has_group, kept))
+        has_idle_groups = self._problem.groups and not any(map(self._has_group, kept))
         if not kept and (basis.rebalance or not broken):
             return self._from_scratch()
         cuts = self._with_further(self._with_mended(kept, broken))
-        if basis.rebalance or is_regrouped:
+        if basis.rebalance or has_idle_groups:
             fresh = self._from_scratch()
             if self._is_better(fresh, cuts):
                 return fresh
         if basis.load >= HEAVY_LOAD and len(cuts) < self._wanted:
-            nodes = sorted(node for cut in cuts for node in cut.order)
-            replicas = self._replicas(nodes, self._wanted)
-            if len(replicas) > len(cuts) and is_near(replicas, cuts):
-                return replicas
+            return self._taken_apart(cuts)
         return cuts
+
+    def _taken_apart(self, cuts: list[Cut]) -> list[Cut]:
+        """More pipelines on the same nodes if they have about as much throughput, else `cuts`."""
+        inputs = self._problem.inputs
+        if max_copies(inputs.offers, inputs.model, inputs.settings) <= len(cuts):
+            return cuts
+        nodes = sorted(node for cut in cuts for node in cut.order)
+        replicas = self._replicas(nodes, self._wanted)
+        return replicas if len(replicas) > len(cuts) and is_near(replicas, cuts) else cuts
 
     def _is_better(self, fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
         if any(map(self._has_group, fresh)) and not any(map(self._has_group, cuts)):
@@ -119,8 +126,10 @@ class _Replanner:
         cuts = self._with_further([first])
         if len(cuts) < self._wanted and len(first.order) > 1:
             # The first pipeline may have taken machines that could serve by themselves.
-            replicas = self._replicas(self._free([]), self._wanted)[: self._wanted]
-            return max(cuts, replicas, key=len)
+            further = cuts[1:]
+            missing = self._wanted - len(further)
+            replicas = self._replicas(self._free(further), missing)[:missing]
+            return max(cuts, replicas + further, key=len)
         return cuts
 
     def _first(self, fetch_gain: float, *, frugal: bool = False) -> Cut | None:

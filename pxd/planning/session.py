@@ -49,8 +49,8 @@ class SessionTimer:
         self._problem = problem
         self.session = session = Session.within(problem.sizes.min_kv_tokens)
         self.num_chunks = math.ceil(session.prompt / PREFILL_CHUNK)
-        self._chunk_tokens = math.ceil(session.prompt / self.num_chunks)
-        self.chunk = problem.prefill(self._chunk_tokens, session.prompt / 2)
+        self.chunk_tokens = math.ceil(session.prompt / self.num_chunks)
+        self.chunk = problem.prefill(self.chunk_tokens, session.prompt / 2)
         self.token = problem.decode(1, session.mean_depth)
         turn = problem.prefill(session.turn_input, session.mean_depth)
         self.serial = self.chunk.plus(TURNS, turn).plus(session.output, self.token)
@@ -65,16 +65,16 @@ class SessionTimer:
     def prompt_seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
         """The first prompt alone."""
         chunks = self._problem.stage_seconds(self.chunk, order, ends)
-        hops = sum(self._problem.hops(order, self._chunk_tokens))
+        hops = sum(self._problem.hops(order, self.chunk_tokens))
         return float(chunks.sum()) + hops + self._later_chunks(order, chunks)
 
     def hops(self, order: Sequence[int]) -> list[float]:
         """The seconds that the `serial` steps spend in the hop after each stage."""
         session = self.session
         steps = 1 + TURNS + session.output
-        positions = self._chunk_tokens + TURNS * session.turn_input + session.output
+        positions = self.chunk_tokens + TURNS * session.turn_input + session.output
         return [steps * hop for hop in self._problem.hops(order, positions / steps)]
 
     def _later_chunks(self, order: Sequence[int], chunks: Floats) -> float:
-        slowest = max(float(chunks.max()), *self._problem.hops(order, self._chunk_tokens))
+        slowest = max(float(chunks.max()), *self._problem.hops(order, self.chunk_tokens))
         return (self.num_chunks - 1) * slowest

@@ -26,7 +26,7 @@ MACHINES = (
 MODELS = ("qwen3.6:35b", "qwen3.8:27b", "gpt-oss:120b", "gemma4:31b", "qwen3-coder:30b")
 LINKS = ((0.0002, 1.2), (0.001, 0.117), (0.008, 0.02))
 """The round trip and the GB/s of 10 GbE, gigabit Ethernet and Wi-Fi."""
-FEW_EXAMPLES = settings(max_examples=settings().max_examples // 3, deadline=None)
+FEW_EXAMPLES = settings(max_examples=settings().max_examples // 3, derandomize=True)
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +69,7 @@ def brute_force(inputs: PlanInputs) -> float:
     problem = Problem(inputs)
     timer = SessionTimer(problem)
     best = math.inf
-    for count in range(1, problem.last + 1):
+    for count in range(1, len(problem.nodes) + 1):
         for inner in combinations(range(1, problem.last), count - 1):
             ends = (*inner, problem.last)
             for order in permutations(range(len(problem.nodes)), count):
@@ -97,6 +97,13 @@ def test_the_plan_is_within_five_percent_of_brute_force(
     inputs = replace(inputs, model=replace(inputs.model, splits=tuple(sorted(splits))))
     best = brute_force(inputs)
     assert best <= session_s(inputs) <= best * 1.05
+
+
+def test_a_stage_on_a_cpu_may_relieve_a_slow_gpu_elsewhere() -> None:
+    nodes = [imagined_node(name, find_machine(name), ram_gib=16) for name in ("rtx-3090", "m1-8")]
+    cost = replace(gguf_cost("gemma4:31b"), splits=(1, 2, 7, 45, 49, 51, 54))
+    inputs = inputs_for("", cost, nodes, 65_536)
+    assert session_s(inputs) <= brute_force(inputs) * 1.05
 
 
 @pytest.mark.parametrize(

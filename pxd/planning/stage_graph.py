@@ -1,0 +1,170 @@
+"""Finds the best order and cuts for some devices, as a shortest path through their stages.
+
+A session's time is a sum over stages and hops, plus a multiple of the slowest one's time for a
+chunk. So the sum is minimized again and again, each time under a lower limit for that chunk.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import NamedTuple
+
+import numpy as np
+
+from pxd.planning.auto.problem import Problem
+from pxd.planning.session import SessionTimer
+from pxd.planning.speed import Floats
+
+TIE = 1 - 1e-9
+"""A time must be below this multiple of another to count as shorter."""
+
+Order = tuple[int, ...]
+
+
+class TimedPipeline(NamedTuple):
+    seconds: float
+    order: Order = ()
+    ends: tuple[int, ...] = ()
+
+
+NO_PIPELINE = TimedPipeline(math.inf)
+
+
+@dataclass(eq=False)
+class _Vertex:
+    """A stage on `node`, in the pipelines that begin on the machine of the node `first`."""
+
+    node: int
+    first: int
+    previous: list["_Vertex"] = field(default_factory=list)
+
+
+class _Costs(NamedTuple):
+    """The seconds of all stages on a node, (from cut, to cut); and of a hop between two nodes."""
+
+    stages: Callable[[int], Floats]
+    hop: Callable[[int, int], float]
+
+
+class StageGraph:
+    """Cuts pipelines for one problem. Its tables are shared between calls."""
+
+    def __init__(self, problem: Problem, timer: SessionTimer) -> None:
+        self._problem = problem
+        self._timer = timer
+        self._serial = _Costs(
+            cache(lambda node: problem.stage_table(timer.serial, problem.kinds[node])),
+            cache(lambda a, b: timer.hops((a, b))[0]),
+        )
+        self._chunk = _Costs(
+            cache(lambda node: problem.stage_table(timer.chunk, problem.kinds[node])),
+            cache(lambda a, b: problem.hops((a, b), timer.chunk_tokens)[0]),
+        )
+        self._return_hop = cache(lambda first, last: timer.hops((first, last))[1])
+
+    def in_any_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
+        """The best pipeline on some of `nodes`, if it takes less than `limit` seconds. The effort
+        doubles with each node."""
+        machine_of = self._problem.machine_of
+        level = {(machine_of(node), frozenset([node]), node): _Vertex(node, node) for node in nodes}
+        vertices: list[_Vertex] = []
+        while level:
+            vertices += level.values()
+            following: dict[tuple[str, frozenset[int], int], _Vertex] = {}
+            for (machine, used, _), vertex in level.items():
+                for node in nodes:
+                    if node not in used:
+                        key = machine, used | {node}, node
+                        following.setdefault(key, _Vertex(node, vertex.first)).previous.append(
+                            vertex
+                        )
+            level = following
+        return self._best(vertices, limit)
+
+    def in_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
+        """The same for nodes in this order. Any but the first may be left out."""
+        vertices: list[_Vertex] = []
+        for node in nodes:
+            vertices.append(_Vertex(node, nodes[0], list(vertices)))
+        return self._best(vertices, limit)
+
+    def _best(self, vertices: Sequence[_Vertex], limit: float) -> TimedPipeline:
+        timer = self._timer
+        overlapping = timer.num_chunks - 1
+        reached = self._reached(vertices, self._chunk, np.maximum)
+        min_chunk = min(float(seconds[-1]) for seconds in reached.values())
+        best = NO_PIPELINE
+        # Even stages come first. They are often the best, and then rule out most others.
+        bounds = [math.inf, min_chunk]
+        while bounds and min_chunk < math.inf:
+            total, order, ends = self._shortest(vertices, self._serial_within(bounds.pop()))
+            if total + overlapping * min_chunk >= limit:
+                continue
+            seconds = timer.seconds(order, ends)
+            if seconds < limit:
+                best = TimedPipeline(seconds, order, ends)
+                limit = seconds * TIE
+            slowest = max(self._chunk_seconds(order, ends))
+            if overlapping and slowest > min_chunk:
+                bounds.append(min(slowest * TIE, (limit - total) / overlapping))
+        return best
+
+    def _serial_within(self, bound: float) -> _Costs:
+        """The serial costs of the stages and hops that take at most `bound` for a chunk."""
+        serial, chunk = self._serial, self._chunk
+        return _Costs(
+            cache(lambda node: np.where(chunk.stages(node) <= bound, serial.stages(node), np.inf)),
+            lambda a, b: serial.hop(a, b) if chunk.hop(a, b) <= bound else math.inf,
+        )
+
+    def _chunk_seconds(self, order: Order, ends: Sequence[int]) -> Iterator[float]:
+        for node, start, end in zip(order, (0, *ends), ends, strict=False):
+            yield float(self._chunk.stages(node)[start, end])
+        yield from map(self._chunk.hop, order, order[1:])
+
+    def _reached(
+        self, vertices: Sequence[_Vertex], costs: _Costs, join: np.ufunc
+    ) -> dict[_Vertex, Floats]:
+        """The least joined seconds with which each vertex's stage ends at each cut."""
+        reached: dict[_Vertex, Floats] = {}
+        for vertex in vertices:
+            stages = costs.stages(vertex.node)
+            if vertex.previous:
+                arrived = _arrivals(vertex, reached, costs, join).min(axis=0)
+                reached[vertex] = join(arrived[:, None], stages).min(axis=0)
+            else:
+                reached[vertex] = stages[0]
+        return reached
+
+    def _shortest(self, vertices: Sequence[_Vertex], costs: _Costs) -> TimedPipeline:
+        """The pipeline with the least sum of `costs`."""
+        reached = self._reached(vertices, costs, np.add)
+        totals = {
+            vertex: float(reached[vertex][-1]) + self._return_hop(vertex.first, vertex.node)
+            for vertex in vertices
+        }
+        total = min(totals.values())
+        if total == math.inf:
+            return NO_PIPELINE
+        vertex = next(vertex for vertex in vertices if totals[vertex] * TIE <= total)
+        order = [vertex.node]
+        ends = [self._problem.last]
+        while vertex.previous:
+            seconds = (
+                _arrivals(vertex, reached, costs, np.add) + costs.stages(vertex.node)[:, ends[0]]
+            )
+            index, start = np.unravel_index(seconds.argmin(), seconds.shape)
+            vertex = vertex.previous[index]
+            order.insert(0, vertex.node)
+            ends.insert(0, int(start))
+        return TimedPipeline(total, tuple(order), tuple(ends))
+
+
+def _arrivals(
+    vertex: _Vertex, reached: dict[_Vertex, Floats], costs: _Costs, join: np.ufunc
+) -> Floats:
+    """The seconds with which a vertex's stage can begin: (previous vertex, cut)."""
+    return np.array(
+        [join(reached[before], costs.hop(before.node, vertex.node)) for before in vertex.previous]
+    )
