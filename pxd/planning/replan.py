@@ -128,7 +128,8 @@ class _Replanner:
             # The first pipeline may have taken machines that could serve by themselves.
             further = cuts[1:]
             missing = self._wanted - len(further)
-            replicas = self._replicas(self._free(further), missing)[:missing]
+            nodes = [node for node in self._free(further) if node not in self._problem.fallbacks]
+            replicas = self._replicas(nodes, missing)[:missing]
             return max(cuts, replicas + further, key=len)
         return cuts
 

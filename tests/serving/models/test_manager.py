@@ -1,0 +1,55 @@
+"""A short name gets the KV cache for which its files were chosen."""
+
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+import trio
+
+from pxd.control.imagined_nodes import imagined_node
+from pxd.planning.machines import find_machine
+from pxd.serving.models.converter import Converter
+from pxd.serving.models.manager import ModelManager
+from tests.memory_network import MemoryHub
+from tests.serving.views import configure, view
+
+NAME = "qwen3.8:27b"
+
+
+@pytest.mark.parametrize(
+    ("card", "set_by_user", "is_halved"),
+    [("rtx-4090", None, True), ("rtx-4090", 16, False), ("rtx-5090", None, False)],
+)
+async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
+    card: str,
+    set_by_user: int | None,
+    is_halved: bool,
+    nursery: trio.Nursery,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
+    monkeypatch.setattr("pxd.serving.models.source.resolve_source", lambda name: name)
+    cluster = view("a")
+    cluster.update(devices=imagined_node("a", find_machine(card)).devices)
+    configure(cluster, NAME, {"kv_bits": set_by_user})
+    store_settings = AsyncMock()
+    manager = ModelManager(
+        MemoryHub().network("a"),
+        cluster,
+        tmp_path,
+        describe=AsyncMock(),
+        converter=Converter(cluster),
+        set_revision=AsyncMock(),
+        store_settings=store_settings,
+        nursery=nursery,
+    )
+    monkeypatch.setattr(manager.models, "choose", AsyncMock())
+    monkeypatch.setattr(manager, "check_options", AsyncMock())
+
+    notes: list[str] = []
+    assert (await manager.models.located(NAME, notes=notes)).endswith(":UD-Q4_K_XL")
+    await manager.choose_at_start(NAME)
+    stored = [call.args for call in store_settings.call_args_list]
+    assert stored == ([(NAME, {"kv_bits": 8})] if is_halved else [])
+    assert any("8 bits" in note for note in notes) == is_halved
