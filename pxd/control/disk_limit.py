@@ -11,7 +11,7 @@ USABLE_SHARE = 0.99
 
 def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) -> int | None:
     """The most layers that `--max-layers` and the disk allow a device; None without a limit."""
-    limit = _storable_layers(record, model, cost)
+    limit = storable_layers(record, model, cost)
     if limit is None:
         return record.max_layers
     if record.devices[device].has_own_memory:
@@ -24,7 +24,7 @@ def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) 
     return limit if record.max_layers is None else min(limit, record.max_layers)
 
 
-def _storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | None:
+def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | None:
     """How many consecutive layers fit on the disk, wherever they begin; None if all do."""
     held = next((held for held in record.models if held.name == model), None)
     if not cost.gguf or not record.free_disk or (held and held.whole):

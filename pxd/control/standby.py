@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import Reservations, reservations_of
 from pxd.cluster.plans import ModelPlan, Standby
+from pxd.control.disk_limit import storable_layers
 from pxd.control.inputs import beside, without_machine
 from pxd.control.snapshot import Snapshot
 from pxd.planning.context import settings_for
@@ -66,7 +67,11 @@ def _standby(
             for offer, start, end in set(pipeline.placement).difference(*previous):
                 node, _ = node_and_device(offer)
                 low, high = ranges.get(node, (start, end))
-                ranges[node] = min(low, start), max(high, end)
+                low, high = min(low, start), max(high, end)
+                member = snapshot.members.get(node)
+                limit = storable_layers(member.record, model.name, inputs.model) if member else None
+                if limit is None or high - low <= limit:
+                    ranges[node] = low, high
     return tuple(Standby(node, *layers) for node, layers in sorted(ranges.items()))
 
 

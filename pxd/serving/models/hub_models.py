@@ -1,10 +1,12 @@
 """Gets GGUF models from the hub: first their headers, and then the layers that this node needs."""
 
 import logging
+from collections.abc import Iterable
 from pathlib import Path
 
 import trio
 
+from pxd.cluster.member_list import Member
 from pxd.cluster.model_spec import Revision
 from pxd.models.describe import describe_files
 from pxd.models.disk_space import disk_errors
@@ -25,6 +27,9 @@ from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.serving.models.threads import in_thread
 
 log = logging.getLogger("pxd.serving.models")
+
+RESTART_S = 120.0
+"""How long a download waits for a node that has its layers, before it gets them a second time."""
 
 
 class HubModels:
@@ -92,9 +97,34 @@ class HubModels:
             async with self._peers.lock(name):
                 with disk_errors(name):
                     await trio.to_thread.run_sync(_make_room, directory, needed)
-        transfer = HubTransfer(self._peers, name, self.source_of(name), directory, progress)
+        layers = range(start, end or model_files.layers)
+        members = dict(self._cluster.members)
+        records = [member.record for member in members.values()]
+        # A model that was already serving recovers without delay.
+        is_arriving = any(load.model == name for record in records for load in record.downloads)
+
+        def awaited_node() -> str:
+            members.update(self._cluster.members)  # The cluster soon drops dead members.
+            return _restarting_holder(members.values(), name, layers) if is_arriving else ""
+
+        transfer = HubTransfer(
+            self._peers, name, self.source_of(name), directory, progress, awaited_node
+        )
         await transfer.fetch(start, end, vision=vision, use_peers=use_peers)
         return directory
+
+
+def _restarting_holder(members: Iterable[Member], name: str, layers: range) -> str:
+    """The name of a node that has just gone offline with some of `layers`; else empty."""
+    for member in members:
+        if member.state == "alive" or trio.current_time() > member.since + RESTART_S:
+            continue
+        record = member.record
+        runs = [run for held in record.models if held.name == name for run in held.runs]
+        runs += [(stage.start, stage.end) for stage in record.stages if stage.model == name]
+        if any(start < layers.stop and layers.start < end for start, end in runs):
+            return record.name
+    return ""
 
 
 def _make_room(directory: Path, needed: set[str]) -> None:

@@ -29,8 +29,16 @@ class HubTransfer:
     """One download into `directory`, the copy of the model `name`. `source` is OWNER/REPO:TAG."""
 
     def __init__(
-        self, peers: PeerFetcher, name: str, source: str, directory: Path, progress: Progress
+        self,
+        peers: PeerFetcher,
+        name: str,
+        source: str,
+        directory: Path,
+        progress: Progress,
+        awaited_node: Callable[[], str],
     ) -> None:
+        """While `awaited_node` returns the name of a node, nothing is downloaded from the hub."""
+        self._awaited_node = awaited_node
         self._peers = peers
         self._name = name
         self._source = source
@@ -76,6 +84,8 @@ class HubTransfer:
                 await self._from_peers(download, batch)
                 missing = await in_thread(missing_bytes, self._directory, tensors)
                 download.advance(download.total - missing)
+            if missing and (node := self._awaited_node()):
+                raise HubUnavailable(f"{node} has some of these layers, and may be restarting")
             with reserve_disk(self._name, self._directory, missing) as written:
 
                 def received(size: int) -> None:

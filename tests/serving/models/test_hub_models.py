@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from pxd.cluster.member_list import Member
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.records import StageReport
+from pxd.cluster.records import HeldModel, HubDownload, NodeRecord, StageReport
 from pxd.executors.protocol import ModelRefused
 from pxd.models.describe import describe_files
 from pxd.models.disk_usage import used_bytes
@@ -121,6 +122,28 @@ async def test_a_download_resumes_after_an_outage(node: Node, hub: Hub, parts: l
     assert retries[-1] > 0.2
     assert contents(weight_files(copy)) == contents(parts)
     assert hub.sent < 1.1 * len(contents(parts))
+
+
+async def test_a_download_waits_a_while_for_a_restarting_node(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = NodeRecord(
+        id="ben",
+        name="ben",
+        models=(HeldModel(NAME, layers=LAYERS, runs=((0, 2),)),),
+        downloads=(HubDownload(NAME, "acme/tiny-GGUF", 1, 2, 1),),
+    )
+    members = {"ben": Member(record, "dead", trio.current_time(), 0)}
+    monkeypatch.setattr(type(node.peer.cluster), "members", members)
+    await node.fetch(2, 4)
+    steps = []
+
+    def progress(_done: float, step: str = "") -> None:
+        steps.append(step)
+        monkeypatch.setattr(hub_models, "RESTART_S", 0.0)
+
+    await node.models.verified(NAME, "", 0, 2, progress)
+    assert "ben has some of these layers" in steps[0]
 
 
 async def test_a_mirror_may_ignore_ranges(node: Node, hub: Hub, parts: list[Path]) -> None:
