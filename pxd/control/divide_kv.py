@@ -9,6 +9,7 @@ For llama.cpp the result is only a limit. It allocates two contexts at most, and
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -33,17 +34,17 @@ class _Cache:
     """The KV cache of a pipeline; `tokens` is 0 while it has only what it reserves."""
 
     stages: list[list[tuple[StagePlan, StageSizes | None]]]
-    """The ranks of each."""
+    """The ranks of each stage."""
     context: int
     is_preallocated: bool
     tokens: int = 0
 
     def growth(self, tokens: int) -> Reservations:
-        """The bytes that it takes to hold so many tokens, beyond those that it has."""
+        """Return the extra bytes that each device needs for this cache to hold `tokens`."""
         more = Reservations()
-        for rank, sizes in (each for ranks in self.stages for each in ranks):
+        for rank, sizes in chain.from_iterable(self.stages):
             more[rank.offer] += _kv_bytes(rank, sizes, tokens) - _kv_bytes(rank, sizes, self.tokens)
-        return +more
+        return +more  # Unary plus drops the entries that are not positive.
 
 
 def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
@@ -101,13 +102,14 @@ def _fill(caches: list[_Cache], free: Reservations, limit: Callable[[_Cache], in
 
     while caches:
         level = longest(0, max(map(limit, caches)), fits)
-        full = growth(level + BLOCK_TOKENS) - free
+        exhausted = growth(level + BLOCK_TOKENS) - free
         free = free - growth(level)
         for cache in caches:
             cache.tokens = max(cache.tokens, min(level, limit(cache)))
         caches = [
             cache
             for cache in caches
-            if level < limit(cache) and full.keys().isdisjoint(cache.growth(level + BLOCK_TOKENS))
+            if level < limit(cache)
+            and exhausted.keys().isdisjoint(cache.growth(level + BLOCK_TOKENS))
         ]
     return free

@@ -41,8 +41,8 @@ def inputs_for(
 ) -> PlanInputs:
     """Like `inputs_of`, for nodes that are known to take part."""
     present = [record for record in records if name not in quarantined_for(record)]
-    there = {record.id for record in present}
-    links = (link for record in present for link in _links(record) if link.b in there)
+    present_ids = {record.id for record in present}
+    links = (link for record in present for link in _links(record) if link.b in present_ids)
     return PlanInputs(
         model=cost,
         offers=tuple(
@@ -81,15 +81,15 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     At other times there are none: a plan that is loading is not given up for a worse one.
     """
     broken = lacks_device(inputs, placements_before(current))
-    lines = current.all_pipelines
-    lost = any(pipeline_status(pipeline, members).lost for pipeline in lines)
+    pipelines = current.all_pipelines
+    lost = any(pipeline_status(pipeline, members).lost for pipeline in pipelines)
     recovering = lost or (current.basis is not None and bool(current.basis.loaded))
     if not broken and (
-        not recovering or any(pipeline_status(line, members).is_loaded for line in lines)
+        not recovering or any(pipeline_status(line, members).is_loaded for line in pipelines)
     ):
         return ()
     # Nodes drop the stages that are not in the plan, which their records may not show yet.
-    planned = {link for line in (*lines, *spare_stages(current)) for link in line.placement}
+    planned = {link for line in (*pipelines, *spare_stages(current)) for link in line.placement}
     ready = {
         (offer_id(node, report.device), report.start, report.end)
         for node in {offer.node for offer in inputs.offers}

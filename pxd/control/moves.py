@@ -159,12 +159,9 @@ def _with_full_replan(
         return basis
     if not is_asked:
         # Stages that load would be dropped for others that are not loaded either.
-        still_loading = is_loading(current, snapshot)
-        if (
-            still_loading
-            or may_return
-            or (current.pipelines and not is_idle(name, snapshot, timers))
-        ):
+        if is_loading(current, snapshot) or may_return:
+            return basis
+        if current.pipelines and not is_idle(name, snapshot, timers):
             return basis
     is_swap = any(use.waiting for other, use in snapshot.uses.items() if other != name)
     load_has_ended = not current.options.replicas and len(current.pipelines) > 1

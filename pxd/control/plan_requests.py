@@ -123,9 +123,6 @@ def _with_vision_that_fits(
         may_gain = request is not with_vision and (request.basis.rebalance or not is_decided)
         if may_gain or not kept_pipelines(request, Reservations()):
             num_unplaced = count_unplaced(with_vision)
-            chosen[name] = (
-                text_only[0]
-                if num_unplaced and count_unplaced(text_only[0]) < num_unplaced
-                else with_vision
-            )
+            text_fits_better = num_unplaced > 0 and count_unplaced(text_only[0]) < num_unplaced
+            chosen[name] = text_only[0] if text_fits_better else with_vision
     return chosen

@@ -177,9 +177,8 @@ class _Residency:
             return False
         if self._capacity.refusal(name).code == "crowded":
             return False
-        nodes = {
-            node for pipeline in model.all_pipelines for node in pipeline.nodes
-        } & members.keys()
+        nodes = {node for pipeline in model.all_pipelines for node in pipeline.nodes}
+        nodes.intersection_update(members)
         if not self._snapshot.use(name).busy and any(members[n].record.drained for n in nodes):
             return False
         return not self._timers.has_lasted(("no fit", name), NO_FIT_S)
@@ -210,7 +209,7 @@ class _Residency:
         pinned = {other: granted[other] for other in self._pinned}
         required = pinned | promised | need
         if not capacity.fits(required):
-            return _turn([*promised] or [other for other in pinned if pinned[other]])
+            return _waiting_cause([*promised] or [other for other in pinned if pinned[other]])
         evictable = [other for other in granted if other not in required]
         victims = self._choose_victims(evictable, required)
         if not victims and capacity.fits(granted | promised | need, now=True):
@@ -223,7 +222,9 @@ class _Residency:
             for other in victims:
                 del granted[other]
         leaving = [model.name for model in self._snapshot.models if model.name not in granted]
-        return _turn(victims or [other for other in (*leaving, *promised) if other != name])
+        return _waiting_cause(
+            victims or [other for other in (*leaving, *promised) if other != name]
+        )
 
     def _choose_victims(self, residents: list[str], needs: Needs) -> list[str]:
         """Return the `residents` to evict so that `needs` fit. The most wanted ones stay."""
@@ -266,7 +267,7 @@ class _Residency:
         return sorted(names, key=rank, reverse=True)
 
 
-def _turn(models_ahead: list[str]) -> Cause:
+def _waiting_cause(models_ahead: list[str]) -> Cause:
     """Return the cause to report for a model that waits behind `models_ahead`."""
     names = tuple(dict.fromkeys(models_ahead))[:MAX_NAMED]
     return Cause("turn", names) if names else Cause("planning")

@@ -165,7 +165,8 @@ def _choose_spares(
         max_layers = member.record.max_layers
         if _fits(needed, reservations, usable) and (max_layers is None or num_layers <= max_layers):
             kept[key] = spare
-            reservations, layers_by_offer[spare.offer] = reservations + needed, num_layers
+            reservations = reservations + needed  # `+=` would change the caller's counter.
+            layers_by_offer[spare.offer] = num_layers
     return tuple(kept.values()), reservations
 
 

@@ -232,7 +232,9 @@ def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | 
     goal = request.grouping
     if goal is not None:
         goal = replace(goal, waits="loading")
-    basis, _ = _settled(replace(request.basis, inputs=inputs, rebalance=False), goal)
+    basis, _ = _choose_context_and_groups(
+        replace(request.basis, inputs=inputs, rebalance=False), goal
+    )
     problem = Problem(basis.inputs)
     kept = tuple(pipeline for pipeline in existing if is_served(problem, pipeline.placement))
     plan = replace(request.model, basis=basis, pipelines=kept)
@@ -259,7 +261,7 @@ def _planned_once(
             dict.fromkeys((*(line.placement for line in secured.pipelines), *previous))
         )
     inputs = beside(request.basis.inputs, taken)
-    basis, grouping = _settled(
+    basis, grouping = _choose_context_and_groups(
         replace(request.basis, inputs=inputs, previous=previous), request.grouping
     )
     cluster_plan = decide(basis)
@@ -272,7 +274,9 @@ def _planned_once(
 
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
-def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPlan | None]:
+def _choose_context_and_groups(
+    basis: Basis, goal: GroupingGoal | None
+) -> tuple[Basis, GroupingPlan | None]:
     """Decide on the context and the groups."""
     if goal is None:
         return with_kept_context(basis), None

@@ -44,7 +44,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def models(self) -> tuple[ModelPlan, ...]:
-        """Those of the plan in force."""
+        """The models of the plan in force."""
         return self.plan.models if self.plan else ()
 
     def model(self, name: str) -> ModelPlan | None:

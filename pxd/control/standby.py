@@ -30,8 +30,11 @@ def with_standby(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelP
 def takeover_inputs(
     inputs: PlanInputs, model: ModelPlan, models: Sequence[ModelPlan]
 ) -> PlanInputs:
-    """What a planned model could have after a loss: the memory that other pinned models leave, and
-    a shorter context unless `--context` forbids that."""
+    """Return the inputs for replanning a model after the loss of a machine.
+
+    The model may use all memory but that of the other pinned models' first pipelines, and a shorter
+    context unless `--context` forbids that.
+    """
     pinned = (other for other in models if not other.on_demand and other.name != model.name)
     taken = sum((reservations_of(other, other.pipelines[:1]) for other in pinned), Reservations())
     inputs = beside(inputs, taken)

@@ -5,8 +5,11 @@ from collections.abc import Hashable, Mapping
 
 
 class Timers:
-    """The timers of one call of `reconcile`, at `now`. A condition is any hashable value. It holds
-    for as long as each call names it."""
+    """The timers of one call of `reconcile`, at `now`. A condition is any hashable value.
+
+    Asking has side effects. A timer runs only while every call of `reconcile` passes its condition
+    to `began` or `has_lasted`. Skipping that once, even by short-circuiting, resets the timer.
+    """
 
     def __init__(self, before: Mapping[Hashable, float], now: float) -> None:
         self.now = now
@@ -30,6 +33,7 @@ class Timers:
         return self.is_past(self.began(condition) + seconds)
 
     def is_past(self, time: float) -> bool:
+        """Return whether `time` has come. If not, ask to be woken up by then."""
         if self.now < time:
             self.wake_at = min(self.wake_at, time)
         return self.now >= time
