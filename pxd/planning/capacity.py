@@ -19,22 +19,24 @@ from pxd.wire import Shard
 
 
 class Budget(msgspec.Struct, frozen=True, order=True):
-    """The limits of one node: bytes of stored weights, bytes of KV, number of layers, and `total`
-    bytes of both, in which weights count `expansion` times. The host takes `host` stored bytes of
-    routed experts besides. `is_fallback` marks the CPU beside a GPU.
-
-    That of a group has the budget of each of its `ranks`, their `shares` and their `executor`."""
+    """What one device or TP group may hold."""
 
     weights: int
+    """Bytes of weights, as they are stored in the files."""
     kv: int
+    """Bytes of KV cache."""
     layers: int
     total: int = MAX_SIZE
+    """Bytes of weights and KV cache together. Weights count `expansion` times."""
     expansion: float = 1.0
     host: int = 0
+    """Stored bytes of routed experts that the host's RAM can hold in addition."""
     ranks: tuple["Budget", ...] = ()
+    """The budget of each rank. Only a TP group has `ranks`, `shares` and `executor`."""
     shares: tuple[int, ...] = ()
     executor: str = ""
     is_fallback: bool = False
+    """Whether this is the CPU beside a GPU."""
 
     def kv_beside(self, weights: int) -> int:
         """The bytes for KV that so many bytes of stored weights leave; negative if they exceed the
@@ -56,14 +58,14 @@ def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Bud
 
 
 def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> Budget:
-    """`budgets` are those of the offers."""
+    """Combine the budgets of a TP group's ranks. `budgets` is keyed by offer id."""
     ranks = tuple(budgets[offer] for offer, _ in group.ranks)
     return Budget(
-        weights=sum(each.weights for each in ranks),
-        kv=sum(each.kv for each in ranks),
-        layers=min(each.layers for each in ranks),
-        total=sum(each.total for each in ranks),
-        expansion=max(each.expansion for each in ranks),
+        weights=sum(rank.weights for rank in ranks),
+        kv=sum(rank.kv for rank in ranks),
+        layers=min(rank.layers for rank in ranks),
+        total=sum(rank.total for rank in ranks),
+        expansion=max(rank.expansion for rank in ranks),
         ranks=ranks,
         shares=tuple(share for _, share in group.ranks),
         executor=executor,
@@ -71,8 +73,10 @@ def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> 
 
 
 def budgets_of(inputs: PlanInputs) -> dict[str, Budget]:
-    """Of all groups, and of the offers that are in none. Raises ValueError for a group with an
-    offer that is missing or taken."""
+    """Return the budget of each TP group and each ungrouped offer, by id.
+
+    Raises ValueError if a group names an offer that is missing or already in a group.
+    """
     offers = {offer.id: offer for offer in inputs.offers}
     budgets = {id: budget_of(offer, inputs.model, inputs.settings) for id, offer in offers.items()}
     for group in inputs.groups:
@@ -137,37 +141,38 @@ def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSett
 def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, lm_head: bool) -> int:
     """Count the layers of mean size that fit into `weights` bytes beside these ends."""
     budget = weights - model.ends_bytes(embedding=embedding, lm_head=lm_head)
-    budget -= embedding * model.vision_bytes
+    if embedding:
+        budget -= model.vision_bytes
     return max(0, budget * model.layers // max(1, sum(model.layer_bytes)))
+
+
+def _prefix_sums(values: Iterable[int]) -> tuple[int, ...]:
+    return tuple(accumulate(values, initial=0))
 
 
 class StageSizes:
     """Sizes of any range of a model in constant time, and which ranges fit a budget."""
 
     def __init__(self, model: ModelCost, min_kv_tokens: int) -> None:
-        """Raises ValueError when the model's vectors do not belong together."""
+        """Precompute the sizes. Raises ValueError unless `model.is_consistent`."""
         if not model.is_consistent:
             raise ValueError("a model needs one or more layers and each value for each of them")
-        self.model, self.min_kv_tokens = model, min_kv_tokens
+        self.model = model
+        self.min_kv_tokens = min_kv_tokens
         self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
-        nothing = (0,) * model.layers
-        self._weights, self._kv, self._state, self._experts = (
-            tuple(accumulate(values, initial=0))
-            for values in (
-                model.layer_bytes,
-                model.kv_bytes_per_token,
-                model.state_bytes or nothing,
-                model.expert_bytes,
-            )
-        )
+        # Prefix sums over the layers: the size of a range is the difference of two entries.
+        self._weights = _prefix_sums(model.layer_bytes)
+        self._kv = _prefix_sums(model.kv_bytes_per_token)
+        self._state = _prefix_sums(model.state_bytes or (0,) * model.layers)
+        self._experts = _prefix_sums(model.expert_bytes)
         # A stage without attention has blocks, too. No larger stage may count for less than it.
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
         self._of_ranks: dict[tuple[bool, int, int, str], StageSizes] = {}
 
     def of_rank(self, shard: Shard | None, executor: str) -> "StageSizes":
-        """The sizes on one rank of a group; without a shard, these."""
+        """Return the sizes on one rank of a TP group, or `self` if `shard` is None."""
         if shard is None:
             return self
         key = shard.rank == 0, shard.shares[shard.rank], sum(shard.shares), executor
@@ -177,8 +182,10 @@ class StageSizes:
         return self._of_ranks[key]
 
     def weights(self, start: int, end: int, host_layers: int = 0) -> int:
-        """Bytes of layers [start, end) and of the model's ends that come with them, but for the
-        routed experts of the first `host_layers`."""
+        """Return the stored bytes of layers [start, end), with any embedding and `lm_head`.
+
+        The routed experts of the first `host_layers` layers are not counted.
+        """
         layers = self._weights[end] - self._weights[start] - self.experts(start, host_layers)
         last = end == self.model.layers
         return layers + self.model.ends_bytes(embedding=start == 0, lm_head=last)
@@ -205,26 +212,26 @@ class StageSizes:
         return self.kv(start, end, self.min_kv_tokens)
 
     def max_host_layers(self, budget: Budget, start: int, end: int) -> int:
-        """Of how many of these layers the host can hold the routed experts."""
+        """Return the most layers from `start` on whose routed experts fit into the host's RAM."""
         if not budget.host:
             return 0
         limit = self._experts[start] + budget.host
         return bisect_right(self._experts, limit, start, end + 1) - 1 - start
 
     def host_layers(self, budget: Budget, start: int, end: int) -> int:
-        """The min layers whose routed experts must be on the host, for a stage that fits."""
+        """Return the fewest layers whose routed experts must be in RAM for the stage to fit."""
         counts = range(self.max_host_layers(budget, start, end))
         return bisect_left(counts, True, key=lambda count: self._fits(budget, start, end, count))
 
     def fits(self, budget: Budget, start: int, end: int) -> bool:
         if budget.ranks:
             return all(
-                self.of_rank(Shard(rank, budget.shares), budget.executor).fits(own, start, end)
-                for rank, own in enumerate(budget.ranks)
+                self.of_rank(Shard(rank, budget.shares), budget.executor).fits(limits, start, end)
+                for rank, limits in enumerate(budget.ranks)
             )
-        return end - start <= budget.layers and self._fits(
-            budget, start, end, self.max_host_layers(budget, start, end)
-        )
+        if end - start > budget.layers:
+            return False
+        return self._fits(budget, start, end, self.max_host_layers(budget, start, end))
 
     def _fits(self, budget: Budget, start: int, end: int, host_layers: int) -> bool:
         weights = self.weights(start, end, host_layers)
@@ -233,7 +240,8 @@ class StageSizes:
 
     def reach(self, budget: Budget, position: int) -> int:
         """Index of the farthest cut that a stage from the cut at index `position` can get to."""
-        start, last = self.cuts[position], len(self.cuts) - 1
+        start = self.cuts[position]
+        last = len(self.cuts) - 1
         if position < last and self.fits(budget, start, self.cuts[last]):
             return last
         # The last cut is left out: it alone adds `lm_head`, so sizes below it grow steadily.
@@ -243,5 +251,5 @@ class StageSizes:
         )
 
     def holds_any(self, budget: Budget) -> bool:
-        """Whether the node could hold at least one piece between neighbouring cuts."""
+        """Whether the node could hold at least one piece between neighboring cuts."""
         return any(self.fits(budget, start, end) for start, end in pairwise(self.cuts))

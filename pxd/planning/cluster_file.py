@@ -2,7 +2,7 @@
 
 `{"nodes": [...], "rtt_ms": {"a": {"b": 1.0}}, "bandwidth_gbps": {"a": {"b": 1.25}},
 "water_fill_only": ["a", "b"]}`. The specifications of a node are those of one of its GPUs; every
-gbps is GB/s (1e9 bytes). A node gives its specifications, or names a machine of the catalogue, or
+gbps is GB/s (1e9 bytes). A node gives its specifications, or names a machine of the catalog, or
 both. `ram_gib` is the RAM of a PC; a node with nothing else is a PC without a GPU.
 """
 
@@ -77,7 +77,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def parse_cluster(raw: bytes) -> ClusterSpec:
-    """Raises ValueError, in one line that says what is wrong and where in the file."""
+    """Parse a cluster file. Raises ValueError with one line that says what is wrong, and where."""
     if len(raw) > MAX_BYTES:
         raise ValueError(f"it is larger than {MAX_BYTES >> 20} MiB")
     file = decode_json(raw, _File)
@@ -96,7 +96,8 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
                 raise ValueError(f"{where}: there is another node {name!r}")
             offers[name] = machine.offer(name, node.num_gpus)
             nodes[name] = NodeSpec(machine, node.num_gpus, node.ram_gib or 0.0)
-            machines[name] = f"{node.num_gpus}x " * (node.num_gpus > 1) + machine.name
+            prefix = f"{node.num_gpus}x " if node.num_gpus > 1 else ""
+            machines[name] = prefix + machine.name
     return ClusterSpec(
         offers=tuple(offers.values()),
         links=tuple(_links(file, offers)),
@@ -108,7 +109,7 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
 
 
 def _machine(node: _Node, where: str) -> MachineSpec:
-    """One GPU of the node: the catalogue's values with the file's own on top."""
+    """One GPU of the node: the catalog's values with the file's own on top."""
     if not node.id.isprintable():
         raise ValueError(f"{where}: an id must be printable")
     if node.memory_gib and node.memory_gb and node.memory_gib != node.memory_gb:
@@ -200,22 +201,23 @@ _WORDS = {
 
 
 def in_words(error: msgspec.ValidationError) -> str:
-    """What is wrong and where, for people; a field's name within it may be anything."""
+    """Reword a validation error for users. Field names are untrusted, so they are sanitized."""
     what, _, where = str(error).partition(" - at `$")
     for word, plain in _WORDS.items():
         what = what.replace(word, plain)
     what = "".join(c if c.isprintable() else "\ufffd" for c in what[:_MAX_REASON])
-    what, path = what[0].lower() + what[1:], where.strip("`.")
+    what = what[0].lower() + what[1:]
+    path = where.strip("`.")
     return f"{path}: {what}" if path else what
 
 
 def _locate(what: str, raw: bytes) -> str:
-    """The decoder's words with line and column in place of a byte number."""
-    found = re.search(r"^(?:JSON is malformed: )?(.*) \(byte (\d+)\)$", what)
-    if found is None:
+    """Replace the byte offset in a decoder's error message with a line and column."""
+    match = re.search(r"^(?:JSON is malformed: )?(.*) \(byte (\d+)\)$", what)
+    if match is None:
         return what[0].lower() + what[1:]
-    position = int(found[2])
+    position = int(match[2])
     line = raw.count(b"\n", 0, position) + 1
     column = position - (raw.rfind(b"\n", 0, position) + 1) + 1
     shown = raw[position : position + 8].split(b"\n")[0].decode(errors="replace")
-    return f"{found[1]} at line {line}, column {column}: {shown!r}"
+    return f"{match[1]} at line {line}, column {column}: {shown!r}"

@@ -1,7 +1,7 @@
 """Chooses the context that a model's pipelines are cut for.
 
-It is the one that people asked for; otherwise an agent's, or the model's own if that is shorter, or
-else the longest that fits. A pipeline serves more than that only with memory that is left over.
+A context that the user asked for is used as it is. Otherwise the target is `AGENT_CONTEXT`, capped
+by the model's limit and by what fits. A pipeline serves more only with memory that is left over.
 """
 
 from bisect import bisect_left
@@ -29,12 +29,12 @@ a longer one needs `--context`."""
 
 def settings_for(model: ModelCost, requested: int = 0) -> PlanSettings:
     """Settings for exactly the `requested` context or, if that is 0, for the longest that fits."""
-    goal = requested or model.context or DEFAULT_CONTEXT
+    max_tokens = requested or model.context or DEFAULT_CONTEXT
     # Where an encoder truncates texts must not depend on the memory that happens to be free.
-    least = goal if requested or model.encoder else min(MIN_CONTEXT, goal)
+    min_tokens = max_tokens if requested or model.encoder else min(MIN_CONTEXT, max_tokens)
     return PlanSettings(
-        min_kv_tokens=whole_blocks(least),
-        max_kv_tokens=whole_blocks(goal),
+        min_kv_tokens=whole_blocks(min_tokens),
+        max_kv_tokens=whole_blocks(max_tokens),
         working_bytes=working_bytes(model),
     )
 
@@ -46,7 +46,8 @@ def target_context(settings: PlanSettings) -> int:
 
 def with_context(inputs: PlanInputs) -> PlanInputs:
     """Decide on the context, which becomes `min_kv_tokens`. Applying it again changes nothing."""
-    low, high = inputs.settings.min_kv_tokens, target_context(inputs.settings)
+    low = inputs.settings.min_kv_tokens
+    high = target_context(inputs.settings)
     if low == high:
         return for_tokens(inputs, low)
     # Layers on the CPU beside a GPU are so slow that they do not go there for context alone.
@@ -111,7 +112,10 @@ def _context_within(
 
 
 def longest(low: int, high: int, holds: Callable[[int], bool]) -> int:
-    """The max tokens from `low` to `high`, in steps of a block, for which `holds`; 0 if none."""
+    """Return the most tokens in [low, high] for which `holds` is true, or 0 if there are none.
+
+    This is a binary search in steps of a KV block, so `holds` must be monotonic.
+    """
     if holds(high):
         return high
     steps = range(low, high, BLOCK_TOKENS)

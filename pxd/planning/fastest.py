@@ -1,4 +1,6 @@
-"""Finds the pipeline with the shortest session.
+"""Finds the pipeline with the shortest session, as `session.py` estimates it.
+
+This module chooses the devices; `stage_graph.py` splits the layers among them.
 
 A set of machines counts only if it beats the plans of all its subsets by `MACHINE_GAIN`. That does
 not depend on the machines outside the set, so another machine can never lengthen the session.
@@ -20,12 +22,12 @@ from pxd.planning.strategies.farthest import farthest_placement
 MACHINE_GAIN = 1.05
 """How many times faster a session must get for another machine to be used."""
 MAX_EXACT_MACHINES = 6
-"""Up to so many machines, every subset is tried."""
+"""Up to this many machines, every subset is tried."""
 MAX_PERMUTED_MACHINES = 3
 MAX_PERMUTED_DEVICES = 7
-"""Up to so many machines and devices, every order is tried."""
+"""Up to this many machines and devices, every order is tried."""
 MAX_CPU_SLOWDOWN = 10.0
-"""A CPU that is so many times slower than every GPU is tried only if its memory is needed."""
+"""A CPU that is this many times slower than every GPU is tried only if its memory is needed."""
 
 Machine = tuple[int, ...]
 """The nodes of a problem that are on one machine, its CPU last."""
@@ -56,7 +58,7 @@ class SessionSearch:
         return self._timer.seconds(cut.order, cut.ends)
 
     def fastest(self, nodes: Iterable[int], *, frugal: bool = False) -> Cut | None:
-        """The best pipeline on some of `nodes`; None if they do not hold the model.
+        """Return the best pipeline on some of `nodes`; None if they do not hold the model.
 
         Args:
             frugal: Use another machine only for its memory, and never for its speed.
@@ -71,7 +73,7 @@ class SessionSearch:
         return score(self._problem, best.order, best.ends) if best.order else None
 
     def _plan(self, machines: tuple[Machine, ...], frugal: bool) -> TimedPipeline:
-        """The best pipeline on these machines or on a subset of them."""
+        """Return the best pipeline on these machines or on a subset of them."""
         if (machines, frugal) in self._plans:
             return self._plans[machines, frugal]
         best = NO_PIPELINE
@@ -86,8 +88,11 @@ class SessionSearch:
         return best
 
     def _device_choices(self, machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
-        """The machines without the CPUs beside their GPUs, and then with those that may help. Like
-        another machine, these must shorten the session by `MACHINE_GAIN`."""
+        """Yield the sets of devices to try on these machines.
+
+        If the GPUs hold the model, they come first, and then again with the CPUs that may help.
+        Like another machine, those CPUs must shorten the session by `MACHINE_GAIN`.
+        """
         fallbacks = self._problem.fallbacks
         gpus = [
             tuple(node for node in machine if node not in fallbacks) or machine
@@ -98,12 +103,13 @@ class SessionSearch:
             return
         yield gpus
         limit = MAX_CPU_SLOWDOWN * max(self._whole_s[node] for node in chain(*gpus))
-        with_cpus = [
-            cards
-            if self._whole_s[machine[-1]] > limit or self._holds_without_ram(cards)
-            else machine
-            for cards, machine in zip(gpus, machines, strict=True)
-        ]
+        with_cpus = []
+        for cards, machine in zip(gpus, machines, strict=True):
+            is_cpu_too_slow = self._whole_s[machine[-1]] > limit
+            if is_cpu_too_slow or self._holds_without_ram(cards):
+                with_cpus.append(cards)
+            else:
+                with_cpus.append(machine)
         if with_cpus != gpus and len(machines) <= MAX_PERMUTED_MACHINES:
             yield with_cpus
 
@@ -114,10 +120,10 @@ class SessionSearch:
         return farthest_placement(problem.sizes, budgets)[0] == problem.model.layers
 
     def _on_devices(self, machines: Sequence[Machine], limit: float) -> TimedPipeline:
-        """The best pipeline on these devices, if it takes less than `limit` seconds."""
+        """Return the best pipeline on these devices, if it takes less than `limit` seconds."""
         nodes = list(chain(*machines))
         if len(nodes) == 1:
-            return self._alone(nodes[0], limit)
+            return self._on_one_device(nodes[0], limit)
         if len(machines) <= MAX_PERMUTED_MACHINES and len(nodes) <= MAX_PERMUTED_DEVICES:
             return self._graph.in_any_order(nodes, limit)
         best = NO_PIPELINE
@@ -144,7 +150,7 @@ class SessionSearch:
         reached, order = farthest_placement(problem.sizes, budgets)
         return [problem.index_of[name] for name in order] if reached == problem.model.layers else []
 
-    def _alone(self, node: int, limit: float) -> TimedPipeline:
+    def _on_one_device(self, node: int, limit: float) -> TimedPipeline:
         problem = self._problem
         if not problem.can_hold(problem.nodes[node], 0, problem.model.layers):
             return NO_PIPELINE
@@ -152,9 +158,9 @@ class SessionSearch:
         return TimedPipeline(seconds, (node,), (problem.last,)) if seconds < limit else NO_PIPELINE
 
     def _may_hold(self, machines: Iterable[Machine]) -> bool:
-        return sum(map(self._share, machines)) >= TIE
+        return sum(map(self._weight_share, machines)) >= TIE
 
-    def _share(self, machine: Machine) -> float:
+    def _weight_share(self, machine: Machine) -> float:
         """An upper bound on the share of the model's weights that a machine holds."""
         problem = self._problem
         budgets = (problem.budgets[problem.nodes[node]] for node in machine)
@@ -162,7 +168,8 @@ class SessionSearch:
         return max(1, memory) / max(1, problem.model.total_bytes)
 
     def _shortlists(self, machines: list[Machine]) -> Iterator[tuple[Machine, ...]]:
-        """The fastest machines, the largest, and the best neighbors of the first of each."""
+        """Yield four sets of machines to search in a large cluster: the fastest, the largest, and
+        the best neighbors of the very fastest and of the very largest."""
 
         def seconds(machine: Machine) -> float:
             return self._whole_s[machine[0]]
@@ -170,12 +177,12 @@ class SessionSearch:
         def neighbors(first: Machine) -> list[Machine]:
             def with_hops(machine: Machine) -> float:
                 hop = self._timer.hops((first[0], machine[0]))[0]
-                return seconds(machine) + hop / min(1.0, self._share(machine))
+                return seconds(machine) + hop / min(1.0, self._weight_share(machine))
 
             return sorted(machines, key=with_hops)
 
         fastest = sorted(machines, key=seconds)
-        largest = sorted(fastest, key=lambda machine: -min(1.0, self._share(machine)))
+        largest = sorted(fastest, key=lambda machine: -min(1.0, self._weight_share(machine)))
         for ranked in (fastest, largest, neighbors(fastest[0]), neighbors(largest[0])):
             count = max(MAX_EXACT_MACHINES, self._num_needed(ranked))
             yield tuple(sorted(ranked[:count]))

@@ -20,16 +20,18 @@ def has_fixed(inputs: PlanInputs) -> bool:
 
 
 def fixed_holders(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
-    """The groups and other devices of each (node, start, end) with fixed layers, in order."""
+    """Map each fixed range, as (node, start, end), to the node's groups and devices, in order."""
     offers = {offer.id: offer for offer in inputs.offers}
     first_ranks = {group.id: offers[group.ranks[0][0]] for group in inputs.groups}
     grouped = {offer for group in inputs.groups for offer, _ in group.ranks}
     devices = first_ranks | {id: offer for id, offer in offers.items() if id not in grouped}
     # The CPU beside another rank does not hold these layers a second time.
-    helping = {offers[id].node for id in grouped} - {each.node for each in first_ranks.values()}
+    other_rank_nodes = {offers[id].node for id in grouped} - {
+        offer.node for offer in first_ranks.values()
+    }
     holders: dict[tuple[str, int, int], list[str]] = {}
-    for id, offer in sorted(devices.items(), key=lambda each: (each[1].node, each[1].device)):
-        if offer.fixed_layers and offer.node not in helping:
+    for id, offer in sorted(devices.items(), key=lambda item: (item[1].node, item[1].device)):
+        if offer.fixed_layers and offer.node not in other_rank_nodes:
             holders.setdefault((offer.node, *offer.fixed_layers), []).append(id)
     return holders
 
@@ -37,11 +39,15 @@ def fixed_holders(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
 def stages_on(
     devices: Sequence[str], start: int, end: int, sizes: StageSizes, budgets: Mapping[str, Budget]
 ) -> Placement:
-    """Layers [start, end) on as few of a node's `devices` as hold them, evenly if that fits; empty
-    if they do not fit. The node's RAM takes experts, and then layers, only if the GPUs are full."""
+    """Place layers [start, end) on as few of a node's `devices` as possible, evenly if that fits.
+
+    The node's RAM takes experts, and then layers, only if the GPUs are full. Returns an empty
+    placement if the layers do not fit.
+    """
     if not {start, end} <= {*sizes.cuts}:
         return ()
-    first, last = sizes.cuts.index(start), sizes.cuts.index(end)
+    first = sizes.cuts.index(start)
+    last = sizes.cuts.index(end)
     with_ram = {device: budgets[device] for device in devices}
     gpus = [device for device in devices if not budgets[device].is_fallback]
     for count in range(1, len(gpus) + 1):
@@ -69,10 +75,13 @@ def _fill(
 def fixed_placements(
     inputs: PlanInputs, sizes: StageSizes, kept: Sequence[Placement] = ()
 ) -> list[Placement]:
-    """As many pipelines as the nodes with fixed layers make. Of those that can be `kept`, the ones
-    stay in which all nodes have their ranges."""
-    holders, budgets = fixed_holders(inputs), budgets_of(inputs)
-    placements = [placement for placement in kept if _honours(placement, holders)]
+    """Build as many pipelines as possible from the nodes with fixed layers.
+
+    A pipeline in `kept` stays if each of its nodes holds exactly its fixed range.
+    """
+    holders = fixed_holders(inputs)
+    budgets = budgets_of(inputs)
+    placements = [placement for placement in kept if _matches_fixed_layers(placement, holders)]
     skipping = {offer.id for offer in inputs.offers if offer.skips_layers}
     segments = [stages_on(devices, *key[1:], sizes, budgets) for key, devices in holders.items()]
     while True:
@@ -80,7 +89,7 @@ def fixed_placements(
             node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
         }
         routes: dict[int, Placement] = {0: ()}  # by the layer that they reach
-        for stages in sorted(filter(None, segments), key=lambda each: each[0][1]):
+        for stages in sorted(filter(None, segments), key=lambda segment: segment[0][1]):
             device, start, end = stages[0]
             if any(node_and_device(offer)[0] in busy for offer in devices_of(stages)):
                 continue
@@ -92,7 +101,9 @@ def fixed_placements(
         placements.append(routes[inputs.model.layers])
 
 
-def _honours(placement: Placement, holders: Mapping[tuple[str, int, int], Sequence[str]]) -> bool:
+def _matches_fixed_layers(
+    placement: Placement, holders: Mapping[tuple[str, int, int], Sequence[str]]
+) -> bool:
     """Whether each node of a pipeline has fixed layers, and holds exactly these."""
     owners = {device: key for key, devices in holders.items() for device in devices}
     held: dict[tuple[str, int, int] | None, list[int]] = {}

@@ -19,7 +19,7 @@ class Forecast(NamedTuple):
 
 
 def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
-    """`pipelines` is as `Basis.max_pipelines`."""
+    """Plan a model with at most this many `pipelines`; None asks for all that fit."""
     choice = choose_groups(Basis(inputs=inputs, max_pipelines=pipelines), GroupingGoal())
     plan = decide(choice.basis)
     if not plan.pipelines:

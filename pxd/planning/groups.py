@@ -1,4 +1,4 @@
-"""Defines groups for the planner, which treats each as one device, and their size and speed.
+"""Models the size and speed of tensor-parallel groups. The planner treats a group as one device.
 
 A layer that takes `T` on one device takes `T·(s + (1 - s)·share) + 2·c` on a rank, and the slowest
 rank counts. `s` is the work that every rank does whole, and `c` the time of an all-reduce.
@@ -11,11 +11,13 @@ from typing import Annotated
 import msgspec
 
 from pxd.planning.model import ModelCost, NodeId, Placement, Seconds, Sharding, Speed
+from pxd.units import cdiv
 from pxd.wire import MAX_RANKS, CollectiveKind, Shard
 
 ALL_REDUCES = 2
 """For each layer: after attention, and after the MLP."""
-UNDIVIDED_DENSE, UNDIVIDED_EXPERTS = 0.05, 0.2
+UNDIVIDED_DENSE = 0.05
+UNDIVIDED_EXPERTS = 0.2
 """`s`: norms, routers and starting kernels. With the output projection, which on MLX only rank 0
 runs, that is the 0.1 and 0.25 that published speeds fit (exo#2070)."""
 
@@ -84,23 +86,26 @@ def work_of(model: ModelCost, share: float) -> float:
 
 
 def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
-    """The sizes of what one rank holds."""
-    share, units = shard.shares[shard.rank], sum(shard.shares)
+    """Return the model's cost with only the sizes that the rank of `shard` holds."""
+    share = shard.shares[shard.rank]
+    total_shares = sum(shard.shares)
 
     def part(size: int) -> int:
-        return -(-size * share // units)
+        return cdiv(size * share, total_shares)
 
     def kv_part(size: int) -> int:
-        return max(part(size), -(-size // (sharding.kv_heads or units)))
+        return max(part(size), cdiv(size, sharding.kv_heads or total_shares))
 
     padded = (*sharding.replicated_bytes, *[0] * model.layers)
-    whole = map(min, padded, model.layer_bytes)
-    kv, state = model.kv_bytes_per_token, model.state_bytes
+    replicated_bytes = map(min, padded, model.layer_bytes)
+    kv = model.kv_bytes_per_token
+    state = model.state_bytes
     lm_head = 0 if shard.rank else model.lm_head_bytes
     return msgspec.structs.replace(
         model,
         layer_bytes=tuple(
-            own + part(size - own) for own, size in zip(whole, model.layer_bytes, strict=True)
+            replicated + part(size - replicated)
+            for replicated, size in zip(replicated_bytes, model.layer_bytes, strict=True)
         ),
         kv_bytes_per_token=kv if sharding.replicated_kv else tuple(map(kv_part, kv)),
         state_bytes=state if sharding.replicated_state else tuple(map(part, state)),

@@ -11,7 +11,8 @@ DEFAULT_BANDWIDTH = 0.117
 """GB/s: what gigabit Ethernet leaves over for payload."""
 HOP_S = 0.0004
 """Seconds for framing, encryption and waking up at every hop, whatever the network."""
-LOCAL_HOP_S, LOCAL_BANDWIDTH = 0.0002, 1.0
+LOCAL_HOP_S = 0.0002
+LOCAL_BANDWIDTH = 1.0
 """Seconds and GB/s from one device of a node to another, through the daemon."""
 _LOCAL_RTT_S = 1e-6
 ALL_REDUCE_S = 30e-6
@@ -28,7 +29,7 @@ class GroupPath(msgspec.Struct, frozen=True, array_like=True, order=True):
     wireless: bool = False
     """Whether an end is on Wi-Fi."""
     median: Seconds = 0.0
-    """Of an all-reduce of `TOKEN_BYTES` between two ranks, over TLS."""
+    """The median time of an all-reduce of `TOKEN_BYTES` between two ranks, over TLS."""
     p90: Seconds = 0.0
     bandwidth: Speed = 0.0
     """GB/s in each direction at once, in all-reduces of a prompt's size."""
@@ -39,15 +40,15 @@ class GroupPath(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     def worst(self, other: "GroupPath") -> "GroupPath":
         """Combine what both ends say. A measurement by one of them counts for both."""
-        timed = [each for each in (self, other) if each.p90] or [self]
+        timed = [path for path in (self, other) if path.p90] or [self]
         return GroupPath(
             self.direct and other.direct,
             self.wireless or other.wireless,
-            max(each.median for each in timed),
-            max(each.p90 for each in timed),
-            min(each.bandwidth for each in timed),
-            all(each.trusted for each in timed),
-            all(each.rdma for each in timed),
+            max(path.median for path in timed),
+            max(path.p90 for path in timed),
+            min(path.bandwidth for path in timed),
+            all(path.trusted for path in timed),
+            all(path.rdma for path in timed),
         )
 
 

@@ -14,7 +14,7 @@ BEAM_WIDTH = 32
 
 
 def join_loaded(problem: Problem, loaded: Iterable[Stage]) -> list[Placement]:
-    """Pipelines of these stages that share no node, the best first. Stages may overlap."""
+    """Join `loaded` stages into pipelines that share no node, best first. Layers may overlap."""
     stages = sorted(stage for stage in loaded if problem.can_hold(*stage))
     placements = []
     while placement := _best_placement(problem, stages):
@@ -32,18 +32,22 @@ def _best_placement(problem: Problem, stages: list[Stage]) -> Placement:
     partial[0].append((0.0, 0, ()))
     for reached in problem.cuts[:-1]:
         beam = sorted(partial[reached])[:BEAM_WIDTH]
-        for node, start, end in stages if beam else ():
+        if not beam:
+            continue
+        for node, start, end in stages:
             if can_follow(reached, start, end) and (start == reached or node in problem.skipping):
                 kind = problem.kinds[problem.index_of[node]]
-                own = sums[kind, problem.cut_at[end]] - sums[kind, problem.cut_at[reached]]
-                own += overheads[kind]
+                stage_s = sums[kind, problem.cut_at[end]] - sums[kind, problem.cut_at[reached]]
+                stage_s += overheads[kind]
                 partial[end] += [
-                    (seconds + own, skipped + reached - start, (*placement, (node, start, end)))
+                    (seconds + stage_s, skipped + reached - start, (*placement, (node, start, end)))
                     for seconds, skipped, placement in beam
                     if all(node != other for other, _, _ in placement)
                 ]
-    whole = [placement for *_, placement in sorted(partial[problem.model.layers])[:BEAM_WIDTH]]
+    complete = [placement for *_, placement in sorted(partial[problem.model.layers])[:BEAM_WIDTH]]
     # Prefer few stages: the others may make a second pipeline.
     return min(
-        whole, key=lambda placement: (len(placement), -as_cut(problem, placement).value), default=()
+        complete,
+        key=lambda placement: (len(placement), -as_cut(problem, placement).value),
+        default=(),
     )

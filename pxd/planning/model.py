@@ -26,8 +26,8 @@ def offer_id(node: str, device: int) -> str:
 
 def node_and_device(offer: str) -> tuple[str, int]:
     """The inverse of `offer_id`."""
-    found = re.fullmatch(r"(.+)#([1-9][0-9]?)", offer)
-    return (found[1], int(found[2])) if found else (offer, 0)
+    match = re.fullmatch(r"(.+)#([1-9][0-9]?)", offer)
+    return (match[1], int(match[2])) if match else (offer, 0)
 
 
 class MeasuredSpeed(msgspec.Struct, frozen=True, order=True):
@@ -48,45 +48,41 @@ class MeasuredSpeed(msgspec.Struct, frozen=True, order=True):
 
 
 class NodeOffer(msgspec.Struct, frozen=True):
-    """A device's offer to models: `memory` in bytes, of which `reserved` are not for stages. Each
-    stage's executor takes `overhead`.
-
-    `tflops` (fp16) and `bandwidth` (GB/s of memory) are 0 if
-    not known. One that is `slow` is slower than usual just now, and all
-    speeds reflect that. `taken` is how many bytes the stages of other models have on it. Weights
-    take `expansion` times their stored bytes on it. With `skips_layers`, its stage may overlap the
-    previous one.
-
-    A `fallback` is the CPU beside a GPU. `host` names the one whose RAM can hold this offer's
-    routed experts.
-
-    With `fixed_layers`, the offers of its node hold exactly these layers [start, end) together. See
-    `fixed_layers.py`.
-
-    The ranks of a group have the same `kind` of device, `executor` and `software`. `ranks` is the
-    size of the groups that `--tp` asks for.
-    """
+    """The memory and speed that one device offers to a model. Sizes are in bytes."""
 
     id: NodeId
     memory: Size
     tflops: Speed = 0.0
+    """FP16 TFLOP/s; 0 if unknown."""
     bandwidth: Speed = 0.0
+    """Memory bandwidth in GB/s; 0 if unknown."""
     max_layers: Size | None = None
     measured: MeasuredSpeed | None = None
     taken: Size = 0
+    """The memory that other models' stages use."""
     slow: bool = False
+    """Whether the device is slower than usual just now. All its speeds already reflect that."""
     expansion: Expansion = 1.0
+    """Loaded weights take this multiple of their stored size."""
     skips_layers: bool = True
+    """Whether its stage may overlap the previous stage."""
     reserved: Size = 0
+    """The part of `memory` that is not for stages."""
     overhead: Size = 0
+    """The memory that each stage's executor takes."""
     fallback: bool = False
+    """Whether this is the CPU beside a GPU."""
     host: NodeId | None = None
+    """The offer whose RAM can hold this offer's routed experts."""
     device: Annotated[int, msgspec.Meta(ge=0, le=99)] = 0
     fixed_layers: tuple[Layer, Layer] | None = None
+    """The layers [start, end) that the node's offers must hold together; see `fixed_layers.py`."""
     kind: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """The kind of device. All ranks of a group have the same `kind`, `executor` and `software`."""
     executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
     software: Annotated[str, msgspec.Meta(max_length=64)] = ""
     ranks: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
+    """The group size that `--tp` asks for."""
 
     @property
     def node(self) -> str:
@@ -119,7 +115,7 @@ class Sharding(msgspec.Struct, frozen=True, kw_only=True):
     """How an executor can divide a model's layers among the ranks of a group.
 
     Ranks hold whole `units`, usually KV heads, and as nearly that part of each MLP or expert as its
-    quantisation allows. With fewer than two units, `refusal` says why, for people.
+    quantization allows. With fewer than two units, `refusal` says why, for people.
     """
 
     units: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
@@ -152,9 +148,9 @@ def encoder_of(capabilities: Container[str]) -> EncoderTask:
     """What a model with these capabilities is for."""
     if "completion" in capabilities:
         return ""
-    return (
-        "rerank" if "rerank" in capabilities else "embedding" if "embedding" in capabilities else ""
-    )
+    if "rerank" in capabilities:
+        return "rerank"
+    return "embedding" if "embedding" in capabilities else ""
 
 
 class VisionCost(msgspec.Struct, frozen=True):
@@ -170,35 +166,36 @@ class VisionCost(msgspec.Struct, frozen=True):
 class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """Exact sizes of a model; layers need not be equal.
 
-    `lm_head_bytes` counts a tied projection too, since a last stage that is not the first holds its
-    own copy; a stage that has both ends of a `tied` model holds that copy once. `splits` are the
-    layer indices at which a pipeline may be cut.
-
-    What speed depends on is optional, one entry per layer where it is not empty: `layer_flops`
-    per token (two per active weight), `attention_flops` per token and attended position,
-    `windows` in positions (0: attends to all), `state_bytes` of a request whatever its length, and
-    `experts` (None: the layer is dense). `lm_head_flops` is per token.
-    `hidden_size` and `activation_bytes` are
-    what a position takes on the wire. `expansion` is how many times their bytes weights take
-    dequantised, on nodes that cannot compute with quantised ones.
+    The per-layer fields with a default are optional: either empty, or with one entry per layer.
     """
 
     layer_bytes: PerLayer
     embedding_bytes: Size
     lm_head_bytes: Size
+    """Includes a tied projection, since a last stage that is not the first needs its own copy."""
     tied: bool
+    """Whether the embedding and `lm_head` share weights. A stage with both holds one copy."""
     kv_bytes_per_token: PerLayer
     splits: PerLayer
+    """The layer indices at which a pipeline may be cut."""
     layer_flops: PerLayer = ()
+    """FLOPs per token: two per active weight."""
     attention_flops: PerLayer = ()
+    """FLOPs per token and attended position."""
     windows: PerLayer = ()
+    """The attention window in positions; 0 for full attention."""
     state_bytes: PerLayer = ()
+    """The state of one request, whatever its length."""
     experts: Annotated[tuple[Experts | None, ...], msgspec.Meta(max_length=4096)] = ()
+    """None for a dense layer."""
     lm_head_flops: Size = 0
+    """FLOPs per token."""
     hidden_size: Size = 0
     activation_bytes: Annotated[int, msgspec.Meta(ge=1, le=16)] = 2
+    """A position takes `hidden_size * activation_bytes` on the wire."""
     context: Size = 0
     expansion: Expansion = 1.0
+    """The factor by which weights grow on nodes that must dequantize them."""
     gguf: bool = False
     """Whether its files are GGUF, which only llama.cpp runs. Else they are safetensors."""
     refusals: Refusals = ()
@@ -256,10 +253,13 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
 
     def ends_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
         """Bytes beside the layers on a node that has these ends of the model."""
-        embedding |= lm_head and self.mtp_bytes > 0 and not self.gguf  # The head embeds tokens.
+        if lm_head and self.mtp_bytes > 0 and not self.gguf:
+            embedding = True  # The MTP head embeds tokens.
         if embedding and lm_head and self.tied:
             return max(self.embedding_bytes, self.lm_head_bytes) + self.mtp_bytes
-        return embedding * self.embedding_bytes + lm_head * (self.lm_head_bytes + self.mtp_bytes)
+        input_bytes = self.embedding_bytes if embedding else 0
+        output_bytes = self.lm_head_bytes + self.mtp_bytes if lm_head else 0
+        return input_bytes + output_bytes
 
 
 class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -365,9 +365,9 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     code: ShortageCode
     layers: Layer
     missing_layers: Layer = 0
-    """How many of them no node takes when memory is used as well as possible."""
+    """How many layers no node takes when memory is used as well as possible."""
     allowed_layers: _Amount = 0
-    """By `--max-layers`."""
+    """How many layers `--max-layers` allows."""
     missing_bytes: _Amount = 0
     needed_bytes: _Amount = 0
     offered_bytes: _Amount = 0
@@ -389,11 +389,13 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 SizesT = TypeVar("SizesT", bound=msgspec.Struct)
 
 
-def with_larger_sizes(one: SizesT, other: SizesT) -> SizesT:
+def with_larger_sizes(sizes: SizesT, other: SizesT) -> SizesT:
     """Count each layer with the larger of its weights and caches on two executors. Takes a
     `ModelCost`, or an executor's description with the same fields."""
     larger = {
-        field: tuple(map(max, zip_longest(getattr(one, field), getattr(other, field), fillvalue=0)))
+        field: tuple(
+            map(max, zip_longest(getattr(sizes, field), getattr(other, field), fillvalue=0))
+        )
         for field in ("layer_bytes", "kv_bytes_per_token", "state_bytes")
     }
-    return msgspec.structs.replace(one, **larger)
+    return msgspec.structs.replace(sizes, **larger)

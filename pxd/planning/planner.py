@@ -1,11 +1,11 @@
 """Divides nodes into pipelines for throughput. `replan.py` takes further pipelines from here.
 
-`auto` maximises the sum over pipelines of their peak tokens/s, where a pipeline slower than the
+`auto` maximizes the sum over pipelines of their peak tokens/s, where a pipeline slower than the
 workload's latency bound counts for less; but it takes two pipelines or more rather than one where
 that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
 nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
 points for a local search. The classic allocators' own plans are always among the candidates, so
-`auto` is never worse than they, but for what a second pipeline may cost.
+`auto` is never worse than those, except for what a second pipeline may cost.
 """
 
 from collections.abc import Sequence
@@ -39,10 +39,10 @@ EFFORT_PER_NODE = 30_000
 
 
 def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan:
-    """The plan for `inputs`; without pipelines, if they cannot hold the model even once.
+    """Plan from scratch. The plan has no pipelines if the nodes cannot hold the model.
 
-    The same for any order of the offers and links. Raises ValueError for two offers of one node
-    and for a model whose per-layer values are inconsistent.
+    The result does not depend on the order of offers and links. Raises ValueError for two offers of
+    one node, and for a model whose per-layer values are inconsistent.
     """
     problem = Problem(with_context(inputs))
     if has_fixed(inputs):
@@ -53,7 +53,7 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
 
 
 def plan_fixed(problem: Problem, kept: Sequence[Placement] = ()) -> ClusterPlan:
-    """The plan if nodes have `--layers`, as in `fixed_placements`. It has no spares."""
+    """Plan nodes that have `--layers`, using `fixed_placements`. The plan has no spares."""
     placements = fixed_placements(problem.inputs, problem.sizes, kept)
     cuts = [as_cut(problem, placement) for placement in placements]
     return replace(describe_plan(problem, cuts, kept=placements), spares=())
@@ -82,8 +82,10 @@ def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
 
 
 def divide(problem: Problem, nodes: Sequence[int], wanted: int = 1) -> list[Cut]:
-    """The pipelines of `auto` over some nodes of the problem, best first. Getting the `wanted`
-    number of them comes before their throughput."""
+    """Divide `nodes` into pipelines with the `auto` strategy, and return them best first.
+
+    Reaching the `wanted` number of pipelines matters more than their throughput.
+    """
     candidates = _candidates(problem, nodes)
     count = min(wanted, max(map(len, candidates)))
     best = preferred([cuts for cuts in candidates if len(cuts) >= count])
@@ -96,10 +98,10 @@ def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[Cut]]:
         return [*best_partitions(problem, nodes), *classic]
     improver = LocalSearch(problem, nodes)
     seeds = [*classic, *(_by_region(problem, groups) for groups in regions(problem, nodes))]
-    begun = sorted(seeds, key=lambda cuts: (is_redundant(cuts), value_of(cuts)), reverse=True)
-    begun = begun[:SEARCHES]
-    effort = (SEARCH_EFFORT + EFFORT_PER_NODE * len(nodes)) // len(begun)
-    candidates = [*(improver.improve(seed, effort) for seed in begun), *seeds]
+    best_seeds = sorted(seeds, key=lambda cuts: (is_redundant(cuts), value_of(cuts)), reverse=True)
+    best_seeds = best_seeds[:SEARCHES]
+    effort = (SEARCH_EFFORT + EFFORT_PER_NODE * len(nodes)) // len(best_seeds)
+    candidates = [*(improver.improve(seed, effort) for seed in best_seeds), *seeds]
     if effort_of(problem, nodes, thrifty=True) <= EXACT_EFFORT:
         candidates += best_partitions(problem, nodes, thrifty=True)
     return candidates
@@ -124,11 +126,13 @@ def describe_plan(
     held: LoadedRanges | None = None,
     kept: Sequence[Placement] = (),
 ) -> ClusterPlan:
-    """`cuts` as a plan, with what becomes of all other nodes; `held` is what nodes hold already.
+    """Turn `cuts` into a plan with memory sizes, estimates and spares.
 
-    A cut has only the layers that its stages run. Pipelines in `kept` also keep those they skip.
+    `held` has the layers that nodes have already loaded. A cut has only the layers that its stages
+    run, but pipelines in `kept` also keep the layers that they skip.
     """
-    offers, sizes = problem.inputs.offers, problem.sizes
+    offers = problem.inputs.offers
+    sizes = problem.sizes
     placements = {as_cut(problem, placement): placement for placement in kept}
     pipelines = [
         Allocation(
@@ -141,12 +145,12 @@ def describe_plan(
     ]
     used = {problem.nodes[node] for cut in cuts for node in cut.order}
     used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
-    left = [offer.id for offer in offers if offer.id not in used]
+    unused = [offer.id for offer in offers if offer.id not in used]
     timer = SessionTimer(problem)
     return ClusterPlan(
         pipelines=tuple(pipelines),
         estimates=tuple(estimate(problem, timer, cut) for cut in cuts),
-        spares=stand_by(problem, cuts, left, held or {}),
+        spares=stand_by(problem, cuts, unused, held or {}),
         objective=value_of(cuts),
         context=sizes.min_kv_tokens if cuts else 0,
         shortage=None if cuts else find_shortage(replace(problem.inputs, model=problem.model)),
@@ -155,14 +159,17 @@ def describe_plan(
 
 def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAllocation:
     """The memory of a stage that fits its node."""
-    sizes, budget = problem.sizes, problem.budgets[node]
+    sizes = problem.sizes
+    budget = problem.budgets[node]
     if group := problem.groups.get(node):
         ranks = []
         for offer, shard in group.shards:
-            own = sizes.of_rank(shard, budget.executor)
-            weights, kv = own.resident(start, end, 1), own.min_kv(start, end)
+            rank_sizes = sizes.of_rank(shard, budget.executor)
+            weights = rank_sizes.resident(start, end, 1)
+            kv = rank_sizes.min_kv(start, end)
             ranks.append(StageAllocation(offer, start, end, weights, kv))
-        weights, kv = sum(r.weight_bytes for r in ranks), sum(r.kv_bytes for r in ranks)
+        weights = sum(rank.weight_bytes for rank in ranks)
+        kv = sum(rank.kv_bytes for rank in ranks)
         return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks))
     on_host = sizes.host_layers(budget, start, end)
     kv = budget.kv if problem.inputs.settings.has_ratios else sizes.min_kv(start, end)
@@ -170,7 +177,7 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
 
 
 def _by_region(problem: Problem, groups: list[list[int]]) -> list[Cut]:
-    """Pipelines within the groups first, then of what they leave over."""
+    """Form pipelines within each group of nearby nodes, then from the leftover nodes."""
     cuts = [cut for group in groups for cut in allocate(problem, group, "dp")]
     used = {node for cut in cuts for node in cut.order}
     left = [node for group in groups for node in group if node not in used]
@@ -178,7 +185,7 @@ def _by_region(problem: Problem, groups: list[list[int]]) -> list[Cut]:
 
 
 def _only_placement(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
-    """A tight fit, which the allocators miss because they go by layers of mean size."""
+    """Find a tight fit, which the allocators miss because they assume layers of mean size."""
     budgets = {problem.nodes[node]: problem.budgets[problem.nodes[node]] for node in nodes}
     reached, names = farthest_placement(problem.sizes, budgets)
     if reached < problem.model.layers:

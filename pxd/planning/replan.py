@@ -2,11 +2,15 @@
 
 The first pipeline has the shortest session (`fastest.py`). Further ones are made of the nodes that
 are left, for throughput (`planner.py`). After the loss of a node, serving again soon comes first.
+
+A pipeline has two forms here. A `Placement` names offers and layer ranges, so it outlives a plan.
+A `Cut` has indices into one `Problem`, and a score. A "node" of a problem is a device or TP group.
 """
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -37,25 +41,28 @@ HEAVY_LOAD = 8
 def with_kept_context(basis: Basis) -> Basis:
     """Decide on the context as `context.with_context`, but keep the pipelines that can still serve.
     Only with `rebalance` do they give way to a longer context."""
-    inputs, settings = with_context(basis.inputs), basis.inputs.settings
-    best = inputs.settings.min_kv_tokens
+    inputs = with_context(basis.inputs)
+    settings = basis.inputs.settings
+    best_tokens = inputs.settings.min_kv_tokens
     shortest = for_tokens(inputs, settings.min_kv_tokens)
     problem = Problem(shortest)
     served = (
         placement for placement in _with_joined(problem, basis) if is_served(problem, placement)
     )
-    held = [context_of_placement(shortest, placement, best) for placement in served] or [best]
-    gain = 0.0 if best == target_context(settings) else CONTEXT_GAIN
-    grows = basis.rebalance and best > max(held) * (1 + gain)
-    return replace(basis, inputs=for_tokens(inputs, best if grows else min(held)))
+    kept_tokens = [context_of_placement(shortest, placement, best_tokens) for placement in served]
+    if not kept_tokens:
+        kept_tokens = [best_tokens]
+    min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
+    grows = basis.rebalance and best_tokens > max(kept_tokens) * (1 + min_gain)
+    return replace(basis, inputs=for_tokens(inputs, best_tokens if grows else min(kept_tokens)))
 
 
 def decide(basis: Basis) -> ClusterPlan:
-    """The plan that follows from `basis`, on every node that computes it. Its context must
-    have been decided.
+    """Return the plan for `basis`, whose context must already be decided.
 
-    Pipelines that all their nodes can still serve are kept exactly. Only with `rebalance`, or under
-    a heavy load, may a plan from scratch replace them. Raises ValueError as `planner.plan_cluster`.
+    Every node computes the same result. Pipelines that their nodes can still serve are kept
+    exactly. Only with `rebalance`, or under a heavy load, may a plan from scratch replace them.
+    Raises ValueError as `planner.plan_cluster` does.
     """
     problem = Problem(basis.inputs)
     previous = _with_joined(problem, basis)
@@ -70,46 +77,51 @@ def decide(basis: Basis) -> ClusterPlan:
 
 
 class _Replanner:
+    """Keeps, repairs and adds pipelines for one call of `decide`."""
+
     def __init__(self, problem: Problem, basis: Basis) -> None:
         self._problem = problem
         self._basis = basis
         self._search = SessionSearch(problem)
         self._seconds = self._search.seconds
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
-        self._wanted = 1 if problem.model.encoder else basis.max_pipelines or len(problem.nodes)
+        self._num_wanted = 1 if problem.model.encoder else basis.max_pipelines or len(problem.nodes)
         self.held: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
+        """The layer ranges of each node in the previous plan, as a stage or as a spare."""
         for node, start, end in (stage for placement in basis.previous for stage in placement):
             self.held[node].add((start, end))
         for spare in basis.spares:
             self.held[spare.node].add((spare.start, spare.end))
 
     def pipelines(self, kept: list[Cut], broken: Sequence[Placement]) -> list[Cut]:
-        """All pipelines of the plan, from the previous ones that can be `kept` or are `broken`."""
+        """Return the new plan's pipelines, given the previous ones that are `kept` or `broken`."""
         basis = self._basis
-        if len(kept) > self._wanted:
-            kept = sorted(kept, key=self._seconds)[: self._wanted]
+        if len(kept) > self._num_wanted:
+            kept = sorted(kept, key=self._seconds)[: self._num_wanted]
         has_idle_groups = self._problem.groups and not any(map(self._has_group, kept))
         if not kept and (basis.rebalance or not broken):
             return self._from_scratch()
-        cuts = self._with_further(self._with_mended(kept, broken))
+        cuts = self._add_replicas(self._add_repaired(kept, broken))
         if basis.rebalance or has_idle_groups:
             fresh = self._from_scratch()
             if self._is_better(fresh, cuts):
                 return fresh
-        if basis.load >= HEAVY_LOAD and len(cuts) < self._wanted:
-            return self._taken_apart(cuts)
+        if basis.load >= HEAVY_LOAD and len(cuts) < self._num_wanted:
+            return self._split_into_replicas(cuts)
         return cuts
 
-    def _taken_apart(self, cuts: list[Cut]) -> list[Cut]:
-        """More pipelines on the same nodes if they have about as much throughput, else `cuts`."""
+    def _split_into_replicas(self, cuts: list[Cut]) -> list[Cut]:
+        """Split the same nodes into more pipelines, or return `cuts` if that fails or costs too
+        much throughput."""
         inputs = self._problem.inputs
         if max_copies(inputs.offers, inputs.model, inputs.settings) <= len(cuts):
             return cuts
         nodes = sorted(node for cut in cuts for node in cut.order)
-        replicas = self._replicas(nodes, self._wanted)
+        replicas = self._replicas(nodes, self._num_wanted)
         return replicas if len(replicas) > len(cuts) and is_near(replicas, cuts) else cuts
 
     def _is_better(self, fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
+        """Return whether the `fresh` pipelines are worth replacing `cuts`."""
         if any(map(self._has_group, fresh)) and not any(map(self._has_group, cuts)):
             return True
         if len(fresh) != len(cuts) or not cuts:
@@ -120,24 +132,29 @@ class _Replanner:
         return any(self._problem.nodes[node] in self._problem.groups for node in cut.order)
 
     def _from_scratch(self) -> list[Cut]:
-        first = self._first(MACHINE_GAIN)
+        first = self._fastest_pipeline(MACHINE_GAIN)
         if first is None:
             return []
-        cuts = self._with_further([first])
-        if len(cuts) < self._wanted and len(first.order) > 1:
+        cuts = self._add_replicas([first])
+        if len(cuts) < self._num_wanted and len(first.order) > 1:
             # The first pipeline may have taken machines that could serve by themselves.
             further = cuts[1:]
-            missing = self._wanted - len(further)
-            nodes = [node for node in self._free(further) if node not in self._problem.fallbacks]
-            replicas = self._replicas(nodes, missing)[:missing]
+            num_missing = self._num_wanted - len(further)
+            nodes = [
+                node for node in self._free_nodes(further) if node not in self._problem.fallbacks
+            ]
+            replicas = self._replicas(nodes, num_missing)[:num_missing]
             return max(cuts, replicas + further, key=len)
         return cuts
 
-    def _first(self, fetch_gain: float, *, frugal: bool = False) -> Cut | None:
-        """The pipeline with the shortest session. Machines that lack the model's files take part
-        only if that makes it `fetch_gain` times as fast."""
+    def _fastest_pipeline(self, fetch_gain: float, *, frugal: bool = False) -> Cut | None:
+        """Return the pipeline with the shortest session, or None if the model does not fit.
+
+        Machines that lack the model's files take part only if that makes the session `fetch_gain`
+        times as fast.
+        """
         problem = self._problem
-        nodes = self._free([])
+        nodes = self._free_nodes([])
         # `--tp` asks for groups, whether or not they pay.
         groups = [node for node in nodes if problem.nodes[node] in problem.groups]
         if grouped := self._search.fastest(groups, frugal=frugal):
@@ -147,29 +164,33 @@ class _Replanner:
             return None
         local = self._search.fastest(filter(self._has_files, nodes), frugal=frugal)
         if local and self._seconds(local) <= self._seconds(best) * fetch_gain:
-            return self._as_held([local], [*filter(self._has_files, nodes)])[0]
-        return self._as_held([best], nodes)[0]
+            return self._reuse_held_layers([local], [*filter(self._has_files, nodes)])[0]
+        return self._reuse_held_layers([best], nodes)[0]
 
     def _has_files(self, node: int) -> bool:
         problem = self._problem
         return problem.nodes[node] in self.held or problem.machine_of(node) in self._basis.on_disk
 
-    def _with_mended(self, kept: list[Cut], broken: Sequence[Placement]) -> list[Cut]:
+    def _add_repaired(self, kept: list[Cut], broken: Sequence[Placement]) -> list[Cut]:
         """Add the broken pipelines in which free nodes can replace the lost ones. If nothing else
         serves, a new pipeline on as few machines as possible may take over instead."""
         cuts = list(kept)
         survivors = {node for placement in broken for node, _, _ in placement}
         for placement in broken:
-            if len(cuts) < self._wanted and (mended := self._mend(placement, cuts, survivors)):
+            if len(cuts) >= self._num_wanted:
+                break
+            if mended := self._repair(placement, cuts, survivors):
                 cuts.append(mended)
         if kept or len(cuts) > 1 or any(map(self._is_loaded, cuts)):
             return cuts
-        new = self._first(FETCH_GAIN, frugal=True)
-        if new is None or (cuts and self._price(cuts[0]) <= self._price(new) * MOVE_GAIN):
+        new = self._fastest_pipeline(FETCH_GAIN, frugal=True)
+        if new is None:
+            return cuts
+        if cuts and self._penalized_seconds(cuts[0]) <= self._penalized_seconds(new) * MOVE_GAIN:
             return cuts
         return [new]
 
-    def _price(self, cut: Cut) -> float:
+    def _penalized_seconds(self, cut: Cut) -> float:
         """The seconds of a session, with a penalty if files must be fetched first."""
         return self._seconds(cut) * (1.0 if all(map(self._has_files, cut.order)) else FETCH_GAIN)
 
@@ -177,19 +198,26 @@ class _Replanner:
         stages = as_placement(self._problem, cut)
         return all((start, end) in self.held.get(node, ()) for node, start, end in stages)
 
-    def _mend(self, broken: Placement, others: Sequence[Cut], survivors: set[str]) -> Cut | None:
-        """The same stages, with free nodes in place of the lost ones; None if there are too few."""
+    def _repair(self, broken: Placement, others: Sequence[Cut], survivors: set[str]) -> Cut | None:
+        """Replace the lost nodes of a `broken` pipeline with free ones, or return None.
+
+        Nodes of the pipelines in `others` are not free. `survivors` are reserved for the broken
+        pipelines that they belong to.
+        """
         problem = self._problem
-        free = [problem.nodes[node] for node in self._free(others) if node not in problem.fallbacks]
+        free = [
+            problem.nodes[node]
+            for node in self._free_nodes(others)
+            if node not in problem.fallbacks
+        ]
         if not any(name in free for name, _, _ in broken):
             return None
         token_s = problem.decode(1).sums[:, -1]
 
         def price(name: str) -> float:
             node = problem.index_of[name]
-            return float(token_s[problem.kinds[node]]) * (
-                1 if self._has_files(node) else FETCH_GAIN
-            )
+            penalty = 1 if self._has_files(node) else FETCH_GAIN
+            return float(token_s[problem.kinds[node]]) * penalty
 
         stand_ins = sorted((name for name in free if name not in survivors), key=price)
         stages = []
@@ -203,24 +231,27 @@ class _Replanner:
             stages.append((name, start, end))
         return as_cut(problem, tuple(stages)) if is_served(problem, tuple(stages)) else None
 
-    def _with_further(self, cuts: list[Cut]) -> list[Cut]:
+    def _add_replicas(self, cuts: list[Cut]) -> list[Cut]:
         """Add pipelines on free nodes, up to the wanted number."""
-        missing = self._wanted - len(cuts)
-        if not cuts or missing <= 0:
+        num_missing = self._num_wanted - len(cuts)
+        if not cuts or num_missing <= 0:
             return cuts
-        further = self._replicas(self._free(cuts), missing)
+        further = self._replicas(self._free_nodes(cuts), num_missing)
         if self._basis.load:
             # The router would send nothing to a pipeline that is slower than this.
-            limit = self._basis.load * min(map(self._seconds, cuts))
-            further = [cut for cut in further if self._seconds(cut) < limit]
-        return cuts + further[:missing]
+            limit_s = self._basis.load * min(map(self._seconds, cuts))
+            further = [cut for cut in further if self._seconds(cut) < limit_s]
+        return cuts + further[:num_missing]
 
     def _replicas(self, nodes: Sequence[int], wanted: int) -> list[Cut]:
-        """Pipelines for throughput, the best first. A device that holds the whole model serves
-        alone, and so does a machine. The others are divided."""
+        """Divide `nodes` into pipelines for throughput, and return them best first.
+
+        A device or machine that holds the whole model serves alone. The remaining devices form
+        pipelines across machines.
+        """
         problem = self._problem
         cuts = []
-        left = []
+        leftover = []
         for machine in machines_of(problem, nodes):
             alone = [node for node in machine if self._holds_alone(node)]
             cuts += [score(problem, (node,), (problem.last,)) for node in alone]
@@ -228,9 +259,10 @@ class _Replanner:
             if gpus and not alone and (cut := self._search.fastest(machine)):
                 cuts += divide(problem, gpus) or [cut]
             else:
-                left += gpus
-        if left:
-            cuts += self._as_held(divide(problem, sorted(left), wanted - len(cuts)), left)
+                leftover += gpus
+        if leftover:
+            divided = divide(problem, sorted(leftover), wanted - len(cuts))
+            cuts += self._reuse_held_layers(divided, leftover)
 
         def value(cut: Cut) -> float:
             return cut.value * (MOVE_GAIN if all(map(self._has_files, cut.order)) else 1.0)
@@ -242,11 +274,11 @@ class _Replanner:
         budget = replace(problem.budgets[problem.nodes[node]], host=0)
         return not budget.is_fallback and problem.sizes.fits(budget, 0, problem.model.layers)
 
-    def _free(self, cuts: Sequence[Cut]) -> list[int]:
+    def _free_nodes(self, cuts: Sequence[Cut]) -> list[int]:
         used = {node for cut in cuts for node in cut.order}
         return [node for node in range(len(self._problem.nodes)) if node not in used]
 
-    def _as_held(self, cuts: list[Cut], nodes: Sequence[int]) -> list[Cut]:
+    def _reuse_held_layers(self, cuts: list[Cut], nodes: Sequence[int]) -> list[Cut]:
         """Give `nodes` the layers that they hold already, where that costs little."""
         if not self.held:
             return cuts
@@ -264,21 +296,25 @@ def disjoint(placements: Iterable[Placement]) -> list[Placement]:
     used: set[str] = set()
     kept = []
     for placement in placements:
-        if used.isdisjoint(devices := devices_of(placement)):
+        devices = devices_of(placement)
+        if used.isdisjoint(devices):
             used |= devices
             kept.append(placement)
     return kept
 
 
 def _with_joined(problem: Problem, basis: Basis) -> list[Placement]:
-    """The previous pipelines, and those that loaded stages make. These replace any that share a
-    node with them, which are broken or still loading."""
+    """Return the previous pipelines, plus new ones joined from stages that are already loaded.
+
+    A joined pipeline replaces any previous one that shares a node with it. Those are broken or
+    still loading.
+    """
     loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
-    whole = (c for c in basis.previous if loaded.issuperset(c) and is_served(problem, c))
-    busy = {node for placement in whole for node, _, _ in placement}
+    intact = (old for old in basis.previous if loaded.issuperset(old) and is_served(problem, old))
+    busy = {node for placement in intact for node, _, _ in placement}
     joined = join_loaded(problem, [stage for stage in loaded if stage[0] not in busy])
     used = {node for placement in joined for node, _, _ in placement}
-    return [c for c in basis.previous if used.isdisjoint(node for node, _, _ in c)] + joined
+    return [old for old in basis.previous if used.isdisjoint(node for node, _, _ in old)] + joined
 
 
 def is_served(problem: Problem, placement: Placement) -> bool:
@@ -295,8 +331,21 @@ def is_served(problem: Problem, placement: Placement) -> bool:
     )
 
 
+class _PartialSplit(NamedTuple):
+    """Where the first stages of a pipeline end. In tuple order, the smallest split is the best."""
+
+    bytes_to_load: int
+    distance: int
+    """How far `ends` are from the original ends, in total."""
+    ends: tuple[int, ...]
+
+
 def _with_held_ranges(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
-    """The same nodes in the same order, with layers that they hold already as far as possible."""
+    """Move a pipeline's stage boundaries so that its nodes load as few new bytes as possible.
+
+    This is a dynamic program over the stages, whose nodes and order stay. A stage may end where it
+    does now, where a range that its node holds ends, or where one of the next node starts.
+    """
     at = problem.cut_at
     ranges = [
         {(at[a], at[b]) for a, b in held.get(problem.nodes[node], ()) if a in at and b in at}
@@ -304,24 +353,29 @@ def _with_held_ranges(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
     ]
     if not any(ranges):
         return cut
-    cuts, weights = problem.cuts, problem.sizes.weights
-    # For each cut where a stage may end: bytes to load, how far the ends are from those of `cut`,
-    # and the ends.
-    ways: dict[int, tuple[int, int, tuple[int, ...]]] = {0: (0, 0, ())}
+    cuts = problem.cuts
+    weights = problem.sizes.weights
+    best_by_end = {0: _PartialSplit(bytes_to_load=0, distance=0, ends=())}
     following = [*ranges[1:], set()]
-    for node, usual, own, others in zip(cut.order, cut.ends, ranges, following, strict=True):
-        before, ways = ways, {}
-        for end in {usual, *(end for _, end in own), *(start for start, _ in others)}:
-            found = [
-                (
-                    size + (0 if (start, end) in own else weights(cuts[start], cuts[end])),
-                    distance + abs(end - usual),
-                    (*way, end),
+    stages = zip(cut.order, cut.ends, ranges, following, strict=True)
+    for node, original_end, loaded, next_loaded in stages:
+        best_by_start = best_by_end
+        best_by_end = {}
+        loaded_ends = (end for _, end in loaded)
+        next_starts = (start for start, _ in next_loaded)
+        for end in {original_end, *loaded_ends, *next_starts}:
+            candidates = []
+            for start, split in best_by_start.items():
+                if not problem.fits(problem.kinds[node])[start, end]:
+                    continue
+                new_bytes = 0 if (start, end) in loaded else weights(cuts[start], cuts[end])
+                extended = _PartialSplit(
+                    bytes_to_load=split.bytes_to_load + new_bytes,
+                    distance=split.distance + abs(end - original_end),
+                    ends=(*split.ends, end),
                 )
-                for start, (size, distance, way) in before.items()
-                if problem.fits(problem.kinds[node])[start, end]
-            ]
-            if found:
-                ways[end] = min(found)
-    _, _, ends = ways.get(cut.ends[-1], (0, 0, cut.ends))
-    return score(problem, cut.order, ends)
+                candidates.append(extended)
+            if candidates:
+                best_by_end[end] = min(candidates)
+    best = best_by_end.get(cut.ends[-1])
+    return score(problem, cut.order, cut.ends if best is None else best.ends)

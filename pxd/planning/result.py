@@ -80,7 +80,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Node-disjoint pipelines, one estimate for each, and the nodes left over.
 
     `objective` is the sum of the pipelines' peak tokens/s, with those that break the latency bound
-    counted for less: what `planner.divide` maximises.
+    counted for less: what `planner.divide` maximizes.
     Each pipeline holds `context` tokens. Without pipelines `shortage` says why.
     """
 
@@ -106,22 +106,21 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     links: Annotated[tuple[Link, ...], msgspec.Meta(max_length=65536)] = ()
     workload: Workload = Workload()
     groups: Annotated[tuple[Group, ...], msgspec.Meta(max_length=1024)] = ()
-    """Each takes the place of its offers. They share none."""
+    """The TP groups. Each replaces the offers of its ranks, and no offer is in two groups."""
 
 
 class Basis(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a plan follows from: its inputs, what was there before, and what may change.
-
-    `previous` are the pipelines before and `spares` the ranges that other nodes hold ready; with
-    `rebalance` a plan from scratch is taken if it gains enough. `loaded` is given after the loss of
-    a node: the stages that are ready. Those that cover the model become pipelines as they are.
-    """
+    """All that a plan follows from: its inputs, what was there before, and what may change."""
 
     inputs: PlanInputs
     previous: Annotated[tuple[Placement, ...], msgspec.Meta(max_length=1024)] = ()
+    """The pipelines of the previous plan."""
     spares: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=1024)] = ()
+    """The layer ranges that other nodes keep loaded."""
     loaded: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=4096)] = ()
+    """After the loss of a node, the ready stages. Those that cover the model become pipelines."""
     rebalance: bool = False
+    """Whether a plan from scratch may replace working pipelines, if it gains enough."""
     max_pipelines: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
     """How many pipelines are wanted. None asks for all that fit, and for spares on other nodes."""
     load: Size = 0

@@ -57,13 +57,14 @@ class SessionTimer:
         """All steps that do not overlap."""
 
     def seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
-        """The whole session on the nodes of `order`, whose stages end at the cuts `ends`."""
+        """Return the session's time on the nodes of `order`, whose stages end at the cuts
+        `ends`."""
         stages = float(self._problem.stage_seconds(self.serial, order, ends).sum())
         chunks = self._problem.stage_seconds(self.chunk, order, ends)
         return stages + sum(self.hops(order)) + self._later_chunks(order, chunks)
 
     def prompt_seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
-        """The first prompt alone."""
+        """Return the time to prefill the session's first prompt."""
         chunks = self._problem.stage_seconds(self.chunk, order, ends)
         hops = sum(self._problem.hops(order, self.chunk_tokens))
         return float(chunks.sum()) + hops + self._later_chunks(order, chunks)

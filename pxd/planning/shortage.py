@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -15,10 +16,14 @@ from pxd.planning.strategies.farthest import farthest_placement
 
 
 def find_shortage(inputs: PlanInputs) -> Shortage:
-    """Why the offers hold no pipeline."""
-    model, tokens = inputs.model, inputs.settings.min_kv_tokens
+    """Explain why no pipeline fits the offers, and which shorter context would fit."""
+    model = inputs.model
+    tokens = inputs.settings.min_kv_tokens
     sizes = StageSizes(model, tokens)
-    shortage = _of_fixed_layers(inputs, sizes) if has_fixed(inputs) else _of_memory(inputs, sizes)
+    if has_fixed(inputs):
+        shortage = _fixed_layers_shortage(inputs, sizes)
+    else:
+        shortage = _memory_shortage(inputs, sizes)
     if tokens <= MIN_CONTEXT:
         return shortage
     fitting = max_context(inputs, BLOCK_TOKENS, tokens)
@@ -26,7 +31,10 @@ def find_shortage(inputs: PlanInputs) -> Shortage:
 
 
 def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) -> Shortage:
-    """Add what it would do to leave the vision encoder out, so that the model costs `text`."""
+    """Add to `shortage` what leaving out the vision encoder would save.
+
+    `text` is the model's cost without the encoder.
+    """
     if inputs.model.vision is None:
         return shortage
     fits = holds_model(replace(inputs, model=text))
@@ -36,24 +44,37 @@ def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) 
     return replace(shortage, vision_bytes=saved, fits_without_vision=fits)
 
 
-def _of_memory(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
-    offers, settings, layers = inputs.offers, inputs.settings, sizes.model.layers
+def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
+    offers = inputs.offers
+    settings = inputs.settings
+    layers = sizes.model.layers
     if (sizes.model.encoder or sizes.model.is_unsplittable_gguf) and len(offers) > 1:
         largest = max(offers, key=lambda o: (o.memory - o.taken - fixed_bytes(o, settings), o.id))
-        return replace(_of_memory(replace(inputs, offers=(largest,)), sizes), one_node=True)
+        return replace(_memory_shortage(replace(inputs, offers=(largest,)), sizes), one_node=True)
     reached, _ = farthest_placement(sizes, budgets_of(inputs))
-    free = [_free(offer) for offer in offers]
+    free = [_free_bytes(offer) for offer in offers]
     # Some nodes hold weights in a wider dtype than the files have.
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))
     expansion = sum(free) / stored if stored else 1.0
-    needed, missing = (_memory_from(sizes, settings, start, expansion) for start in (0, reached))
+    needed = _memory_from(sizes, settings, 0, expansion)
+    missing = _memory_from(sizes, settings, reached, expansion)
     fixed = [fixed_bytes(offer, settings) for offer in offers]
-    # A node that is too small for any stage is of no use, and the first that grows needs it all.
+    # Each node loses its fixed overhead, or all its free memory if that is less.
     needed += sum(map(min, free, fixed))
-    needed += max(0, min((own - size for size, own in zip(free, fixed, strict=True)), default=0))
-    allowed, is_short = _allowed_layers(inputs), needed > sum(free) or not offers
+    # If no node can even cover its overhead, the one that comes closest must make up the rest.
+    deficits = (overhead - size for size, overhead in zip(free, fixed, strict=True))
+    needed += max(0, min(deficits, default=0))
+    allowed = _allowed_layers(inputs)
+    is_short = needed > sum(free) or not offers
+    code: Literal["memory", "max-layers", "division"]
+    if is_short:
+        code = "memory"
+    elif allowed < layers:
+        code = "max-layers"
+    else:
+        code = "division"
     return Shortage(
-        code="memory" if is_short else "max-layers" if allowed < layers else "division",
+        code=code,
         layers=layers,
         missing_layers=layers - reached,
         allowed_layers=allowed,
@@ -65,14 +86,17 @@ def _of_memory(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     )
 
 
-def _of_fixed_layers(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
-    layers, holders, budgets = sizes.model.layers, fixed_holders(inputs), budgets_of(inputs)
+def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
+    layers = sizes.model.layers
+    holders = fixed_holders(inputs)
+    budgets = budgets_of(inputs)
     for node, start, end in holders:
         if not {start, end} <= {*sizes.cuts}:
             wrong = Shortage(code="layers-cut", layers=layers, node=node, ranges=((start, end),))
             return replace(wrong, code="layers-beyond") if end > layers else wrong
-    if gaps := _gaps([(start, end) for _, start, end in holders], layers):
-        count, ranges = sum(end - start for start, end in gaps), tuple(gaps[:MAX_RANGES])
+    if gaps := _uncovered_ranges([(start, end) for _, start, end in holders], layers):
+        count = sum(end - start for start, end in gaps)
+        ranges = tuple(gaps[:MAX_RANGES])
         return Shortage(code="layers-missing", layers=layers, missing_layers=count, ranges=ranges)
     for (node, start, end), devices in holders.items():
         if stages_on(devices, start, end, sizes, budgets):
@@ -87,31 +111,35 @@ def _of_fixed_layers(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
             missing_layers=end - start,
             allowed_layers=allowed,
             # If only its division among the devices fails, room for one more layer is missing.
-            missing_bytes=max(0, needed - sum(map(_free, offers))) or sizes.weights(end - 1, end),
+            missing_bytes=max(0, needed - sum(map(_free_bytes, offers)))
+            or sizes.weights(end - 1, end),
             needed_bytes=needed,
             offered_bytes=sum(offer.memory for offer in offers),
-            free_bytes=sum(map(_free, offers)),
+            free_bytes=sum(map(_free_bytes, offers)),
             node=node,
             ranges=((start, end),),
         )
     return Shortage(code="layers-overlap", layers=layers)
 
 
-def _gaps(ranges: Sequence[tuple[int, int]], layers: int) -> list[tuple[int, int]]:
-    gaps, reached = [], 0
+def _uncovered_ranges(ranges: Sequence[tuple[int, int]], layers: int) -> list[tuple[int, int]]:
+    gaps = []
+    reached = 0
     for start, end in (*sorted(ranges), (layers, layers)):
-        gaps += [(reached, start)] * (reached < start)
+        if reached < start:
+            gaps.append((reached, start))
         reached = max(reached, end)
     return gaps
 
 
-def _free(offer: NodeOffer) -> int:
+def _free_bytes(offer: NodeOffer) -> int:
     return max(0, offer.memory - offer.taken)
 
 
 def _allowed_layers(inputs: PlanInputs) -> int:
     """How many layers `--max-layers` lets the nodes hold together."""
-    layers, limits = inputs.model.layers, (offer.max_layers for offer in inputs.offers)
+    layers = inputs.model.layers
+    limits = (offer.max_layers for offer in inputs.offers)
     return sum(layers if limit is None else min(layers, limit) for limit in limits)
 
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from pxd.planning.auto.cutting import LoadedRanges, as_placement
 from pxd.planning.auto.estimate import Cut
@@ -9,37 +10,46 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.result import Spare
 
 
+class _Stage(NamedTuple):
+    priority: tuple[float, int, int]
+    """Lower values get a spare first."""
+    layers: tuple[int, int]
+
+
 def stand_by(
     problem: Problem, cuts: Sequence[Cut], nodes: Sequence[str], held: LoadedRanges
 ) -> tuple[Spare, ...]:
-    """One entry for each of `nodes`.
+    """Return a spare for each of `nodes`, with an empty range if the node can back up no stage.
 
-    A spare that holds a stage's range already makes the loss of that stage's node a matter of a
-    moment. A node that holds one keeps it. Stages that nobody stands by for come first, then those
-    of the pipeline with most tokens/s, and of these the one with most bytes, which takes longest to
-    load.
+    A spare keeps a stage's layers loaded, so that it can take over at once. A node prefers a range
+    that it already holds, then the stage with the fewest spares, then the pipeline with the most
+    tokens/s, and then the largest stage, which takes longest to load.
     """
     stages = [
-        (-cut.value, -problem.sizes.weights(start, end), start, end)
+        _Stage((-cut.value, -problem.sizes.weights(start, end), start), (start, end))
         for cut in cuts
         for _, start, end in as_placement(problem, cut)
     ]
-    standing: Counter[int] = Counter()
+    num_spares: Counter[int] = Counter()
     spares = []
     indices = problem.index_of
     for node in sorted(nodes, key=lambda node: (node not in held, indices.get(node, -1), node)):
-        budget, own = problem.budgets.get(node), held.get(node, ())
-        able = [
+        budget = problem.budgets.get(node)
+        loaded = held.get(node, ())
+        fitting = [
             index
-            for index, (*_, start, end) in enumerate(stages)
+            for index, stage in enumerate(stages)
             if budget is not None
             and not budget.is_fallback
-            and problem.sizes.fits(budget, start, end)
+            and problem.sizes.fits(budget, *stage.layers)
         ]
-        if not able or problem.model.encoder:
+        if not fitting or problem.model.encoder:
             spares.append(Spare(node, 0, 0))
             continue
-        chosen = min(able, key=lambda i: (stages[i][2:] not in own, standing[i], stages[i][:3]))
-        standing[chosen] += 1
-        spares.append(Spare(node, *stages[chosen][2:]))
+        chosen = min(
+            fitting,
+            key=lambda i: (stages[i].layers not in loaded, num_spares[i], stages[i].priority),
+        )
+        num_spares[chosen] += 1
+        spares.append(Spare(node, *stages[chosen].layers))
     return tuple(spares)

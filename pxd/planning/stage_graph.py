@@ -67,6 +67,7 @@ class StageGraph:
         """The best pipeline on some of `nodes`, if it takes less than `limit` seconds. The effort
         doubles with each node."""
         machine_of = self._problem.machine_of
+        # Paths share a vertex if they have the same first machine, set of nodes and last node.
         level = {(machine_of(node), frozenset([node]), node): _Vertex(node, node) for node in nodes}
         vertices: list[_Vertex] = []
         while level:
@@ -76,43 +77,44 @@ class StageGraph:
                 for node in nodes:
                     if node not in used:
                         key = machine, used | {node}, node
-                        following.setdefault(key, _Vertex(node, vertex.first)).previous.append(
-                            vertex
-                        )
+                        successor = following.setdefault(key, _Vertex(node, vertex.first))
+                        successor.previous.append(vertex)
             level = following
         return self._best(vertices, limit)
 
     def in_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
-        """The same for nodes in this order. Any but the first may be left out."""
+        """Like `in_any_order`, but keep the order of `nodes`. Any but the first may be left out."""
         vertices: list[_Vertex] = []
         for node in nodes:
             vertices.append(_Vertex(node, nodes[0], list(vertices)))
         return self._best(vertices, limit)
 
     def _best(self, vertices: Sequence[_Vertex], limit: float) -> TimedPipeline:
+        """Return the path with the shortest session below `limit` seconds, or `NO_PIPELINE`."""
         timer = self._timer
-        overlapping = timer.num_chunks - 1
+        num_later_chunks = timer.num_chunks - 1
         reached = self._reached(vertices, self._chunk, np.maximum)
-        min_chunk = min(float(seconds[-1]) for seconds in reached.values())
+        min_chunk_s = min(float(seconds[-1]) for seconds in reached.values())
         best = NO_PIPELINE
         # Even stages come first. They are often the best, and then rule out most others.
-        bounds = [math.inf, min_chunk]
-        while bounds and min_chunk < math.inf:
-            total, order, ends = self._shortest(vertices, self._serial_within(bounds.pop()))
-            if total + overlapping * min_chunk >= limit:
+        bounds = [math.inf, min_chunk_s]
+        while bounds and min_chunk_s < math.inf:
+            serial_s, order, ends = self._shortest(vertices, self._serial_within(bounds.pop()))
+            if serial_s + num_later_chunks * min_chunk_s >= limit:
                 continue
             seconds = timer.seconds(order, ends)
             if seconds < limit:
                 best = TimedPipeline(seconds, order, ends)
                 limit = seconds * TIE
-            slowest = max(self._chunk_seconds(order, ends))
-            if overlapping and slowest > min_chunk:
-                bounds.append(min(slowest * TIE, (limit - total) / overlapping))
+            slowest_s = max(self._chunk_seconds(order, ends))
+            if num_later_chunks and slowest_s > min_chunk_s:
+                bounds.append(min(slowest_s * TIE, (limit - serial_s) / num_later_chunks))
         return best
 
     def _serial_within(self, bound: float) -> _Costs:
         """The serial costs of the stages and hops that take at most `bound` for a chunk."""
-        serial, chunk = self._serial, self._chunk
+        serial = self._serial
+        chunk = self._chunk
         return _Costs(
             cache(lambda node: np.where(chunk.stages(node) <= bound, serial.stages(node), np.inf)),
             lambda a, b: serial.hop(a, b) if chunk.hop(a, b) <= bound else math.inf,
@@ -126,7 +128,10 @@ class StageGraph:
     def _reached(
         self, vertices: Sequence[_Vertex], costs: _Costs, join: np.ufunc
     ) -> dict[_Vertex, Floats]:
-        """The least joined seconds with which each vertex's stage ends at each cut."""
+        """Return, for each vertex, the minimum cost of ending its stage at each cut.
+
+        `join` combines costs along a path: `np.add` for their sum, `np.maximum` for the bottleneck.
+        """
         reached: dict[_Vertex, Floats] = {}
         for vertex in vertices:
             stages = costs.stages(vertex.node)

@@ -8,14 +8,18 @@ from pxd.planning.model import ModelCost
 
 _MIB = 1 << 20
 
-BYTES_PER_HIDDEN_VALUE, BYTES_PER_LOGIT = 24 << 10, 256
-"""Enough for steps of one to three hundred tokens, at which a CPU is as fast as it gets."""
+BYTES_PER_HIDDEN_VALUE = 24 << 10
+BYTES_PER_LOGIT = 256
+"""These two allow steps of 100 to 300 tokens, at which a CPU is as fast as it gets."""
 MIN_CPU_BYTES = 24 * _MIB
-GPU_FACTOR, MIN_GPU_BYTES = 4, 512 * _MIB
+GPU_FACTOR = 4
+MIN_GPU_BYTES = 512 * _MIB
 """A GPU needs steps of about a thousand tokens."""
 
-HELPER_BYTES, HELPER_BYTES_PER_TOKEN = 64 * _MIB, 1200
-"""The processes of the tokenizer and of grammars, and their tables for each token."""
+HELPER_BYTES = 64 * _MIB
+"""The base memory of the tokenizer and grammar processes."""
+HELPER_BYTES_PER_TOKEN = 1200
+"""The size of those processes' tables, per token of the vocabulary."""
 
 
 def working_bytes(model: ModelCost) -> int:
