@@ -1,7 +1,7 @@
 """Splits a model into stages for a given node order.
 
 Dynamic programming over (stage, cut), for many orders of equally many nodes at once. For each
-number of requests it minimises the slowest stage, and among such cuts the total latency. If a round
+number of requests it minimizes the slowest stage, and among such cuts the total latency. If a round
 trip takes longer than the slowest stage needs for all micro-batches, that stage may become slower
 to shorten the round trip.
 """
@@ -19,22 +19,26 @@ from pxd.planning.model import Placement
 from pxd.planning.speed import Floats
 
 Load = tuple[int, int, int]
+"""(concurrent requests, micro-batches, requests per micro-batch)"""
 LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
 """The ranges of layers that nodes have loaded."""
 
 _SLACK = 1 + 1e-9
+"""A factor that keeps rounding errors from deciding comparisons."""
 _HALVINGS = 5
 _RELAXATIONS = (1.1, 1.25, 1.5, 2.0, 4.0)
 """Factors by which the slowest stage may exceed its minimum, to lower the latency of a pipeline
 that breaks the latency bound."""
-_RUNNERS_UP, _FINALISTS = 2, 4
-"""How many orders are refined, and how many if a pipeline breaks the latency bound."""
-_ELEMENTS = 1 << 20
+_RUNNERS_UP = 2
+"""How many of the best orders are refined."""
+_FINALISTS = 4
+"""How many are refined in a thorough search if the best pipeline breaks the latency bound."""
+_MAX_ELEMENTS = 1 << 20
 """The maximum elements of one array in a batch of orders, which bounds memory."""
 
 
 def as_placement(problem: Problem, cut: Cut) -> Placement:
-    """The names of the nodes and their layers."""
+    """Convert a cut's indices to node ids and layer ranges."""
     layers = problem.cuts
     starts = (0, *cut.ends[:-1])
     return tuple(
@@ -79,13 +83,13 @@ def best_cuts(
     owners = [index for index, choice in enumerate(choices) for _ in choice]
     if not orders or len(orders[0]) > problem.last:
         return [None] * len(choices)
-    batch = max(1, _ELEMENTS // len(problem.cuts) ** 2)
+    batch_size = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
     relaxations = _RELAXATIONS if thorough else ()
     picks: list[dict[Order, tuple[float, Load]]] = [{} for _ in choices]
-    for index in range(0, len(orders), batch):
-        some = orders[index : index + batch]
-        for load, values in _first_estimates(problem, some, relaxations):
-            for order, owner, value in zip(some, owners[index:], values, strict=False):
+    for index in range(0, len(orders), batch_size):
+        batch_orders = orders[index : index + batch_size]
+        for load, values in _first_estimates(problem, batch_orders, relaxations):
+            for order, owner, value in zip(batch_orders, owners[index:], values, strict=False):
                 if value > picks[owner].get(order, (0.0, load))[0] * _SLACK:
                     picks[owner][order] = float(value), load
     return [_best_of(problem, estimated, relaxations) for estimated in picks]
@@ -102,7 +106,9 @@ def _best_of(
         if index >= _RUNNERS_UP and best and best.token_s <= problem.workload.token_limit_s:
             break
         # Bisection often yields the same cuts.
-        for ends in dict.fromkeys(_refined(problem, order, estimated[order][1], relaxations)):
+        for ends in dict.fromkeys(
+            _candidate_ends(problem, order, estimated[order][1], relaxations)
+        ):
             scored = score(problem, order, ends)
             if best is None or scored.value > best.value * _SLACK:
                 best = scored
@@ -114,65 +120,71 @@ def _first_estimates(
 ) -> Iterator[tuple[Load, Floats]]:
     """For decreasing loads, a quick estimate of each order's value, (orders,); 0 if it does not
     fit."""
-    hops = np.array([sum(problem.hops(order)) for order in orders])
-    possible = np.isfinite(_Steps(problem, orders, problem.decode(1), 1).min_seconds(np.maximum))
-    before = np.zeros(len(orders))
+    hops_s = np.array([sum(problem.hops(order)) for order in orders])
+    possible = np.isfinite(
+        _StageTimes(problem, orders, problem.decode(1), 1).min_seconds(np.maximum)
+    )
+    best_value = np.zeros(len(orders))
     for load in loads(len(orders[0]), problem.workload.max_requests):
-        requests, waves, size = load
-        steps = _Steps(problem, orders, problem.balanced(size), requests)
-        fastest, alone = steps.min_seconds(np.maximum), _alone(problem, orders, size)
+        requests, num_batches, batch_size = load
+        steps = _StageTimes(problem, orders, problem.balanced(batch_size), requests)
+        min_bottleneck_s = steps.min_seconds(np.maximum)
+        single_share = _single_request_share(problem, orders, batch_size)
         value = np.zeros(len(orders))
-        for longer in (_SLACK, *relaxations):
-            slowest = fastest * longer
-            way = steps.min_seconds(np.add, slowest)
+        for factor in (_SLACK, *relaxations):
+            bottleneck_s = min_bottleneck_s * factor
+            total_s = steps.min_seconds(np.add, bottleneck_s)
             with np.errstate(invalid="ignore"):
-                speed = requests / np.maximum(waves * slowest, way + hops)
-                lateness = (way * alone + hops) / problem.workload.token_limit_s
-                found = speed / np.maximum(1.0, lateness) ** 2
-            value = np.maximum(value, np.where(np.isfinite(way), found, 0.0))
-            if not (np.isfinite(way) & (lateness > 1)).any():
+                speed = requests / np.maximum(num_batches * bottleneck_s, total_s + hops_s)
+                lateness = (total_s * single_share + hops_s) / problem.workload.token_limit_s
+                penalized = speed / np.maximum(1.0, lateness) ** 2
+            value = np.maximum(value, np.where(np.isfinite(total_s), penalized, 0.0))
+            if not (np.isfinite(total_s) & (lateness > 1)).any():
                 break
         yield load, value
-        if ((value > 0) & (value <= before) | ~possible).all():
+        is_past_peak = (value > 0) & (value <= best_value)
+        if (is_past_peak | ~possible).all():
             break
-        before = np.maximum(before, value)
+        best_value = np.maximum(best_value, value)
 
 
-def _alone(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
+def _single_request_share(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
     """The time of a single request's token as a share of a batched step, roughly: (orders,)."""
-    one, several = problem.decode(1)[0][:, -1], problem.balanced(batch)[0][:, -1]
-    share = one / several
+    single_s = problem.decode(1).sums[:, -1]
+    batched_s = problem.balanced(batch).sums[:, -1]
+    share = single_s / batched_s
     return np.array([share[[problem.kinds[node] for node in order]].mean() for order in orders])
 
 
-def _refined(
+def _candidate_ends(
     problem: Problem, order: Order, load: Load, relaxations: Sequence[float]
 ) -> Iterator[tuple[int, ...]]:
-    """Candidate stage ends that are worth scoring exactly."""
-    requests, waves, size = load
-    hops = sum(problem.hops(order))
-    steps = _Steps(problem, [order], problem.balanced(size), requests)
+    """Yield the stage ends that are worth scoring exactly."""
+    requests, num_batches, batch_size = load
+    hops_s = sum(problem.hops(order))
+    steps = _StageTimes(problem, [order], problem.balanced(batch_size), requests)
     low = float(steps.min_seconds(np.maximum)[0])
-    way, ends = steps.shortest_way(low * _SLACK)
+    total_s, ends = steps.shortest_way(low * _SLACK)
     yield ends
-    if waves * low < way + hops:
-        high = (way + hops) / waves
+    if num_batches * low < total_s + hops_s:
+        # The round trip limits throughput. Bisect for the stage time at which both limits meet.
+        high = (total_s + hops_s) / num_batches
         for _ in range(_HALVINGS):
             middle = (low + high) / 2
-            shorter, ends = steps.shortest_way(middle)
+            relaxed_total_s, ends = steps.shortest_way(middle)
             yield ends
-            if waves * middle < shorter + hops:
+            if num_batches * middle < relaxed_total_s + hops_s:
                 low = middle
             else:
                 high = middle
         yield steps.shortest_way(high)[1]
-    if way + hops > problem.workload.token_limit_s:
-        for longer in relaxations:
-            yield steps.shortest_way(low * longer)[1]
-        yield _Steps(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))[1]
+    if total_s + hops_s > problem.workload.token_limit_s:
+        for factor in relaxations:
+            yield steps.shortest_way(low * factor)[1]
+        yield _StageTimes(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))[1]
 
 
-class _Steps:
+class _StageTimes:
     """Seconds of every possible stage, per order and stage: (order, from cut, to cut)."""
 
     def __init__(
@@ -183,38 +195,40 @@ class _Steps:
         self._cuts = len(problem.cuts)
         self._seconds: list[Floats] = []
         for index in range(kinds.shape[1]):
-            distinct, back = np.unique(kinds[:, index], return_inverse=True)
-            took = np.array([problem.stage_table(tables, kind) for kind in distinct])
+            distinct, inverse = np.unique(kinds[:, index], return_inverse=True)
+            stage_s = np.array([problem.stage_table(tables, kind) for kind in distinct])
             if requests > 1:
-                took[np.array([problem.max_requests(kind) < requests for kind in distinct])] = (
-                    np.inf
-                )
-            self._seconds.append(took if len(distinct) == 1 else took[back])
+                lacks_kv = np.array([problem.max_requests(kind) < requests for kind in distinct])
+                stage_s[lacks_kv] = np.inf
+            self._seconds.append(stage_s if len(distinct) == 1 else stage_s[inverse])
 
     def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
-        """The minimum joined seconds of all stages, (orders,), with no stage above `limit`,
-        (orders,).
+        """Return each order's minimum time over all splits, with shape (orders,).
 
-        Joined by `np.maximum` that is the slowest stage, by `np.add` the total latency.
+        `join` combines the stages' times: `np.maximum` gives the slowest stage, and `np.add` the
+        total latency. No stage may take longer than its order's entry in `limit`.
         """
         reached = np.full((self._count, self._cuts), np.inf)
         reached[:, 0] = 0.0
-        for took in self._seconds:
+        for stage_s in self._seconds:
             if limit is not None:
-                took = np.where(took <= limit[:, None, None], took, np.inf)
-            reached = join(reached[:, :, None], took).min(axis=1)
+                stage_s = np.where(stage_s <= limit[:, None, None], stage_s, np.inf)
+            reached = join(reached[:, :, None], stage_s).min(axis=1)
         return reached[:, -1]
 
     def shortest_way(self, limit: float) -> tuple[float, tuple[int, ...]]:
-        """For a single order: the minimum seconds of all stages, and the cuts where they end."""
+        """Return the minimum total seconds and the stage ends, with no stage above `limit`.
+
+        Only the first order is considered.
+        """
         reached = np.full(self._cuts, np.inf)
         reached[0] = 0.0
-        back = []
-        for took in self._seconds:
-            way = reached[:, None] + np.where(took[0] <= limit, took[0], np.inf)
-            back.append(way.argmin(axis=0))
-            reached = way.min(axis=0)
+        backpointers = []
+        for stage_s in self._seconds:
+            total_s = reached[:, None] + np.where(stage_s[0] <= limit, stage_s[0], np.inf)
+            backpointers.append(total_s.argmin(axis=0))
+            reached = total_s.min(axis=0)
         ends = [self._cuts - 1]
-        for came_from in reversed(back[1:]):
+        for came_from in reversed(backpointers[1:]):
             ends.insert(0, int(came_from[ends[0]]))
         return float(reached[-1]), tuple(ends)

@@ -43,34 +43,48 @@ def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
 
     Batches are powers of two; `max_requests` bounds the requests.
     """
-    found, batch = [], 1
+    candidates = []
+    batch = 1
     while batch * stages <= max_requests:
-        found.append((batch * stages, stages, batch))
+        candidates.append((batch * stages, stages, batch))
         batch *= 2
     fewer = min(stages - 1, max_requests)
     while fewer >= 1:
-        found.append((fewer, fewer, 1))
+        candidates.append((fewer, fewer, 1))
         fewer //= 2
-    return tuple(sorted(found, reverse=True))
+    return tuple(sorted(candidates, reverse=True))
 
 
 def score(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> Cut:
+    """Score a pipeline by its tokens/s under the best load that its KV cache holds."""
     hops = sum(problem.hops(order))
     token_s = float(problem.stage_seconds(problem.decode(1), order, ends).sum()) + hops
-    best = 0.0, 0, 1
-    for requests, waves, batch in loads(len(order), _max_requests(problem, order, ends)):
+    best_speed = 0.0
+    best_requests = 0
+    best_batch = 1
+    for requests, num_batches, batch in loads(len(order), _max_requests(problem, order, ends)):
         seconds = problem.stage_seconds(problem.balanced(batch), order, ends)
-        speed = requests / _round(seconds, waves, hops)
-        if speed > best[0]:
-            best = speed, requests, batch
+        speed = requests / _round_seconds(seconds, num_batches, hops)
+        if speed > best_speed:
+            best_speed = speed
+            best_requests = requests
+            best_batch = batch
     # Tokens/s count for less by the square of how far the latency bound is broken.
-    value = best[0] * min(1.0, problem.workload.token_limit_s / token_s) ** 2
-    return Cut(tuple(order), tuple(ends), value, token_s, *best[1:], problem.machines(order))
+    value = best_speed * min(1.0, problem.workload.token_limit_s / token_s) ** 2
+    return Cut(
+        tuple(order),
+        tuple(ends),
+        value,
+        token_s,
+        best_requests,
+        best_batch,
+        problem.machines(order),
+    )
 
 
-def _round(seconds: Floats, waves: int, hops: float) -> float:
-    """How long a round of `waves` micro-batches takes, each with `seconds` on each stage."""
-    return max(waves * float(seconds.max()), float(seconds.sum()) + hops)
+def _round_seconds(seconds: Floats, num_batches: int, hops: float) -> float:
+    """How long a round of `num_batches` micro-batches takes, each with `seconds` on each stage."""
+    return max(num_batches * float(seconds.max()), float(seconds.sum()) + hops)
 
 
 def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> int:
@@ -81,7 +95,9 @@ def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -
 
 
 def estimate(problem: Problem, timer: SessionTimer, cut: Cut) -> PipelineEstimate:
-    order, ends = cut.order, cut.ends
+    """Estimate a pipeline's session time, latencies and peak throughput."""
+    order = cut.order
+    ends = cut.ends
     tokens = problem.stage_seconds(timer.token, order, ends)
     chunks = problem.stage_seconds(timer.chunk, order, ends)
     batches = problem.stage_seconds(problem.decode(cut.batch), order, ends)
@@ -91,7 +107,7 @@ def estimate(problem: Problem, timer: SessionTimer, cut: Cut) -> PipelineEstimat
         prompt_tokens=timer.session.prompt,
         ttft_s=timer.prompt_seconds(order, ends),
         token_s=float(tokens.sum()) + sum(hops),
-        tokens_per_s=cut.requests / _round(batches, cut.requests // cut.batch, sum(hops)),
+        tokens_per_s=cut.requests / _round_seconds(batches, cut.requests // cut.batch, sum(hops)),
         requests=cut.requests,
         bottleneck=int(np.argmax(problem.stage_seconds(timer.serial, order, ends))),
         stages=tuple(

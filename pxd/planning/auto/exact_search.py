@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from functools import reduce
 from itertools import product
 from math import prod
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,19 +23,24 @@ MAX_DIVISIONS = 60_000
 """The maximum number of ways to split a set into a part and a rest, over all sets."""
 THRIFTY_ABOVE = 3
 MAX_STAGES = 8
-"""Longer placements are left to the search."""
+"""Longer placements are left to the local search."""
 
 Counts = tuple[int, ...]
 """A set of nodes: how many there are of each group that are alike."""
-Division = tuple[float, tuple[Counts, ...]]
-"""The sum of values, and the placements."""
+
+
+class Division(NamedTuple):
+    """The node sets of some pipelines, and the sum of those pipelines' values."""
+
+    value: float
+    parts: tuple[Counts, ...]
 
 
 def _groups(problem: Problem, nodes: Sequence[int]) -> list[list[int]]:
-    found: dict[int, list[int]] = {}
+    groups: dict[int, list[int]] = {}
     for node in nodes:
-        found.setdefault(problem.alike[node], []).append(node)
-    return list(found.values())
+        groups.setdefault(problem.alike[node], []).append(node)
+    return list(groups.values())
 
 
 def effort_of(problem: Problem, nodes: Sequence[int], *, thrifty: bool = False) -> float:
@@ -57,27 +63,29 @@ def effort_of(problem: Problem, nodes: Sequence[int], *, thrifty: bool = False) 
 def best_partitions(
     problem: Problem, nodes: Sequence[int], *, thrifty: bool = False
 ) -> list[list[Cut]]:
-    """The placements of some of `nodes` with the greatest sum of values; and where these are not
-    redundant, also the best that are, if there are any. Each has its best placement first.
+    """Return the division of `nodes` into pipelines with the greatest total value.
 
-    With `thrifty` long placements are tried in their most likely orders only.
+    If that division does not survive the loss of a machine, the best one found that does follows
+    it. Each lists its best pipeline first. With `thrifty`, long pipelines are tried only in their
+    most promising orders.
     """
     groups = _groups(problem, nodes)
     whole = tuple(len(group) for group in groups)
     placements = _best_placements(problem, groups, whole, thrifty=thrifty)
-    best: dict[Counts, Division] = {(0,) * len(whole): (0.0, ())}
+    best: dict[Counts, Division] = {(0,) * len(whole): Division(0.0, ())}
     for counts in _subsets(whole):
         best[counts] = max(_divisions(counts, placements, best), key=_rank)
-    found = [best[whole]]
+    divisions = [best[whole]]
 
     def survives(division: Division) -> bool:
-        return is_redundant([placements[part] for part in division[1]])
+        return is_redundant([placements[part] for part in division.parts])
 
-    if best[whole][1] and not survives(best[whole]):
-        several = [*filter(survives, _divisions(whole, placements, best))]
-        found += [max(several, key=_rank)] if several else []
+    if best[whole].parts and not survives(best[whole]):
+        redundant = [*filter(survives, _divisions(whole, placements, best))]
+        if redundant:
+            divisions.append(max(redundant, key=_rank))
     plans = []
-    for _, parts in found:
+    for _, parts in divisions:
         left = list(nodes)
         cuts = sorted((placements[part] for part in parts), key=lambda cut: (-cut.value, cut.order))
         plans.append([renamed(problem, cut, left, {}) for cut in cuts])
@@ -85,11 +93,11 @@ def best_partitions(
 
 
 def _rank(division: Division) -> tuple[float, int]:
-    return division[0], -len(division[1])
+    return division.value, -len(division.parts)
 
 
 def _subsets(whole: Counts) -> Iterator[Counts]:
-    """All but the empty one, each after those that are part of it."""
+    """Return all non-empty subsets of `whole`, each after its own subsets."""
     everything = product(*(range(count + 1) for count in whole))
     next(everything)
     return everything
@@ -106,22 +114,24 @@ def _divisions(
     for part in _subsets(counts):
         if part in placements:
             value, others = best[tuple(a - b for a, b in zip(counts, part, strict=True))]
-            yield value + placements[part].value, (*others, part)
+            yield Division(value + placements[part].value, (*others, part))
 
 
 def _best_placements(
     problem: Problem, groups: list[list[int]], whole: Counts, *, thrifty: bool
 ) -> dict[Counts, Cut]:
     """The best placement of exactly these nodes, wherever there is one."""
-    found: dict[Counts, Cut] = {}
+    best: dict[Counts, Cut] = {}
     sets = {
         counts: [n for group, count in zip(groups, counts, strict=True) for n in group[:count]]
         for counts in _subsets(whole)
     }
     for stages in range(1, min(MAX_STAGES, problem.last) + 1):
         orders_of = few_orders if thrifty and stages > THRIFTY_ABOVE else orders
-        some = [counts for counts, nodes in sets.items() if len(nodes) == stages]
-        choices = [orders_of(problem, sets[counts]) for counts in some]
+        same_size = [counts for counts, nodes in sets.items() if len(nodes) == stages]
+        choices = [orders_of(problem, sets[counts]) for counts in same_size]
         cuts = best_cuts(problem, choices, thorough=not thrifty)
-        found |= {counts: cut for counts, cut in zip(some, cuts, strict=True) if cut is not None}
-    return found
+        best |= {
+            counts: cut for counts, cut in zip(same_size, cuts, strict=True) if cut is not None
+        }
+    return best

@@ -23,7 +23,7 @@ PAIR_SPARES = 2
 SOLVE_EFFORT = 30_000
 """The fixed cost of solving a subproblem, however small."""
 MIN_GAIN = 1 + 1e-6
-NEIGHBOURS = 4
+NEIGHBORS = 4
 """Spares or pipelines that a step considers."""
 
 Nodes = tuple[int, ...]
@@ -33,26 +33,32 @@ class LocalSearch:
     """Searches among some nodes of the problem; results are cached between searches."""
 
     def __init__(self, problem: Problem, nodes: Sequence[int]) -> None:
-        self._problem, self._nodes = problem, nodes
-        self._effort = 0
+        self._problem = problem
+        self._nodes = nodes
+        self._effort_left = 0
         self._cache: dict[Nodes, Cut | None] = {}
-        self._pairs: set[Nodes] = set()
+        self._tried_pairs: set[Nodes] = set()
 
     def improve(self, cuts: Sequence[Cut], effort: int) -> list[Cut]:
-        """`cuts`, or better ones; never worse. Takes about `effort`, counted as in `effort_of`."""
+        """Return pipelines at least as good as `cuts`, spending about `effort` (see
+        `effort_of`)."""
         solved = [self._solve(cut.order) or cut for cut in cuts]
-        cuts = [max(each, key=lambda cut: cut.value) for each in zip(cuts, solved, strict=True)]
-        self._effort = effort
+        cuts = [max(pair, key=lambda cut: cut.value) for pair in zip(cuts, solved, strict=True)]
+        self._effort_left = effort
         # The cheapest step is tried first, and again after every success.
         steps = (
             partial(self._change_each, _grown),
             partial(self._change_each, _traded),
-            self._pair,
+            self._redivide_pair,
         )
         tried = 0
-        while tried < len(steps) and self._effort > 0:
+        while tried < len(steps) and self._effort_left > 0:
             better = steps[tried](sorted(cuts, key=lambda cut: (cut.value, cut.order)))
-            cuts, tried = (cuts, tried + 1) if better is None else (better, 0)
+            if better is None:
+                tried += 1
+            else:
+                cuts = better
+                tried = 0
         return list(cuts)
 
     def _solve(self, nodes: Iterable[int]) -> Cut | None:
@@ -61,7 +67,9 @@ class LocalSearch:
         key = tuple(sorted(self._problem.alike[node] for node in nodes))
         if key not in self._cache:
             orders = few_orders(self._problem, nodes) if nodes else []
-            self._effort -= len(orders) * len(nodes) * len(self._problem.cuts) ** 2 + SOLVE_EFFORT
+            self._effort_left -= (
+                len(orders) * len(nodes) * len(self._problem.cuts) ** 2 + SOLVE_EFFORT
+            )
             [self._cache[key]] = best_cuts(self._problem, [orders])
         cut = self._cache[key]
         if cut is None or set(cut.order) == set(nodes):
@@ -71,50 +79,53 @@ class LocalSearch:
     def _change_each(
         self, changes: Callable[[Nodes, list[int]], Iterator[Nodes]], cuts: list[Cut]
     ) -> list[Cut] | None:
-        """Every pipeline with the best of its changes, if any is better with one."""
+        """Apply the best of its `changes` to each pipeline in place; return None if none helps."""
         changed = False
         for index, cut in enumerate(cuts):
             near = self._spares_near(cut.order, cuts)
             better = self._best([cut], ([nodes] for nodes in changes(cut.order, near)))
             if better is not None:
-                cuts[index], changed = better[0], True
+                cuts[index] = better[0]
+                changed = True
         return cuts if changed else None
 
     def _spares_near(self, order: Nodes, cuts: list[Cut]) -> list[int]:
-        """Some nodes in no pipeline, one of those that are alike, the nearest first."""
+        """Return a few unused nodes, nearest first, of which no two are interchangeable."""
         used = {node for cut in cuts for node in cut.order}
         spares = [node for node in reversed(self._nodes) if node not in used]
         distinct = sorted({self._problem.alike[node]: node for node in spares}.values())
         if not self._problem.links.uniform:
             distinct.sort(key=lambda node: sum(self._problem.hops((order[0], node))))
-        return distinct[:NEIGHBOURS]
+        return distinct[:NEIGHBORS]
 
     def _best(self, held: list[Cut], choices: Iterable[list[Nodes]]) -> list[Cut] | None:
         """The best pipelines on the nodes of one of the choices, if better than those held."""
-        best, value = None, sum(cut.value for cut in held) * MIN_GAIN
+        best = None
+        best_value = sum(cut.value for cut in held) * MIN_GAIN
         for choice in choices:
-            if self._effort <= 0:
+            if self._effort_left <= 0:
                 break
-            found = [self._solve(nodes) for nodes in choice]
-            cuts = [cut for cut in found if cut is not None]
-            if len(cuts) == len(found) and sum(cut.value for cut in cuts) > value:
-                best, value = cuts, sum(cut.value for cut in cuts)
+            solved = [self._solve(nodes) for nodes in choice]
+            cuts = [cut for cut in solved if cut is not None]
+            if len(cuts) == len(solved) and sum(cut.value for cut in cuts) > best_value:
+                best = cuts
+                best_value = sum(cut.value for cut in cuts)
         return best
 
-    def _pair(self, cuts: list[Cut]) -> list[Cut] | None:
+    def _redivide_pair(self, cuts: list[Cut]) -> list[Cut] | None:
         """The plan with the nodes of two pipelines, and of spares near them, divided anew."""
         # Pairs alike in value, then the worst with the best.
         pairs = [*pairwise(cuts), *zip(cuts[: len(cuts) // 2], reversed(cuts), strict=False)]
         for first, second in pairs:
             near = self._spares_near(first.order, cuts)[:PAIR_SPARES]
             nodes = tuple(sorted((*first.order, *second.order, *near)))
-            if nodes in self._pairs:
+            if nodes in self._tried_pairs:
                 continue
-            self._pairs.add(nodes)
+            self._tried_pairs.add(nodes)
             better = self._divide(first, second, nodes, last=len(cuts) == 2)
             if better is not None:
                 return [cut for cut in cuts if cut not in (first, second)] + better
-            if self._effort <= 0:
+            if self._effort_left <= 0:
                 break
         return None
 
@@ -122,7 +133,7 @@ class LocalSearch:
         effort = effort_of(self._problem, nodes, thrifty=True)
         if effort > PAIR_EFFORT:
             return self._best([first, second], _exchanges(first.order, second.order))
-        self._effort -= int(effort) + SOLVE_EFFORT
+        self._effort_left -= int(effort) + SOLVE_EFFORT
         divisions = best_partitions(self._problem, nodes, thrifty=True)
         cuts = preferred(divisions) if last else divisions[0]
         return cuts if value_of(cuts) > (first.value + second.value) * MIN_GAIN else None
@@ -133,7 +144,7 @@ def _grown(order: Nodes, near: list[int]) -> Iterator[Nodes]:
 
 
 def _traded(order: Nodes, near: list[int]) -> Iterator[Nodes]:
-    """Without one of the nodes, or with a spare for it."""
+    """Yield `order` with each node in turn replaced by a spare, or removed."""
     for node in order:
         rest = tuple(other for other in order if other != node)
         yield from ((*rest, spare) for spare in near)
@@ -142,6 +153,7 @@ def _traded(order: Nodes, near: list[int]) -> Iterator[Nodes]:
 
 
 def _exchanges(first: Nodes, second: Nodes) -> Iterator[list[Nodes]]:
+    """Yield both node sets after each possible move or swap of one node between them."""
     for a in first:
         rest = tuple(node for node in first if node != a)
         if rest:
@@ -166,18 +178,21 @@ def regions(problem: Problem, nodes: Sequence[int]) -> list[list[list[int]]]:
     rtts = sorted({_rtt(problem, a, b) for a, b in combinations(nodes, 2)})
     gaps = [(above / below, below) for below, above in pairwise(rtts) if above > below * MIN_GAP]
     scales = sorted(below for _, below in sorted(gaps, reverse=True)[:MAX_SCALES])
-    return [_joined(problem, nodes, scale) for scale in scales]
+    return [_connected_components(problem, nodes, scale) for scale in scales]
 
 
 def _rtt(problem: Problem, a: int, b: int) -> float:
     return problem.links.rtt(problem.nodes[a], problem.nodes[b])
 
 
-def _joined(problem: Problem, nodes: Sequence[int], longest: float) -> list[list[int]]:
+def _connected_components(
+    problem: Problem, nodes: Sequence[int], longest: float
+) -> list[list[int]]:
     groups: list[list[int]] = []
     left = list(nodes)
     while left:
-        group, reached = [], [left.pop(0)]
+        group = []
+        reached = [left.pop(0)]
         while reached:
             node = reached.pop()
             group.append(node)

@@ -1,6 +1,6 @@
 """Lists the orders in which a set of nodes is worth trying as a pipeline.
 
-Only the ends of a pipeline carry more than layers, and only links tell its neighbours apart. So
+Only the ends of a pipeline carry more than layers, and only links tell its neighbors apart. So
 what is tried is which kinds of node stand at the ends, and where links differ, short round trips.
 """
 
@@ -13,9 +13,9 @@ from pxd.planning.auto.problem import Problem
 Order = tuple[int, ...]
 
 ALL_ENDS = 5
-"""Up to so many nodes every pair of kinds is tried at the ends."""
+"""Up to this many nodes every pair of kinds is tried at the ends."""
 ALL_ORDERS = 4
-"""Up to so many nodes every order is tried where links differ."""
+"""Up to this many nodes every order is tried where links differ."""
 
 
 def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
@@ -26,17 +26,18 @@ def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     if not problem.links.uniform:
         short = len(members) <= ALL_ORDERS
         return list(permutations(members)) if short else _round_trips(problem, members)
-    ends = list({problem.kinds[node]: node for node in reversed(members)}.values())
-    last_ones = members[::-1]
+    first_nodes = list({problem.kinds[node]: node for node in reversed(members)}.values())
+    last_nodes = members[::-1]
     if len(members) > ALL_ENDS:
-        ends, last_ones = sorted({ends[0], ends[-1], members[0]}), (members[-1], members[1])
-    found: dict[Order, Order] = {}
-    for first in ends:
-        for last in last_ones:
+        first_nodes = sorted({first_nodes[0], first_nodes[-1], members[0]})
+        last_nodes = (members[-1], members[1])
+    by_kinds: dict[Order, Order] = {}
+    for first in first_nodes:
+        for last in last_nodes:
             if last != first:
                 order = _with_ends(members, first, last)
-                found.setdefault(tuple(problem.kinds[node] for node in order), order)
-    return list(found.values())
+                by_kinds.setdefault(tuple(problem.kinds[node] for node in order), order)
+    return list(by_kinds.values())
 
 
 def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
@@ -50,7 +51,7 @@ def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
 
 
 def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
-    """A bound on how many `orders`, or `few_orders`, of so many nodes there are."""
+    """A bound on how many `orders`, or `few_orders`, of this many nodes there are."""
     if not problem.links.uniform:
         return factorial(stages) if stages <= ALL_ORDERS and not few else 4
     if few:
@@ -66,13 +67,14 @@ def _with_ends(members: Order, first: int, last: int) -> Order:
 def _round_trips(problem: Problem, members: Order) -> list[Order]:
     """A short round trip, cut open beside its largest node, which bears an end of the model best.
 
-    Nearest neighbours from the first node, then 2-opt until nothing improves.
+    Nearest neighbors from the first node, then 2-opt until nothing improves.
     """
 
     def length(way: Sequence[int]) -> float:
         return sum(problem.hops(step)[0] for step in pairwise(way))
 
-    left, ring = list(members[1:]), [members[0]]
+    left = list(members[1:])
+    ring = [members[0]]
     while left:
         nearest = min(left, key=lambda node: (length((ring[-1], node)), node))
         left.remove(nearest)
@@ -84,7 +86,9 @@ def _round_trips(problem: Problem, members: Order) -> list[Order]:
             for last in range(first + 1, len(ring)):
                 other = [*ring[:first], *reversed(ring[first : last + 1]), *ring[last + 1 :]]
                 if length([*other, other[0]]) < length([*ring, ring[0]]) - 1e-12:
-                    ring, improved = other, True
-    # It begins with the largest node.
-    first_way, last_way = tuple(ring), (*ring[1:], ring[0])
+                    ring = other
+                    improved = True
+    # The ring begins with the largest node.
+    first_way = tuple(ring)
+    last_way = (*ring[1:], ring[0])
     return [first_way, first_way[::-1], last_way, last_way[::-1]]

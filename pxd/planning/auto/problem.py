@@ -28,12 +28,14 @@ from pxd.planning.speed import (
     SpeedModel,
     floats,
 )
+from pxd.units import cdiv
 
 Bools = npt.NDArray[np.bool_]
 
 MAX_CUTS = 256
 """The maximum number of cuts considered, however many layers a model has."""
-FALLBACK_TFLOPS, FALLBACK_BANDWIDTH = 1.0, 50.0
+FALLBACK_TFLOPS = 1.0
+FALLBACK_BANDWIDTH = 50.0
 
 
 class Tables(NamedTuple):
@@ -72,18 +74,20 @@ class Problem:
 
     def __init__(self, inputs: PlanInputs) -> None:
         self.model = model = _with_fewer_cuts(inputs.model)
-        self.inputs, self.workload = inputs, inputs.workload
+        self.inputs = inputs
+        self.workload = inputs.workload
         self.sizes = StageSizes(model, inputs.settings.min_kv_tokens)
         self.cuts = self.sizes.cuts
         self.last = len(self.cuts) - 1
         """The index of the last cut, which is the end of the model."""
+
         by_id = {offer.id: offer for offer in inputs.offers}
         if len(by_id) != len(inputs.offers):
             raise ValueError("two offers of the same node")
         budgets = budgets_of(inputs)
         self.groups = {group.id: group for group in inputs.groups}
-        self.offers = by_id | {id: by_id[each.ranks[0][0]] for id, each in self.groups.items()}
-        """By id; for a group, that of rank 0."""
+        self.offers = by_id | {id: by_id[group.ranks[0][0]] for id, group in self.groups.items()}
+        """The offers by id. A group's id maps to the offer of its rank 0."""
         usable = [node for node in budgets if self.sizes.holds_any(budgets[node])]
         usable.sort(key=lambda node: (-budgets[node].weights, -budgets[node].layers, node))
         self.nodes = tuple(usable)
@@ -94,6 +98,7 @@ class Problem:
         self.fallbacks = {self.index_of[node] for node in usable if budgets[node].is_fallback}
         """The CPUs beside GPUs."""
         self.cut_at = {layer: index for index, layer in enumerate(self.cuts)}
+
         devices = [node for node in usable if node in by_id]
         devices += [offer for group in inputs.groups for offer, _ in group.ranks]
         self._speeds = dict(zip(devices, known_speeds([by_id[id] for id in devices]), strict=True))
@@ -101,14 +106,15 @@ class Problem:
         self.kind_list = sorted(set(kinds), reverse=True)
         row_of = {kind: index for index, kind in enumerate(self.kind_list)}
         self.kinds = tuple(row_of[kind] for kind in kinds)
+
         self.links = Links(inputs.links, inputs.offers)
         self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
-        """Equal for interchangeable nodes."""
-        several = {offer.node for offer in inputs.offers if offer.device}
+        """A label for each node. Nodes with the same label are interchangeable."""
+        multi_device = {offer.node for offer in inputs.offers if offer.device}
         machines = enumerate(self.offers[node].node for node in usable)
-        self._machines = {index: machine for index, machine in machines if machine in several}
+        self._machines = {index: machine for index, machine in machines if machine in multi_device}
 
-        self.prompt, self.output = _clipped(inputs)
+        self.prompt, self.output = _clip_workload(inputs)
         self._speed_model = SpeedModel(model, [kind.speed for kind in self.kind_list])
         self._decode: dict[tuple[int, float], Tables] = {}
         self._balanced: dict[int, Tables] = {}
@@ -125,8 +131,12 @@ class Problem:
         if (group := self.groups.get(node)) is None:
             return NodeClass(budget, speed, offer.measured or unmeasured)
         units = sum(budget.shares)
-        ranks = [(self._speeds[id], work_of(self.model, own / units)) for id, own in group.ranks]
-        tflops, bandwidth = (min(speeds[i] / work for speeds, work in ranks) for i in (0, 1))
+        ranks = [
+            (self._speeds[id], work_of(self.model, share / units)) for id, share in group.ranks
+        ]
+        # The slowest rank sets the pace.
+        tflops = min(rank_tflops / work for (rank_tflops, _), work in ranks)
+        bandwidth = min(rank_bandwidth / work for (_, rank_bandwidth), work in ranks)
         speed = speed._replace(tflops=tflops, bandwidth=bandwidth)
         return NodeClass(budget, speed, unmeasured, node)
 
@@ -135,15 +145,15 @@ class Problem:
         if not self.groups:
             return sums
         groups = (self.groups.get(kind.group) for kind in self.kind_list)
-        each = floats([group.layer_s(self.model, positions) if group else 0 for group in groups])
-        return sums + each[:, None] * floats(self.cuts)
+        layer_s = floats([group.layer_s(self.model, positions) if group else 0 for group in groups])
+        return sums + layer_s[:, None] * floats(self.cuts)
 
     def machine_of(self, node: int) -> str:
         """The machine of a node; for a group, that of rank 0."""
         return self.offers[self.nodes[node]].node
 
     def machines(self, order: Sequence[int]) -> frozenset[str]:
-        """The machines of these offers, as far as they have several devices."""
+        """Return those machines of the nodes in `order` that have several devices."""
         return frozenset(self._machines[node] for node in order if node in self._machines)
 
     def can_hold(self, node: str, start: int, end: int) -> bool:
@@ -162,12 +172,12 @@ class Problem:
         zeros = (0,) * model.layers
         windows = floats([window or np.inf for window in model.windows or zeros])
         kv = floats(model.kv_bytes_per_token) * np.minimum(self.prompt + self.output, windows)
-        return self._upto(kv + floats(model.state_bytes or zeros))
+        return self._prefix_sums(kv + floats(model.state_bytes or zeros))
 
     @cached_property
     def _stage_weights(self) -> Floats:
         """The stored bytes of every stage, (from cut, to cut)."""
-        weights = _differences(self._upto(floats(self.model.layer_bytes)))
+        weights = _differences(self._prefix_sums(floats(self.model.layer_bytes)))
         weights[0] += self.model.ends_bytes(lm_head=False)
         weights[:, -1] += self.model.ends_bytes(embedding=False)
         weights[0, -1] = self.model.total_bytes
@@ -310,7 +320,8 @@ class Problem:
 
     def _expected_seconds(self, kind: NodeClass, times: LayerTimes) -> float:
         """What the speed model says of the stage that a node has measured."""
-        start, end = kind.measured.start, kind.measured.end
+        start = kind.measured.start
+        end = kind.measured.end
         seconds = STAGE_OVERHEAD_S + times.layers[0, start:end].sum()
         seconds += self._offloaded(kind, start, end) * times.offloaded_byte[0]
         if end == self.model.layers:
@@ -320,22 +331,22 @@ class Problem:
     def _for_all_kinds(self, scales: dict[int, float]) -> Floats:
         """Complete the ratios of measured to expected time, (kinds,). A node that has not measured
         itself yet is assumed to miss the estimate by as much as the others."""
-        usual = float(np.exp(np.log([*scales.values()]).mean())) if scales else 1.0
-        return floats([scales.get(row, usual) for row in range(len(self.kind_list))])
+        geometric_mean = float(np.exp(np.log([*scales.values()]).mean())) if scales else 1.0
+        return floats([scales.get(row, geometric_mean) for row in range(len(self.kind_list))])
 
     def _tables(self, times: LayerTimes, scales: Floats, positions: int) -> Tables:
         lm_head = times.lm_head.copy()
         for row, kind in enumerate(self.kind_list):
-            first = self.offers.get(kind.group)
-            if first:
-                # Rank 0 runs it alone.
-                lm_head[row] *= kind.speed.bandwidth / self._speeds[first.id][1]
-        sums = self._upto(times.layers)
+            first_rank = self.offers.get(kind.group)
+            if first_rank:
+                # Rank 0 runs `lm_head` alone.
+                lm_head[row] *= kind.speed.bandwidth / self._speeds[first_rank.id][1]
+        sums = self._prefix_sums(times.layers)
         sums[:, -1] += lm_head
         sums = self._with_all_reduces(sums * scales[:, None], positions)
         return Tables(sums, STAGE_OVERHEAD_S * scales, times.offloaded_byte * scales)
 
-    def _upto(self, per_layer: Floats) -> Floats:
+    def _prefix_sums(self, per_layer: Floats) -> Floats:
         """Prefix sums at each cut: (..., layers) to (..., cuts)."""
         return np.insert(np.cumsum(per_layer, axis=-1), 0, 0.0, axis=-1)[..., list(self.cuts)]
 
@@ -356,27 +367,32 @@ def with_rated_speeds(inputs: PlanInputs) -> PlanInputs:
 
 
 def known_speeds(offers: Sequence[NodeOffer]) -> list[tuple[float, float]]:
-    """(TFLOP/s, GB/s of stored weights) of each offer; what is not known counts as the mean of what
-    is."""
-    tflops = _filled([offer.tflops for offer in offers], FALLBACK_TFLOPS)
-    widths = _filled([offer.bandwidth / offer.expansion for offer in offers], FALLBACK_BANDWIDTH)
+    """Return (TFLOP/s, GB/s of stored weights) for each offer.
+
+    An unknown speed is replaced by the mean of the known ones.
+    """
+    tflops = _fill_unknown([offer.tflops for offer in offers], FALLBACK_TFLOPS)
+    widths = _fill_unknown(
+        [offer.bandwidth / offer.expansion for offer in offers], FALLBACK_BANDWIDTH
+    )
     return list(zip(tflops, widths, strict=True))
 
 
-def _filled(values: Sequence[float], fallback: float) -> list[float]:
+def _fill_unknown(values: Sequence[float], fallback: float) -> list[float]:
     known = [value for value in values if value > 0]
     mean = sum(known) / len(known) if known else fallback
     return [value if value > 0 else mean for value in values]
 
 
 def _with_fewer_cuts(model: ModelCost) -> ModelCost:
-    stride = -(-len(model.splits) // MAX_CUTS)
+    stride = cdiv(len(model.splits), MAX_CUTS)
     return msgspec.structs.replace(model, splits=model.splits[::stride]) if stride > 1 else model
 
 
-def _clipped(inputs: PlanInputs) -> tuple[int, int]:
+def _clip_workload(inputs: PlanInputs) -> tuple[int, int]:
     """(prompt, output) of the workload, shortened to what the model's context holds."""
-    prompt, output = inputs.workload.prompt, inputs.workload.output
+    prompt = inputs.workload.prompt
+    output = inputs.workload.output
     context = inputs.model.context or prompt + output
     if prompt + output <= context:
         return prompt, output

@@ -16,7 +16,8 @@ DEVICE_WAIT_S = {"metal": 180e-6, "cuda": 40e-6, "rocm": 40e-6}
 """What it adds to an all-reduce that the CPU must wait for the GPU (Metal: mlx#4438)."""
 LOCAL_PATH = GroupPath(median=30e-6, p90=50e-6, bandwidth=1.0, trusted=True)
 """Between two devices of one node."""
-RDMA_S, BANDWIDTHS = 30e-6, {"jaccl": 5.0, "nccl": 10.0}
+RDMA_S = 30e-6
+BANDWIDTHS = {"jaccl": 5.0, "nccl": 10.0}
 """Seconds and GB/s of JACCL (omlx#3118), and of NCCL over PCIe."""
 
 
@@ -39,25 +40,27 @@ class Candidates:
 
     def alike(self) -> list[list[NodeOffer]]:
         """Sets of offers that could be ranks of one group but for their links."""
-        found: dict[tuple[str, str, str], list[NodeOffer]] = {}
+        by_kind: dict[tuple[str, str, str], list[NodeOffer]] = {}
         for id in self._ids:
             offer = self._offers[id]
             is_sharded = self._inputs.model.sharding_on(offer.executor).units > 1
             if is_sharded and not offer.fallback:
-                found.setdefault((offer.kind, offer.executor, offer.software), []).append(offer)
-        return [offers for offers in found.values() if len(offers) > 1]
+                by_kind.setdefault((offer.kind, offer.executor, offer.software), []).append(offer)
+        return [offers for offers in by_kind.values() if len(offers) > 1]
 
     def path(self, a: NodeOffer, b: NodeOffer) -> GroupPath:
         return LOCAL_PATH if a.node == b.node else self._links.assumed_path(a.node, b.node)
 
     def of(self, offers: Sequence[NodeOffer]) -> Group | None:
         """The group of exactly these offers; None if they cannot be one."""
-        ranks = self._shared(offers)
+        ranks = self._assign_shares(offers)
         return self.linked(ranks) if ranks else None
 
     def why_unlinked(self) -> NoGroup | None:
         """Why the links allow no group of offers that are `alike`; None if they allow one."""
-        pairs = [(a, b, self.path(a, b)) for each in self.alike() for a, b in combinations(each, 2)]
+        pairs = [
+            (a, b, self.path(a, b)) for offers in self.alike() for a, b in combinations(offers, 2)
+        ]
         if not pairs or any(self.joins(a, b) for a, b, _ in pairs):
             return None
         a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
@@ -83,11 +86,12 @@ class Candidates:
         seconds = max(path.p90 for path in paths)
         bandwidth = min(path.bandwidth or DEFAULT_BANDWIDTH for path in paths)
         if collective == "jaccl" or (collective == "nccl" and {*paths} == {LOCAL_PATH}):
-            seconds, bandwidth = RDMA_S, BANDWIDTHS[collective]
+            seconds = RDMA_S
+            bandwidth = BANDWIDTHS[collective]
         elif collective == "ring":
             seconds *= 2 * (len(ranks) - 1)
-        more = sent_bytes(self._inputs.model, len(ranks), collective) - TOKEN_BYTES
-        seconds += max(0, more) / (bandwidth * 1e9)
+        extra_bytes = sent_bytes(self._inputs.model, len(ranks), collective) - TOKEN_BYTES
+        seconds += max(0, extra_bytes) / (bandwidth * 1e9)
         seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
         return Group(tuple(ranks), min(seconds, 1e3), bandwidth, collective)
 
@@ -101,11 +105,16 @@ class Candidates:
             return "jaccl" if all(path.rdma for path in paths) else "ring"
         return "nccl" if offers[0].kind == "cuda" else "tls"
 
-    def _shared(self, offers: Sequence[NodeOffer]) -> tuple[Rank, ...]:
-        """Equal shares, as far as each rank then holds all layers. If no shares allow that, they go
-        by memory, and the largest device is rank 0."""
-        model, settings = self._inputs.model, self._inputs.settings
-        sharding, count = model.sharding_on(offers[0].executor), len(offers)
+    def _assign_shares(self, offers: Sequence[NodeOffer]) -> tuple[Rank, ...]:
+        """Assign each offer its share of the model, or return no ranks if that is impossible.
+
+        Shares are as equal as they can be while each rank holds all layers. If no shares allow
+        that, they follow the memory sizes, and the largest device is rank 0.
+        """
+        model = self._inputs.model
+        settings = self._inputs.settings
+        sharding = model.sharding_on(offers[0].executor)
+        count = len(offers)
         units = sharding.units
         if units < count or (sharding.equal_only and units % count):
             return ()
@@ -113,16 +122,16 @@ class Candidates:
             return tuple((offer.id, units // count) for offer in offers)
         budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
 
-        def most(rank: int, id: str) -> int:
+        def max_share(rank: int, id: str) -> int:
             def exceeds(share: int) -> bool:
                 shares = (units - share, share) if rank else (share, units - share)
-                own = self._sizes.of_rank(Shard(min(rank, 1), shares), offers[0].executor)
-                return not own.fits(budgets[id], 0, model.layers)
+                sizes = self._sizes.of_rank(Shard(min(rank, 1), shares), offers[0].executor)
+                return not sizes.fits(budgets[id], 0, model.layers)
 
             return bisect_left(range(1, units), True, key=exceeds)
 
         ids = [offer.id for offer in offers]
-        limits = {id: most(rank, id) for rank, id in enumerate(ids)}
+        limits = {id: max_share(rank, id) for rank, id in enumerate(ids)}
         if all(limits.values()) and sum(limits.values()) >= units:
             return _apportioned(
                 ids, units, lambda id, share: share if share <= limits[id] else float("inf")
@@ -132,7 +141,7 @@ class Candidates:
 
 
 def _apportioned(ids: list[str], units: int, load: Callable[[str, int], float]) -> tuple[Rank, ...]:
-    """Give each at least one unit, so that the greatest `load` of an offer's share is least."""
+    """Distribute `units`, at least one per offer, so as to minimize the greatest `load`."""
     shares = dict.fromkeys(ids, 1)
     for _ in range(units - len(ids)):
         shares[min(ids, key=lambda id: load(id, shares[id] + 1))] += 1

@@ -17,9 +17,9 @@ NoGroupCode = Literal[
     # These pass by themselves: stages are `loading`, or requests keep the model `busy`.
     "loading",
     "busy",
-    # The model rules it out, for its executor's reason in `detail`, if any.
+    # The model rules out groups, for its executor's reason in `detail`, if any.
     "unsharded",
-    # The link between the two `nodes` does.
+    # The link between the two `nodes` rules out a group.
     "indirect",
     "wireless",
     # It has `failed`, for the reason in `detail`.
@@ -67,7 +67,11 @@ class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def given_up(self) -> list[GroupFailure]:
         """The groups that did not even work over TLS, and are not to be tried again yet."""
-        return [each for each in self.failures if each.collective == "tls" and not each.expired]
+        return [
+            failure
+            for failure in self.failures
+            if failure.collective == "tls" and not failure.expired
+        ]
 
     @property
     def why_failed(self) -> NoGroup | None:
@@ -75,7 +79,7 @@ class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
 
     def has_failed(self, group: Group) -> bool:
         devices = tuple(sorted(offer for offer, _ in group.ranks))
-        return any(each.devices == devices for each in self.given_up)
+        return any(failure.devices == devices for failure in self.given_up)
 
 
 class GroupingChoice(msgspec.Struct, frozen=True):

@@ -44,7 +44,7 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
         _take(group, groups, free, goal)
     serving = {offer for placement in basis.previous for offer, _, _ in placement}
     for alike in candidates.alike():
-        for members in _sets([offer for offer in alike if offer.id in free], candidates):
+        for members in _partner_sets([offer for offer in alike if offer.id in free], candidates):
             # A node that returns would have the others drop what they load, while nothing answers.
             if goal.waits == "loading" and len({offer.node for offer in members}) > 1:
                 continue
@@ -55,7 +55,7 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
             if new := candidates.of(members):
                 _take(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
-    why = _why_left(inputs, goal, [*free.values()]) if free else None
+    why = _why_ungrouped(inputs, goal, [*free.values()]) if free else None
     if groups and holds_model(grouped):
         basis = replace(basis, inputs=grouped)
     elif groups:
@@ -66,29 +66,33 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
 def _take(
     group: Group, groups: list[Group], free: dict[str, NodeOffer], goal: GroupingGoal
 ) -> None:
+    """Add `group` to `groups` and claim its offers, unless one is taken or the group has failed."""
     if all(id in free for id, _ in group.ranks) and not goal.has_failed(group):
         groups.append(group)
         for id, _ in group.ranks:
             del free[id]
 
 
-def _sets(offers: Sequence[NodeOffer], candidates: Candidates) -> Iterator[list[NodeOffer]]:
+def _partner_sets(offers: Sequence[NodeOffer], candidates: Candidates) -> Iterator[list[NodeOffer]]:
     """Divide offers into sets of the size that they ask for: within nodes, and then across."""
     left = sorted(offers, key=lambda offer: (offer.node, offer.device))
-    for across in (False, True):
+    for across_nodes in (False, True):
         for first in list(left):
+            if first not in left:
+                continue
             members: list[NodeOffer] = []
-            for other in left[left.index(first) :] if first in left else ():
+            for other in left[left.index(first) :]:
                 suits = (other.ranks, other.fixed_layers) == (first.ranks, first.fixed_layers)
-                is_near = across or other.node == first.node
-                if suits and is_near and all(candidates.joins(other, each) for each in members):
+                is_near = across_nodes or other.node == first.node
+                if suits and is_near and all(candidates.joins(other, peer) for peer in members):
                     members.append(other)
-            if len(members := members[: first.ranks]) == first.ranks:
+            members = members[: first.ranks]
+            if len(members) == first.ranks:
                 left = [offer for offer in left if offer not in members]
                 yield members
 
 
-def _why_left(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer]) -> NoGroup:
+def _why_ungrouped(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer]) -> NoGroup:
     """Why these offers are in no group."""
     [(ranks, count)] = Counter(offer.ranks for offer in left).most_common(1)
     sharding = inputs.model.sharding_on(left[0].executor)
@@ -104,6 +108,8 @@ def _why_left(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer])
     candidates = Candidates(inputs, [offer.id for offer in left])
     if why := goal.why_failed or candidates.why_unlinked():
         return why
-    if goal.waits and any(next(_sets(each, candidates), None) for each in candidates.alike()):
+    if goal.waits and any(
+        next(_partner_sets(alike, candidates), None) for alike in candidates.alike()
+    ):
         return NoGroup(goal.waits)
     return NoGroup("tp-unlike", ranks=ranks)
