@@ -25,7 +25,7 @@ def find_adapter(name: str) -> Path:
             fetch_large(name, directory, (PEFT, MLX))
     else:
         raise ModelError(
-            f"there is not an adapter {name!r}: it is neither a directory nor a Hugging Face ID"
+            f"{name!r} is not an adapter: it is neither a directory nor a Hugging Face ID"
         )
     checked_directory(directory)
     if not (directory / CONFIG).is_file():
