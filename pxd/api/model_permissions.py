@@ -7,7 +7,7 @@ from starlette.requests import Request
 from pxd.api.callers import caller_of
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
-from pxd.models.catalogue import asked_for
+from pxd.models.catalog import asked_for
 from pxd.views.status_types import ClusterStatus
 
 

@@ -24,7 +24,7 @@ from pxd.api.model_permissions import permitted
 from pxd.api.request_body import read_json_body
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import without_affixes
-from pxd.models.catalogue import asked_for, repositories_of, unknown_model_advice
+from pxd.models.catalog import asked_for, repositories_of, unknown_model_advice
 from pxd.models.hugging_face import DEMO, is_hub_id
 from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import listed_models, removal_sentences

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from pxd.models.catalogue import catalogue
+from pxd.models.catalog import catalog
 from pxd.views.chat_models import vision_models
 from pxd.views.status_types import ClusterStatus
 
@@ -13,6 +13,6 @@ def vision_advice(status: ClusterStatus, usable: Collection[str]) -> str:
     """Name the `usable` models of this cluster, loaded ones first, or else a well-known one."""
     if with_vision := [name for name in vision_models(status) if name in usable]:
         return f"Choose a vision model: {' or '.join(with_vision[:_MAX_SUGGESTIONS])}"
-    candidates = (entry for entry in catalogue() if entry.cost_with_vision(entry.repositories[0]))
+    candidates = (entry for entry in catalog() if entry.cost_with_vision(entry.repositories[0]))
     *_, smallest = (entry.name for entry in candidates if "tools" in entry.good_at)
     return f"Try the vision model {smallest}; `pxd pull {smallest}` downloads it"

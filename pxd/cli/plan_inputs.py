@@ -14,7 +14,7 @@ from pxd.cluster.model_names import called
 from pxd.cluster.records import NodeRecord
 from pxd.control.imagined_nodes import imagined_node
 from pxd.control.inputs import inputs_for, offer_labels
-from pxd.models.catalogue import entry_called
+from pxd.models.catalog import entry_called
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import choose_files, with_kv_bits
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_for
-from pxd.models.catalogue import CatalogueEntry, Repository
+from pxd.models.catalog import CatalogEntry, Repository
 from pxd.planning.auto.problem import with_rated_speeds
 from pxd.planning.context import holds_model
 from pxd.planning.forecast import forecast
@@ -70,7 +70,7 @@ class FileChoice(NamedTuple):
         return penalty
 
 
-def choose_files(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> FileChoice:
+def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoice:
     """Choose among the GGUF files and those of the nodes' fast executor. Other safetensors are the
     last resort. If nothing fits, return the smallest files."""
     if not nodes:
@@ -107,7 +107,7 @@ def _best(choices: list[FileChoice]) -> FileChoice | None:
     return min(fitting, key=lambda choice: choice.penalty, default=None)
 
 
-def _gguf_choices(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Iterator[FileChoice]:
+def _gguf_choices(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Iterator[FileChoice]:
     """Yield choices with fewer and fewer bits, until the context fits on one device, or on several
     at a bearable speed."""
     for repository in entry.gguf:
@@ -126,7 +126,7 @@ def _gguf_choices(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Itera
 
 
 def plan_files(
-    entry: CatalogueEntry,
+    entry: CatalogEntry,
     repository: Repository,
     nodes: Collection[NodeRecord],
     kv_bits: KvBits = 16,
@@ -166,7 +166,7 @@ def _plan(inputs: PlanInputs) -> ClusterPlan:
     return forecast(inputs).plan
 
 
-def safetensors_for(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Repository:
+def safetensors_for(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repository:
     """Choose the repository that most of `nodes` run, of those that fit their memory. If none
     fits, choose the smallest that any of them runs."""
 
@@ -183,7 +183,7 @@ def safetensors_for(entry: CatalogueEntry, nodes: Collection[NodeRecord]) -> Rep
 
 
 def better_than(
-    entry: CatalogueEntry, held: Repository, nodes: Collection[NodeRecord]
+    entry: CatalogEntry, held: Repository, nodes: Collection[NodeRecord]
 ) -> Repository | None:
     """Return what would be chosen now, if that is another format or has more bits, or fits at
     last."""

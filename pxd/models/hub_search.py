@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from pxd.cluster.model_names import quantization_of
-from pxd.models.catalogue import catalogue
+from pxd.models.catalog import catalog
 from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.families.record import Family
@@ -146,7 +146,7 @@ def _check_family(config: Config) -> bool:
         if encoder_task(config) == "rerank" and isinstance(labels, dict) and len(labels) > 1:
             raise ModelError("it is a classifier")
         return True
-    if any(family == entry.config.get("model_type") for entry in catalogue()):
+    if any(family == entry.config.get("model_type") for entry in catalog()):
         return True
     generative_suffixes = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
     if config.get("is_encoder_decoder") is True:

@@ -61,7 +61,7 @@ def plan(
 def _clusters(nodes: int, rng: random.Random) -> list[tuple[str, PlanInputs]]:
     # Below a hundred nodes the model is smaller, so that it fits at all.
     model = _model(2.0 if nodes >= 100 else 0.7)
-    catalogue = [rng.choice(MACHINES).offer(f"node-{index}") for index in range(nodes)]
+    catalog = [rng.choice(MACHINES).offer(f"node-{index}") for index in range(nodes)]
     different = [
         NodeOffer(
             id=f"node-{index}",
@@ -71,10 +71,10 @@ def _clusters(nodes: int, rng: random.Random) -> list[tuple[str, PlanInputs]]:
         )
         for index in range(nodes)
     ]
-    found = [("catalogue", _inputs(model, catalogue)), ("all different", _inputs(model, different))]
+    found = [("catalog", _inputs(model, catalog)), ("all different", _inputs(model, different))]
     if nodes <= MAX_LINKED:
         links = _sites(different, rng)
-        found.append((f"catalogue, {SITES} sites", _inputs(model, catalogue, links)))
+        found.append((f"catalog, {SITES} sites", _inputs(model, catalog, links)))
         found.append((f"all different, {SITES} sites", _inputs(model, different, links)))
     return found
 

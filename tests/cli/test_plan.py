@@ -382,7 +382,7 @@ def test_no_daemon() -> None:
     assert "no node is running" in result.stderr
 
 
-def test_the_catalogue() -> None:
+def test_the_catalog() -> None:
     text = pxd("plan", "--machines").stdout
     assert "\nrtx-4090 " in text
     assert "GB/s" in text

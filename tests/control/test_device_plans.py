@@ -18,7 +18,7 @@ from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
 from pxd.control.inputs import inputs_for, inputs_of
 from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.doctor.executor_check import several_devices
-from pxd.models.catalogue import catalogue
+from pxd.models.catalog import catalog
 from pxd.page.dashboard import build_dashboard
 from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.problem import Problem
@@ -46,7 +46,7 @@ def test_a_format_is_planned_on_the_devices_that_run_it_with_its_executors_overh
 ) -> None:
     gpu, cpu = (replace(each, overhead=8 * GIB, gguf_overhead=1) for each in box(24, cpu=32))
     devices = replace(gpu, executors=on_gpu), replace(cpu, executors=("llama.cpp", "torch"))
-    entry = next(each for each in catalogue() if each.name == "qwen3:0.6b")
+    entry = next(each for each in catalog() if each.name == "qwen3:0.6b")
     cost = entry.cost(entry.gguf[0] if gguf else entry.repositories[0])
     inputs = inputs_for("m", cost, [NodeRecord(id="a", name="a", devices=devices)])
     assert [(each.id, each.executor, each.fallback) for each in inputs.offers] == expected
@@ -206,7 +206,7 @@ async def test_a_node_that_is_too_small_for_any_stage_says_so(clock: MockClock) 
 
 
 def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
-    [entry] = [each for each in catalogue() if each.name == "qwen3.6:35b"]
+    [entry] = [each for each in catalog() if each.name == "qwen3.6:35b"]
     devices = tuple(replace(each, executors=("llama.cpp",)) for each in box(7, cpu=32))
     members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}
     inputs = inputs_of("m", entry.cost(entry.gguf[0]), members)

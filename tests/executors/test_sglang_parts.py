@@ -19,7 +19,7 @@ from pxd.executors.sglang import required_release
 from pxd.executors.sglang.architectures import CPU_ENGINE, import_sglang
 from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_view import TIED_LM_HEAD, make_view
-from pxd.models.catalogue import catalogue
+from pxd.models.catalog import catalog
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.config import read_json
 from pxd.models.describe import INDEX_NAME, describe_files
@@ -161,8 +161,8 @@ def installed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def published(name: str, directory: Path, **changes: Any) -> Path:
-    """The configuration of a model in the catalogue's repository for NVIDIA, and an index."""
-    [entry] = [each for each in catalogue() if each.name == name]
+    """The configuration of a model in the catalog's repository for NVIDIA, and an index."""
+    [entry] = [each for each in catalog() if each.name == name]
     config = entry.config | entry.repositories[-1].quantization | changes
     (directory / "config.json").write_text(json.dumps(config))
     layers = range(config.get("text_config", config)["num_hidden_layers"])

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pxd.cluster.model_names import without_affixes
-from pxd.models.catalogue import repositories_of
+from pxd.models.catalog import repositories_of
 from pxd.models.errors import NoSuchModel
 from pxd.models.gguf.directory import MMPROJ
 from pxd.models.gguf.hub_copy import read_headers

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pxd.models.catalogue import catalogue
+from pxd.models.catalog import catalog
 from pxd.models.describe import describe_files
 from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.models.vision import read_vision
@@ -83,7 +83,7 @@ def test_refusals_say_why(
     ("name", "millions"), [("smolvlm:256m", 93), ("qwen3.6:27b", 460), ("gemma4:31b", 570)]
 )
 def test_estimates_are_near_the_weights_of_real_encoders(name: str, millions: int) -> None:
-    [known] = (each for each in catalogue() if each.name == name)
+    [known] = (each for each in catalog() if each.name == name)
     cost = known.cost_with_vision(known.repositories[0])
     assert cost is not None
     assert cost.vision is not None

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from pxd.control.imagined_nodes import imagined_node
 from pxd.control.inputs import inputs_for
-from pxd.models.catalogue import Repository, entry_called
+from pxd.models.catalog import Repository, entry_called
 from pxd.models.read_cost import scaled_cost
 from pxd.planning.auto.problem import Problem, Tables
 from pxd.planning.links import Link

@@ -41,13 +41,13 @@ def test_memory_is_rounded_down_once_for_the_whole_node() -> None:
     assert third.offers[0].memory == 1 << 30
 
 
-def test_a_machine_of_the_catalogue() -> None:
+def test_a_machine_of_the_catalog() -> None:
     found = parse_cluster(cluster(B))
     assert found.offers == (find_machine("rtx-4090").offer("b"),)
     assert found.machines == {"b": "rtx-4090"}
 
 
-def test_own_specifications_go_before_those_of_the_catalogue() -> None:
+def test_own_specifications_go_before_those_of_the_catalog() -> None:
     found = parse_cluster(cluster({**B, "memory_gib": 48}))
     expected = find_machine("rtx-4090")
     assert found.offers == (

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pxd.control.imagined_nodes import imagined_node
 from pxd.control.inputs import inputs_for, without_machine
-from pxd.models.catalogue import entry_called
+from pxd.models.catalog import entry_called
 from pxd.planning.auto.problem import Problem
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link

@@ -1,4 +1,4 @@
-"""The catalogue of machines."""
+"""The catalog of machines."""
 
 import math
 

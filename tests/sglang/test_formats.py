@@ -1,4 +1,4 @@
-"""The catalogue's FP8, AWQ and MXFP4 reach the parameters that SGLang makes for a stage's layers.
+"""The catalog's FP8, AWQ and MXFP4 reach the parameters that SGLang makes for a stage's layers.
 
 Its loader runs, but neither its repacking nor its kernels: the weights are dequantised instead.
 """

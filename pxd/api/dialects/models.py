@@ -18,7 +18,7 @@ from pxd.api.request_body import read_json_body
 from pxd.api.rules import READ, RENDER, RuledRoute
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
-from pxd.models.catalogue import asked_for
+from pxd.models.catalog import asked_for
 from pxd.serving.requests.find_model import not_served
 from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import ModelView, NodeView, StoredModel

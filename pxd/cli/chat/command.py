@@ -139,7 +139,7 @@ def _find_offline(client: Client, name: str) -> str | None:
     if not status.offline_models:
         return None
     # The catalog is slow to import, and most runs do not need it.
-    from pxd.models.catalogue import asked_for
+    from pxd.models.catalog import asked_for
 
     name = status.aliases.get(name, known_model(name))
     available = {model.name: model.source for model in status.stored if model.complete}

@@ -13,7 +13,7 @@ import numpy as np
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from pxd.identity import read_state
-from pxd.models.catalogue import asked_for, repositories_of
+from pxd.models.catalog import asked_for, repositories_of
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf, weight_files

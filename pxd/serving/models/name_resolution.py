@@ -20,7 +20,7 @@ from pxd.cluster.model_names import (
     with_adapter,
     without_affixes,
 )
-from pxd.models.catalogue import entry_called
+from pxd.models.catalog import entry_called
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.files_digest import digest_files
 from pxd.models.gguf.linked_directory import temporary_directory

@@ -23,8 +23,8 @@ from pxd.cluster.model_spec import Revision
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
-from pxd.models.catalogue import (
-    CatalogueEntry,
+from pxd.models.catalog import (
+    CatalogEntry,
     asked_for,
     entry_called,
     unknown_model_advice,
@@ -263,7 +263,7 @@ class ModelSource:
             return cached.source
         return source
 
-    async def _source_for_entry(self, entry: CatalogueEntry, notes: list[str]) -> str:
+    async def _source_for_entry(self, entry: CatalogEntry, notes: list[str]) -> str:
         """Return the source for a short name. A name keeps its files, though nodes come and go."""
         chosen = served(self._cluster.choice)
         known = known_sources(self._cluster)

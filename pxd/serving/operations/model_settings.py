@@ -11,7 +11,7 @@ import trio
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, checked_values
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalogue import asked_for, catalogue, unknown_model_advice
+from pxd.models.catalog import asked_for, catalog, unknown_model_advice
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
@@ -171,7 +171,7 @@ class SettingsManager:
                 f"{alias[:100]!r} cannot be an alias: use up to 96 letters, digits and _.:+@-, "
                 "and begin with a letter or digit",
             )
-        known = known_sources(self._cluster) | {entry.name: entry.name for entry in catalogue()}
+        known = known_sources(self._cluster) | {entry.name: entry.name for entry in catalog()}
         if model := asked_for(alias, known):
             raise ChoiceError(
                 "bad_alias", f"{alias} already refers to the model {model}; choose another"

@@ -17,7 +17,7 @@ from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.executors.kv_offload_files import delete_model
-from pxd.models.catalogue import asked_for
+from pxd.models.catalog import asked_for
 from pxd.models.library import Deleted
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster

@@ -24,7 +24,7 @@ from pxd.cluster.model_choice import (
 from pxd.cluster.model_names import may_be_gguf, name_for, split_adapter
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalogue import asked_for, entry_called
+from pxd.models.catalog import asked_for, entry_called
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager

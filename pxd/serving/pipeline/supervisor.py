@@ -56,7 +56,7 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
-from pxd.models.catalogue import other_files
+from pxd.models.catalog import other_files
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.integrity import WeightStamps

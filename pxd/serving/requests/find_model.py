@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from pxd.cluster.demand import ModelUse
-from pxd.models.catalogue import asked_for, unknown_model_advice
+from pxd.models.catalog import asked_for, unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.offline import offline_models
 from pxd.serving.models.stored import rival_sources, stored_models

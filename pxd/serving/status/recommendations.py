@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from pxd.cluster.model_names import called, name_for
 from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import inputs_of, present_nodes
-from pxd.models.catalogue import CatalogueEntry, catalogue
+from pxd.models.catalog import CatalogEntry, catalog
 from pxd.models.file_choice import BEARABLE_SESSION_S, FileChoice, better_than, choose_files
 from pxd.planning.capacity import StageSizes
 from pxd.planning.forecast import forecast
@@ -22,7 +22,7 @@ def recommend(members: Members) -> list[Recommendation]:
     """
     nodes = list(present_nodes(members))
     sort_keys = {}
-    for index, entry in enumerate(catalogue()):
+    for index, entry in enumerate(catalog()):
         choice = choose_files(entry, nodes)
         if not any(map(choice.repository.runs_on, nodes)):
             continue
@@ -45,7 +45,7 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
     """
     nodes = list(present_nodes(members))
     sources = {model.name: model.source or model.name for model in stored}
-    for entry in catalogue() if nodes else ():
+    for entry in catalog() if nodes else ():
         repositories = (*entry.gguf, *entry.repositories)
         names = {repository.id: called(repository.id, sources) for repository in repositories}
         for held in repositories:
@@ -69,7 +69,7 @@ def _over_measured_links(choice: FileChoice, members: Members) -> FileChoice:
     return choice._replace(plan=forecast(replace(choice.inputs, links=links)).plan)
 
 
-def _recommendation(entry: CatalogueEntry, choice: FileChoice, members: Members) -> Recommendation:
+def _recommendation(entry: CatalogEntry, choice: FileChoice, members: Members) -> Recommendation:
     repository = choice.repository
     inputs = choice.inputs
     plan = choice.plan

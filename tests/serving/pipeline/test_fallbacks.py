@@ -15,7 +15,7 @@ from pxd.executors.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
 from pxd.executors.step_errors import code_of
 from pxd.executors.worker_messages import Suspects
-from pxd.models.catalogue import other_files
+from pxd.models.catalog import other_files
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.views.fallbacks import left_out
 from pxd.wire import NackCode, Step

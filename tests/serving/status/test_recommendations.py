@@ -7,7 +7,7 @@ import pytest
 
 from pxd.cluster.records import Device, NodeRecord
 from pxd.control.imagined_nodes import imagined_node
-from pxd.models.catalogue import catalogue
+from pxd.models.catalog import catalog
 from pxd.planning.machines import find_machine
 from pxd.serving.status import recommendations
 from pxd.startup import GPU_MARGIN
@@ -72,10 +72,10 @@ def test_without_machines_nothing_is_recommended() -> None:
 
 
 def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    [known] = [each for each in catalogue() if each.name == "qwen3:8b"]
+    [known] = [each for each in catalog() if each.name == "qwen3:8b"]
     only = msgspec.structs.replace(known.repositories[0], id="mlx/only", executors=("mlx",))
     entry = msgspec.structs.replace(known, repositories=[only])
-    monkeypatch.setattr("pxd.serving.status.recommendations.catalogue", lambda: [entry])
+    monkeypatch.setattr("pxd.serving.status.recommendations.catalog", lambda: [entry])
     card = machine("card", 64, 900.0, "torch")
     assert recommend({"card": card}) == []
     [found] = recommend({"card": card, "mac": machine("mac", 4, 100.0)})

@@ -1,7 +1,7 @@
 """Lists well-known models with their short names, strengths and repositories.
 
-catalogue.json lists them, the most capable first, each repository with its cost. So nothing is
-fetched to compare them. `python -m scripts.catalogue` writes that part, and finds out which
+catalog.json lists them, the most capable first, each repository with its cost. So nothing is
+fetched to compare them. `python -m scripts.catalog` writes that part, and finds out which
 executors run each repository.
 """
 
@@ -65,7 +65,7 @@ class Repository(msgspec.Struct, frozen=True):
     OWNER/NAME:QUANTIZATION."""
     checked: bool = True
     """If not, its name and size are from public mentions or estimated, and were never compared with
-    the hub. `python -m scripts.catalogue --hub` does that."""
+    the hub. `python -m scripts.catalog --hub` does that."""
     lacks_chat_template: bool = False
     """If so, it is never offered. It only gives the cost of the entry's GGUF files."""
 
@@ -88,7 +88,7 @@ class Repository(msgspec.Struct, frozen=True):
         return any(kind in kinds for device in node.devices for kind in device.executors)
 
 
-class CatalogueEntry(msgspec.Struct, frozen=True):
+class CatalogEntry(msgspec.Struct, frozen=True):
     name: str
     """As Ollama's users write it: qwen3:8b."""
     good_at: str
@@ -165,9 +165,9 @@ def _gguf_cost(cost: ModelCost, size: int) -> ModelCost:
 
 
 @cache
-def catalogue() -> tuple[CatalogueEntry, ...]:
-    path = Path(__file__).with_name("catalogue.json")
-    return msgspec.json.decode(path.read_bytes(), type=tuple[CatalogueEntry, ...])
+def catalog() -> tuple[CatalogEntry, ...]:
+    path = Path(__file__).with_name("catalog.json")
+    return msgspec.json.decode(path.read_bytes(), type=tuple[CatalogEntry, ...])
 
 
 def repositories_of(name: str) -> list[str]:
@@ -178,17 +178,17 @@ def repositories_of(name: str) -> list[str]:
     return [repository.id for repository in (*entry.repositories, *entry.gguf)]
 
 
-def entry_called(name: str) -> CatalogueEntry | None:
+def entry_called(name: str) -> CatalogEntry | None:
     """Find a short name. Its size may be left out if the list has only one."""
     name = without_affixes(name).lower()
-    entries = [entry for entry in catalogue() if name in (entry.name, entry.name.partition(":")[0])]
+    entries = [entry for entry in catalog() if name in (entry.name, entry.name.partition(":")[0])]
     return entries[0] if len(entries) == 1 else None
 
 
 def with_repository(name: str) -> str:
     """Turn a short name with a quantization, such as qwen3.6:35b-q8_0, into OWNER/REPO:TAG. Any
     other name stays as it is."""
-    for entry in catalogue():
+    for entry in catalog():
         if not entry.gguf or not name.lower().startswith((f"{entry.name}-", f"{entry.name}:")):
             continue
         repository = entry.gguf[0].id.partition(":")[0]
@@ -215,7 +215,7 @@ def unknown_model_advice(asked: str, names: Collection[str]) -> str:
         return f"`pxd pull {known.name}` downloads it; {others(asked, names)}"
     advice = [others(asked, names)] if names else []
     known_models = {name: name for name in names}
-    similar = nearest(asked, (entry.name for entry in catalogue()))
+    similar = nearest(asked, (entry.name for entry in catalog()))
     if absent := [name for name in similar if not asked_for(name, known_models)]:
         advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
     words = re.findall(r"[a-z]+|\d[\d.]*b?", without_affixes(asked).rpartition("/")[2].lower())
@@ -225,7 +225,7 @@ def unknown_model_advice(asked: str, names: Collection[str]) -> str:
 
 def other_files(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
     """Name the pull that gets a model in the other format, which another executor runs."""
-    for entry in catalogue():
+    for entry in catalog():
         sources = (
             entry.name,
             *(repository.id for repository in (*entry.gguf, *entry.repositories)),

@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from pxd.cluster.records import Device, Downgrade, NodeRecord
-from pxd.models.catalogue import (
-    CatalogueEntry,
+from pxd.models.catalog import (
+    CatalogEntry,
     Repository,
     StoredCost,
     asked_for,
-    catalogue,
+    catalog,
     entry_called,
 )
 from pxd.models.file_choice import choose_files
@@ -59,21 +59,21 @@ PUBLISHED = {
 """Their published parameter counts, in billions."""
 
 
-def parameters(known: CatalogueEntry) -> float:
+def parameters(known: CatalogEntry) -> float:
     cost = known.cost(known.repositories[-1])
     return known.parameters or (sum(cost.layer_bytes) * cost.expansion + cost.ends_bytes()) / 2
 
 
 def repository(id: str, quantization: dict[str, Any], executors: tuple[str, ...]) -> Repository:
     """Of Qwen3-8B."""
-    [config] = [known.config for known in catalogue() if known.name == "qwen3:8b"]
+    [config] = [known.config for known in catalog() if known.name == "qwen3:8b"]
     cost = cost_from_config(config | quantization)
     assert StoredCost.of(cost).expanded() == cost
     return Repository(id, cost=StoredCost.of(cost), executors=executors)
 
 
 def test_the_stored_costs_are_those_of_the_published_models() -> None:
-    sizes = {known.name: parameters(known) / 1e9 for known in catalogue()}
+    sizes = {known.name: parameters(known) / 1e9 for known in catalog()}
     assert sizes == pytest.approx(PUBLISHED, rel=0.02)
 
 
@@ -101,7 +101,7 @@ def test_the_repository_is_one_that_most_nodes_run_and_hold(
     gib: dict[str, int], expected: str
 ) -> None:
     small = repository("small", {"quantization": {"bits": 4}}, ("mlx",))
-    entry = CatalogueEntry("m", "", [small, repository("large", {}, ("mlx", "torch"))])
+    entry = CatalogEntry("m", "", [small, repository("large", {}, ("mlx", "torch"))])
     nodes = [
         NodeRecord(id=kind, name=kind, devices=(Device(executors=(kind,), offer=size << 30),))
         for kind, size in gib.items()
@@ -156,7 +156,7 @@ def test_the_planner_chooses_the_files(name: str, nodes: list[NodeRecord], expec
 
 
 def test_gguf_files_have_the_bits_that_their_names_say() -> None:
-    for entry in catalogue():
+    for entry in catalog():
         bits = [8 * each.size / 1e9 / PUBLISHED[entry.name] for each in entry.gguf]
         assert bits == sorted(bits, reverse=True)
         assert all(4.2 < each < 6 for each in bits[:1])

@@ -1,4 +1,4 @@
-"""Finds out which executors run each repository of pxd/models/catalogue.json, and writes it there.
+"""Finds out which executors run each repository of pxd/models/catalog.json, and writes it there.
 
 An executor must describe the real configuration and find a cut in it. It must also load a small
 model of that configuration, with random weights under the repository's kind of tensor names.
@@ -30,7 +30,7 @@ from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.models import catalogue
+from pxd.models import catalog
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.describe import INDEX_NAME
 from pxd.models.gguf.hub_repository import GgufRepository
@@ -41,7 +41,7 @@ from pxd.wire import DEFAULT_VARIANT
 
 Config = dict[str, Any]
 
-PATH = Path(catalogue.__file__).with_suffix(".json")
+PATH = Path(catalog.__file__).with_suffix(".json")
 EXECUTORS = ("mlx", "sglang", "torch")
 QUANTIZATION = ("quantization", "quantization_config")
 UNUSED = ("audio_config", "auto_map", "transformers_version", "_name_or_path")
@@ -248,12 +248,12 @@ def _stored_cost(repository: str, directory: Path) -> Config:
     kv, state = map(tuple, json.loads((directory / CACHES).read_text()))
     cost = with_tensors(cost_from_config(config), config, tensors)
     cost = msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
-    stored: Config = msgspec.to_builtins(catalogue.StoredCost.of(cost))
+    stored: Config = msgspec.to_builtins(catalog.StoredCost.of(cost))
     return stored
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m scripts.catalogue", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m scripts.catalog", description=__doc__)
     parser.add_argument("names", nargs="*", help="only these models")
     parser.add_argument("--hub", action="store_true", help="fetch the configurations first")
     parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
@@ -275,7 +275,7 @@ def main() -> None:
                 _write(entry["config"], repository["quantization"], Path(root, repository["id"]))
         # Executors change their libraries, so each has a process of its own.
         for kind in EXECUTORS if chosen else ():
-            command = [sys.executable, "-m", "scripts.catalogue", "--worker", kind, root]
+            command = [sys.executable, "-m", "scripts.catalog", "--worker", kind, root]
             subprocess.run(command, check=True)
         for repository in (each for entry in chosen for each in entry["repositories"]):
             directory = Path(root, repository["id"])
