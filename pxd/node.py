@@ -12,17 +12,17 @@ import trio
 
 import pxd
 from pxd import identity, startup
+from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
-from pxd.api.server import serve as serve_http
-from pxd.api.sharing import Sharing
+from pxd.api.http.server import serve as serve_http
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport
-from pxd.executors.devices import store_speeds
-from pxd.executors.executor_choice import software
-from pxd.executors.ready_executors import ReadyExecutors
-from pxd.executors.unusable_gpu import UNUSED_GPU
+from pxd.executors.client.devices import store_speeds
+from pxd.executors.client.executor_choice import software
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.unusable_gpu import UNUSED_GPU
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.address.announced import parse_announced
 from pxd.p2p.address.link_ends import parse_trusted_links
@@ -42,12 +42,12 @@ from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
 from pxd.serving.lost_gpus import retry_lost_gpus
 from pxd.serving.memory_offer import follow_memory
-from pxd.serving.models.converter import Converter
-from pxd.serving.models.download_progress import download_views
-from pxd.serving.models.downloads import Downloads
-from pxd.serving.models.manager import ModelManager
-from pxd.serving.models.offline import offline_models
-from pxd.serving.models.stored import stored_models
+from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager.download_progress import download_views
+from pxd.serving.model_manager.downloads import Downloads
+from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.offline import offline_models
+from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains

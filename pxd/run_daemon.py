@@ -10,12 +10,17 @@ import trio
 import pxd
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors.devices import environment_of, measure_devices, stored_devices, with_free_memory
-from pxd.executors.executor_choice import with_preferred
+from pxd.executors.client.devices import (
+    environment_of,
+    measure_devices,
+    stored_devices,
+    with_free_memory,
+)
+from pxd.executors.client.executor_choice import with_preferred
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.unusable_gpu import UNUSED_GPU
+from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.ready_executors import ReadyExecutors
-from pxd.executors.unusable_gpu import UNUSED_GPU
-from pxd.executors.worker_process import WorkerExecutor, open_executor
 from pxd.process import log_output, memory, scratch
 from pxd.process.lean_imports import import_quickly
 from pxd.process.signals import stop_on_signal

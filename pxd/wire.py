@@ -262,7 +262,7 @@ def scored_tokens(task: Task) -> tuple[int, ...]:
 
 
 class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How a request's tokens are sampled; `pxd.engine.sampling` says in which order these apply.
+    """How a request's tokens are sampled; `pxd.scheduler.sampling` says in which order these apply.
 
     Attributes:
         temperature: 0 is greedy.

@@ -28,12 +28,12 @@ from safetensors.numpy import load_file, save_file
 
 from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.backends import Backend
-from pxd.executors.model_files import open_files
+from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalog
-from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.describe import INDEX_NAME
 from pxd.models.gguf.hub_repository import GgufRepository
+from pxd.models.store.chunks import SIDE_DIRECTORY
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, with_tensors

@@ -15,7 +15,7 @@ import typer
 from platformdirs import user_cache_path
 
 from pxd.models.describe import describe_files
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.views.agents import AGENTS
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.errors import BenchError

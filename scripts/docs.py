@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from pxd import docs
 from pxd.cli.main import app
 from pxd.cli.options import help_row
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import NodeRecord
 from pxd.control.imagined_nodes import imagined_node
 from pxd.planning.machines import CPU, find_machine

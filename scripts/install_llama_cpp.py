@@ -26,9 +26,9 @@ from packaging.tags import parse_tag, sys_tags
 
 from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.devices import device_environment
-from pxd.executors.environments import python_for
-from pxd.executors.unusable_gpu import expected_maker
+from pxd.executors.client.devices import device_environment
+from pxd.executors.client.environments import python_for
+from pxd.executors.client.unusable_gpu import expected_maker
 
 PINS = Path(__file__).with_name("constraints.txt")
 RECIPE = Path(__file__).with_name("llama_cpp.cmake")

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 from tokenizers import Tokenizer
 
-from pxd.engine.blocks import blocks_for
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
+from pxd.scheduler.blocks import blocks_for
 from pxd.wire import KvBits, ModelVariant, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
 CHUNK = 256

@@ -30,7 +30,7 @@ from pxd.process.child_process import worker_environment
 FORKED = {
     "pxd.executors.worker torch": "torch",
     "pxd.executors.worker mlx": "mlx",
-    "pxd.chat.chat_worker": "mlx",
+    "pxd.chat.tokenization.chat_worker": "mlx",
     "tests.e2e.reference": "mlx",
     "tests.executors.fake_worker": "mlx",
     "tests.executors.toy.group_worker": "mlx",
@@ -47,9 +47,14 @@ COLD = {"START_COLD": "1"}
 """In the environment of a command, or of pytest, it makes all that they start begin cold."""
 
 _PRELOADED = {
-    "mlx": ("pxd.chat.chat_worker", "mlx_lm.models.llama", "mlx_lm.models.qwen3"),
+    "mlx": ("pxd.chat.tokenization.chat_worker", "mlx_lm.models.llama", "mlx_lm.models.qwen3"),
     "torch": ("transformers.models.llama.modeling_llama",),
-    "daemon": ("mlx_lm.models.qwen3", "pxd.chat.chat_worker", "pxd.cli.main", "pxd.node"),
+    "daemon": (
+        "mlx_lm.models.qwen3",
+        "pxd.chat.tokenization.chat_worker",
+        "pxd.cli.main",
+        "pxd.node",
+    ),
 }
 
 SERVER = "PXD_TEST_SERVER"
@@ -142,7 +147,11 @@ def _preload(kind: str) -> None:
     index_transformers()
     for part in ("loader:load_runner", "describe:describe"):
         Backend("torch" if kind == "torch" else "mlx")._load(part)
-    for module in ("pxd.executors.worker", "pxd.chat.tokenizer", *_PRELOADED[kind]):
+    for module in (
+        "pxd.executors.worker.__main__",
+        "pxd.chat.tokenization.tokenizer",
+        *_PRELOADED[kind],
+    ):
         import_module(module)
     gc.freeze()
     gc.enable()
@@ -220,6 +229,7 @@ def _run(command: list[str]) -> None:
     if "faulthandler" in command:
         faulthandler.enable()
     sys.modules.pop(module, None)
+    sys.modules.pop(f"{module}.__main__", None)
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 

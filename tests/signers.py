@@ -2,9 +2,9 @@
 
 import hashlib
 
-from pxd.cluster.messages import SignedRecord
+from pxd.cluster.membership.messages import SignedRecord
+from pxd.cluster.membership.signing import seal
 from pxd.cluster.records import NodeRecord
-from pxd.cluster.signing import seal
 
 
 class FakeSigner:

@@ -15,7 +15,7 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 LAYERS = (
     "__init__ version docs install_advice",
     "wire settings identity hardware patches units",
-    "cluster planning engine",
+    "cluster planning scheduler",
     "control",
     "process weights models chat p2p",
     "views",
@@ -34,7 +34,7 @@ LAYER = {name: level for level, names in enumerate(LAYERS) for name in names.spl
 SERVER_SIDE = {"api", "page"}
 """The command line reaches these over HTTP. What it shares with them is in `views`."""
 
-PURE_PACKAGES = {"cluster", "planning", "engine", "control"}
+PURE_PACKAGES = {"cluster", "planning", "scheduler", "control"}
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
 IMPURE_STDLIB = {
     "asyncio",
@@ -169,8 +169,8 @@ def test_import_rules(path: Path) -> None:
         ("pxd.serving.x", "from ..api import daemon"),
         ("pxd.api.x", "import mlx.core as mx"),
         ("pxd.models.x", "def f():\n    from mlx_lm import load"),
-        ("pxd.engine.x", "if TYPE_CHECKING:\n    import trio"),
-        ("pxd.engine.x", "import time"),
+        ("pxd.scheduler.x", "if TYPE_CHECKING:\n    import trio"),
+        ("pxd.scheduler.x", "import time"),
         ("pxd.cluster.x", "from random import Random"),
         ("pxd.planning.x", "import numpy\nimport httpx"),
         ("pxd.node", "import pxd.cli.main"),
@@ -192,11 +192,14 @@ def test_a_violation_is_found(module: str, source: str) -> None:
     ("module", "source"),
     [
         ("pxd.cluster.x", "import math\nimport msgspec\nfrom pxd.wire import Count"),
-        ("pxd.engine.x", "import numpy as np\nfrom pxd.cluster.plans import Plan"),
-        ("pxd.p2p.x", "import trio, libp2p\nfrom pxd.cluster.membership import Membership"),
+        ("pxd.scheduler.x", "import numpy as np\nfrom pxd.cluster.plans import Plan"),
+        (
+            "pxd.p2p.x",
+            "import trio, libp2p\nfrom pxd.cluster.membership.membership import Membership",
+        ),
         ("pxd.executors.mlx.x", "import mlx.core as mx\nfrom pxd import wire"),
         ("pxd.hardware", "from pxd import __version__\nimport time"),
-        ("pxd.node", "from pxd.api import server\nfrom pxd.serving import head"),
+        ("pxd.node", "from pxd.api.http import server\nfrom pxd.serving import head"),
         ("pxd.cli.x", "from pxd.node import Node\nfrom pxd.views.status import Overview"),
     ],
 )

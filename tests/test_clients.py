@@ -8,10 +8,10 @@ import pytest
 from typer.testing import CliRunner
 
 from pxd.chat.conversation import Message, Tool, ToolCall
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.chat.tool_calls import ToolCallParser
-from pxd.chat.tool_formats import GENERIC
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
+from pxd.chat.tools.tool_calls import ToolCallParser
+from pxd.chat.tools.tool_formats import GENERIC
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from scripts import clients
 from scripts.real_clients import try_client as trial
 from scripts.real_clients.scripted_completions import FILE, PERSON, completion_for

@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 
 from pxd import docs
 from pxd.api.app import create_app
-from pxd.cli.config import checked_option
-from pxd.cli.guide_view import rendered
+from pxd.cli.commands.guide_view import rendered
+from pxd.cli.commands.node.config import checked_option
+from pxd.cli.commands.node.start import config_option
 from pxd.cli.main import app
-from pxd.cli.start import config_option
 from pxd.models.catalog import catalog
 from scripts import docs as generator
 from tests.api.fakes import FakeDaemon

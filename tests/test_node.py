@@ -7,8 +7,8 @@ import trio
 
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors.ready_executors import ReadyExecutors
-from pxd.executors.worker_process import open_executor
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.worker_process import open_executor
 from pxd.node import Node
 from pxd.settings import Settings
 from pxd.startup import identify

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.executors.environments import is_in_this_environment
+from pxd.executors.client.environments import is_in_this_environment
 from pxd.patches import Patch, postpone
 from tests.patched_names import check
 

@@ -7,9 +7,11 @@ from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from pxd.api.callers import IdentifyCaller
-from pxd.api.control_routes import control_routes
-from pxd.api.cors import cors_middleware
+from pxd.api.access.callers import IdentifyCaller
+from pxd.api.access.cors import cors_middleware
+from pxd.api.access.known_hosts import KnownHosts, known_names
+from pxd.api.access.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
+from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import (
     chat_completions,
@@ -22,13 +24,11 @@ from pxd.api.dialects import (
 )
 from pxd.api.dialects.models import ModelRoutes
 from pxd.api.errors import HANDLERS, CatchExceptions
-from pxd.api.inference_endpoint import InferenceEndpoint
-from pxd.api.known_hosts import KnownHosts, known_names
-from pxd.api.pull import PullAndDelete
-from pxd.api.request_body import DiscardUnreadBody
-from pxd.api.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
-from pxd.api.sign_in import SignIn
-from pxd.api.status_routes import StatusRoutes
+from pxd.api.http.request_body import DiscardUnreadBody
+from pxd.api.routes.control_routes import control_routes
+from pxd.api.routes.inference_endpoint import InferenceEndpoint
+from pxd.api.routes.pull import PullAndDelete
+from pxd.api.routes.status_routes import StatusRoutes
 
 DIALECTS = (chat_completions, completions, embeddings, rerank, responses, messages, ollama)
 

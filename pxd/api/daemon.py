@@ -2,10 +2,10 @@
 
 from typing import Protocol
 
-from pxd.api.sharing import Sharing
+from pxd.api.access.sharing import Sharing
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
-from pxd.serving.models.downloads import Downloads
+from pxd.serving.model_manager.downloads import Downloads
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.leave import ActiveRequests

@@ -1,6 +1,7 @@
 """Builds llguidance grammars for structured output and tool calls.
 
-`pxd.executors.structured_output` enforces them. Reasoning may come first, and is not constrained.
+`pxd.executors.sampling.structured_output` enforces them. Reasoning may come first, and is not
+constrained.
 """
 
 import json
@@ -19,12 +20,12 @@ from llguidance import (
     regex_to_lark,
 )
 
-from pxd.chat.call_grammar import CallGrammar, marker_rule
 from pxd.chat.conversation import Constraint, Tool
-from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.lark_rules import LarkRules, escaped, quoted
 from pxd.chat.schemas import PARTS_BY_NAME, for_grammar
-from pxd.chat.tool_formats import GENERIC, PLACEHOLDER, TAG, first_marker
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tools.call_grammar import CallGrammar, marker_rule
+from pxd.chat.tools.tool_formats import GENERIC, PLACEHOLDER, TAG, first_marker
 from pxd.models.errors import ModelError
 from pxd.wire import MAX_GRAMMAR
 

@@ -14,8 +14,8 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, Tool, ToolCall
-from pxd.chat.image_marks import MARK, number_of
-from pxd.chat.tool_formats import ToolCallFormat
+from pxd.chat.images.image_marks import MARK, number_of
+from pxd.chat.tools.tool_formats import ToolCallFormat
 
 Chat = Sequence[Message]
 
@@ -61,7 +61,7 @@ def canonical(chat: Chat) -> list[Message]:
 
 
 def _normalize_arguments(call: ToolCall) -> ToolCall:
-    """Format a call's arguments as `pxd.chat.call_reader` does, if they are JSON."""
+    """Format a call's arguments as `pxd.chat.tools.call_reader` does, if they are JSON."""
     with suppress(ValueError):
         value = json.loads(call.arguments or "{}")
         text = json.dumps(value, ensure_ascii=False, allow_nan=False)

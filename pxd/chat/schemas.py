@@ -1,6 +1,6 @@
 """Rewrites JSON schemas for llguidance, and validates output where a grammar is not enough.
 
-Both may take any time, so they run in `pxd.chat.chat_worker`.
+Both may take any time, so they run in `pxd.chat.tokenization.chat_worker`.
 """
 
 import json
@@ -12,7 +12,7 @@ from typing import Any
 
 import regex
 
-from pxd.chat.argument_types import Schema, resolve
+from pxd.chat.tools.argument_types import Schema, resolve
 
 PARTS_BY_NAME = frozenset({"$defs", "definitions", "patternProperties", "properties"})
 

@@ -19,8 +19,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from pxd.chat.conversation import Message, Tool, ToolCall
-from pxd.chat.image_marks import MARK, as_parts, render_images
-from pxd.chat.learn_format import FormatLearner
+from pxd.chat.images.image_marks import MARK, as_parts, render_images
 from pxd.chat.message_forms import (
     SYSTEM,
     as_function,
@@ -35,7 +34,8 @@ from pxd.chat.message_forms import (
 )
 from pxd.chat.reasoning import ReasoningMarkers
 from pxd.chat.template_options import TemplateOptions
-from pxd.chat.tool_formats import GENERIC
+from pxd.chat.tools.learn_format import FormatLearner
+from pxd.chat.tools.tool_formats import GENERIC
 from pxd.models.errors import ModelError
 
 Render = Callable[..., str]

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import typer
 
-from pxd.cli import progress, welcome
+from pxd.cli import progress
+from pxd.cli.commands.node import welcome
 from pxd.cli.find_daemon import NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail

@@ -10,32 +10,22 @@ import typer
 from typer.core import TyperGroup
 
 import pxd
-from pxd.cli import (
+from pxd.cli.commands import doctor, help, launch, open_page, plan
+from pxd.cli.commands.bench import command as bench
+from pxd.cli.commands.chat import command as chat
+from pxd.cli.commands.cluster import (
     access,
     api_keys,
-    config,
-    doctor,
     drain,
     events,
     forget,
-    help,
-    installation,
     invite,
     join,
-    launch,
-    logs,
-    open_page,
-    plan,
-    restart,
-    service,
     share,
-    start,
     status,
-    stop,
 )
-from pxd.cli.bench import command as bench
-from pxd.cli.chat import command as chat
-from pxd.cli.models import listing, pin, pull, search, settings
+from pxd.cli.commands.models import listing, pin, pull, search, settings
+from pxd.cli.commands.node import config, installation, logs, restart, service, start, stop
 from pxd.cli.options import CommandError, PlainHelp, fail, with_examples
 from pxd.cli.other_names import check_known, translated
 from pxd.patches import without_torch

@@ -2,8 +2,8 @@
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.planning.groups import devices_of
 from pxd.planning.model import node_and_device
+from pxd.planning.tensor_parallel.groups import devices_of
 
 
 def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:

@@ -18,7 +18,7 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     distribution: str = ""  # on PyPI, if that is not the kind's name
     preferred_on: tuple[str, ...] = ()
     """Makes it an addition to the kind that measures a node: on these kinds of device it runs the
-    models that it can. See `pxd/executors/fallbacks.py`."""
+    models that it can. See `pxd/executors/client/fallbacks.py`."""
     uses_cpu_beside_gpus: bool = False  # whether it is fast enough there to do so unasked
     needs_torch: bool = True
     for_one_model: bool = False  # whether a process that has described a model can run no other

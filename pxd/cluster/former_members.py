@@ -11,7 +11,7 @@ from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
-from pxd.cluster.member_list import listen_addresses
+from pxd.cluster.membership.member_list import listen_addresses
 from pxd.cluster.records import (
     MAX_FORMER_MEMBERS,
     FormerMember,

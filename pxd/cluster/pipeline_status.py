@@ -9,7 +9,7 @@ from pxd.cluster.causes import MAX_NAMED, StageCondition, StageStatus
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
-from pxd.engine.capabilities import Capabilities, lowest_limit
+from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
 _LOST = ("dead", "left", "drained")
 _STATES = get_args(StageCondition)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, pipeline_id
 from pxd.planning.model import covers
 

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import NodeRecord
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
 from pxd.planning.capacity import StageSizes
 from pxd.planning.model import ModelCost, NodeOffer, offer_id
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import MAX_CONTEXT
 
 Reservations = Counter[str]

@@ -8,10 +8,10 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support
 from pxd.cluster.model_spec import ModelSpec
-from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, NoGroup
-from pxd.planning.groups import group_id
 from pxd.planning.model import EncoderTask, ModelCost, Placement, node_and_device, offer_id
 from pxd.planning.result import Basis
+from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, NoGroup
+from pxd.planning.tensor_parallel.groups import group_id
 from pxd.wire import (
     DEFAULT_VARIANT,
     MAX_CONTEXT,

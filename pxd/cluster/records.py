@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal, TypedDict
 import msgspec
 
 from pxd.cluster.plans import Epoch
-from pxd.engine.capabilities import Capabilities
 from pxd.planning.links import GroupPath
+from pxd.scheduler.capabilities import Capabilities
 from pxd.units import MAX_LAYERS, cdiv
 from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
 

@@ -22,11 +22,11 @@ from pxd.cluster.plan_memory import (
     sizes_of,
 )
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
-from pxd.engine.cache_sizes import MAX_RUNNING
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import DEFAULT_CONTEXT, longest
 from pxd.planning.model import covers
+from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.scheduler.cache_sizes import MAX_RUNNING
 
 
 @dataclass(eq=False)

@@ -1,6 +1,7 @@
 """Says when a model's TP groups may change, and gives up those that keep failing.
 
-Failures are kept in the plan, so a new leader knows them. `pxd.planning.grouping` chooses groups.
+Failures are kept in the plan, so a new leader knows them. `pxd.planning.tensor_parallel` chooses
+groups.
 """
 
 from collections.abc import Iterator
@@ -14,9 +15,9 @@ from pxd.control.inputs import lacks_device
 from pxd.control.moves import is_idle, is_loading
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, GroupingGoal
 from pxd.planning.model import MAX_REFUSAL
 from pxd.planning.result import Basis
+from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, GroupingGoal
 
 FAILED_S = 3.0
 """How long a group may have a failed rank before it is given up."""

@@ -12,11 +12,11 @@ from pxd.cluster.plans import ModelPlan, StagePlan, spare_stages
 from pxd.cluster.records import Device, NodeRecord, StageReport, device_labels
 from pxd.control.disk_limit import max_layers_on
 from pxd.planning.context import settings_for
-from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer, Placement, offer_id
 from pxd.planning.replan import disjoint
 from pxd.planning.result import PlanInputs, Spare
+from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.planning.working_memory import (
     helper_bytes,
     working_bytes,

@@ -25,17 +25,17 @@ from pxd.cluster.plans import (
     spare_stages,
 )
 from pxd.control.inputs import beside
-from pxd.engine.blocks import whole_blocks
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import free_context, holds_model, longest, target_context, with_context
-from pxd.planning.grouping.goal import GroupingGoal
-from pxd.planning.grouping.requested import choose_groups
 from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import with_vision_saving
+from pxd.planning.tensor_parallel.goal import GroupingGoal
+from pxd.planning.tensor_parallel.requested import choose_groups
+from pxd.scheduler.blocks import whole_blocks
 
 MAX_CACHED_PLANS = 128
 NOTICEABLE_RATIO = 1.3

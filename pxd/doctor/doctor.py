@@ -42,10 +42,10 @@ from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
 from pxd.doctor.trusted_links import trusted_links
 from pxd.doctor.vulkan import vulkan
-from pxd.executors.devices import measure_first, measure_for_gguf
-from pxd.executors.executor_choice import with_preferred
+from pxd.executors.client.devices import measure_first, measure_for_gguf
+from pxd.executors.client.executor_choice import with_preferred
+from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.executors.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.p2p.address.local_network_privacy import is_denied
 from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.libp2p_network import Libp2pNetwork

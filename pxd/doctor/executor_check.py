@@ -6,10 +6,10 @@ from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord, device_labels
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.executors.environments import is_installed, python_for
-from pxd.executors.executor_choice import missing_for_images
+from pxd.executors.client.environments import is_installed, python_for
+from pxd.executors.client.executor_choice import missing_for_images
+from pxd.executors.client.unusable_gpu import ADD_LLAMA_CPP, explain_unused
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.unusable_gpu import ADD_LLAMA_CPP, explain_unused
 from pxd.install_advice import how_to_add
 from pxd.units import layer_range
 from pxd.views.formats import gib

@@ -6,8 +6,8 @@ from ipaddress import ip_address
 import msgspec
 import trio
 
-from pxd.cluster.member_list import Member
-from pxd.cluster.messages import MemberState
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.address.announced import parse_announced
 from pxd.p2p.address.multiaddrs import parse_peer_addresses

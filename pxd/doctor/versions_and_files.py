@@ -8,8 +8,8 @@ from packaging.version import InvalidVersion, Version
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts
 from pxd.doctor.findings import Finding
-from pxd.models import hugging_face
 from pxd.models.errors import ModelError
+from pxd.models.hub import hugging_face
 from pxd.views import formats
 
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device
-from pxd.executors.kv_offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import without_compiler
 from pxd.install_advice import how_to_add
@@ -15,9 +15,9 @@ from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
     # Imported lazily, since the daemon needs no engine.
-    from pxd.executors.encoder_engine import EncoderEngine
-    from pxd.executors.engine import Engine
-    from pxd.executors.group.shard_engine import ShardEngine
+    from pxd.executors.tensor_parallel.shard_engine import ShardEngine
+    from pxd.executors.worker.encoder_engine import EncoderEngine
+    from pxd.executors.worker.engine import Engine
 
 
 class Backend:
@@ -33,26 +33,26 @@ class Backend:
 
     def shard_engine(self, report: Report) -> "ShardEngine":
         """Make the engine for one rank of a tensor-parallel group. `report` is as in `engine`."""
-        from pxd.executors.group.shard_engine import ShardEngine
+        from pxd.executors.tensor_parallel.shard_engine import ShardEngine
 
         return ShardEngine(self._load("loader:load_runner"), report)
 
     def engine(self, report: Report = lambda _: None) -> "Engine":
         """Make an engine. It may call `report` from any thread, once for every finished copy."""
-        from pxd.executors.engine import Engine
+        from pxd.executors.worker.engine import Engine
 
         return Engine(self._load("loader:load_runner"), report)
 
     def encoder_engine(self, spec: LoadSpec, progress: Progress) -> "EncoderEngine":
         """Load an encoder. Raises `ExecutorError`."""
-        from pxd.executors.encoder_engine import EncoderEngine
+        from pxd.executors.worker.encoder_engine import EncoderEngine
 
         backend = self._for_encoder(Path(spec.path))
         return EncoderEngine(backend._load("encoder:load_encoder"), spec, progress)
 
     def _for_encoder(self, path: Path) -> "Backend":
         """This backend, or PyTorch's for the encoders that MLX has no code for."""
-        from pxd.executors.model_files import open_files
+        from pxd.executors.loading.model_files import open_files
 
         kind = KINDS[self.kind]
         files = open_files(path)
@@ -70,8 +70,8 @@ class Backend:
 
     def describe(self, path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
         """Describe a model. Raises `ExecutorError` if no part of it could ever be loaded."""
-        from pxd.executors.encoder_files import describe_encoder, is_encoder
-        from pxd.executors.model_files import open_files
+        from pxd.executors.loading.encoder_files import describe_encoder, is_encoder
+        from pxd.executors.loading.model_files import open_files
 
         if is_encoder(path):
             description = describe_encoder(path, open_files(path), variant)

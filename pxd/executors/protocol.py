@@ -1,6 +1,6 @@
 """The types and errors that the daemon and an executor's worker process share.
 
-The daemon's side of that process is `worker_process.py`; `engine.py` runs inside it.
+The daemon's side of that process is `client/worker_process.py`; `worker/engine.py` runs inside it.
 """
 
 import sys
@@ -10,9 +10,9 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.cluster.records import FastPath
-from pxd.engine.capabilities import Capabilities
-from pxd.engine.sampling import ConstraintError
 from pxd.planning.model import NO_SHARDING, Refusals, Sharding, Shardings
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.sampling import ConstraintError
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,
@@ -73,7 +73,8 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """The outcomes of a load's validations, for later loads to reuse; see `findings.py`."""
+    """The outcomes of a load's validations, for later loads to reuse; see
+    `checks/cached_results.py`."""
 
     baseline: ProbeResult | None = None  # None if it was not finite or not repeatable
     outcomes: dict[str, bytes] = {}
@@ -119,7 +120,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def scratch_bytes(self) -> int:
-        """The part of the working memory for attention and sampling; see `step_size.py`."""
+        """The part of the working memory for attention and sampling; see `worker/step_size.py`."""
         return self.working_bytes // 2 or DEFAULT_SCRATCH
 
     @property
@@ -178,7 +179,9 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     why_no_images: Reason = ""  # why the executor runs a vision model as text only
     tools: ToolSupport = ToolSupport()
-    outcomes: dict[str, bytes] = {}  # of trials that hold for all its variants; see `findings.py`
+    outcomes: dict[
+        str, bytes
+    ] = {}  # of trials that hold for all its variants; see `checks/cached_results.py`
 
 
 class TokenWithLogprobs(NamedTuple):

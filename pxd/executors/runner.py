@@ -1,6 +1,6 @@
 """What a backend implements: a `ModelRunner` that runs a `ForwardBatch`, and its `KVCache`.
 
-`pxd.executors.engine.Engine` calls both, from one thread, and has checked every step before.
+`pxd.executors.worker.engine.Engine` calls both, from one thread, and has checked every step before.
 """
 
 import math
@@ -14,13 +14,13 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.engine.capabilities import Capabilities
-from pxd.executors.array_ops import Array, ArrayOps
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.protocol import CacheTarget
+from pxd.executors.sampling.array_ops import Array, ArrayOps
 from pxd.models.image_inputs import ImageInputs
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import Buffer, DType, Row, Step, Tensor
 
 Indices = NDArray[np.int64]
@@ -28,7 +28,7 @@ Indices = NDArray[np.int64]
 _NO_INPUTS = Tensor("i32", (0,))
 
 CHECKPOINT_TAG_BYTES = 16
-"""What each block of a host checkpoint holds beside state; see `host_checkpoints.py`."""
+"""What each block of a host checkpoint holds beside state; see `kv_cache/host_checkpoints.py`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -245,7 +245,8 @@ class StatefulKVCache(KVCache, Protocol):
 
     A request's state is empty after `open`, and is dropped by `free`, `discard` and `clear`.
     `scratch` must hide it, too. `truncate` only concerns KV. The engine does the rest with the
-    methods below (`state_checkpoints.py`), and never runs a row on a state of another position.
+    methods below (`kv_cache/state_checkpoints.py`), and never runs a row on a state of another
+    position.
     """
 
     def read_state(self, request: int) -> Buffer:
@@ -293,10 +294,12 @@ class RunnerConfig(NamedTuple):
     hidden_bytes: int  # of one token's outgoing hidden state
     hidden_dtype: DType = "f32"  # a type in which it takes hidden states
     max_model_len: int = sys.maxsize
-    needs_heartbeat: bool = False  # see `pxd.executors.heartbeat`
+    needs_heartbeat: bool = False  # see `pxd.executors.worker.heartbeat`
     takes_images: bool = False  # it honors `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
-    step_tokens: int = 0  # given if it keeps to its working memory by itself; see `step_size.py`
+    step_tokens: int = (
+        0  # given if it keeps to its working memory by itself; see `worker/step_size.py`
+    )
     mtp_head: MtpHead | None = None  # only on the last stage, and not in a TP group
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
     """Asks the runner to keep the state after each of the next batch's n draft tokens. If it

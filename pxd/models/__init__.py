@@ -1,2 +1,2 @@
 """Finds, downloads, describes, stores and verifies a model's files. The code here blocks;
-`pxd.serving.models` runs it in threads."""
+`pxd.serving.model_manager` runs it in threads."""

@@ -8,8 +8,8 @@ from typing import Any, Literal
 import msgspec
 
 from pxd.cluster.model_settings import ModelSettings
-from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
+from pxd.models.store.containment import check_directory
 from pxd.planning.cost.fields import dtype_of
 from pxd.weights.safetensors import check_pointer
 

@@ -15,15 +15,15 @@ from typing import Any, Literal
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled, tensor_spans
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model, weight_files
-from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.rope_scaling import Yarn
-from pxd.models.stamps import cached_by_files
-from pxd.models.weight_digests import READ_BYTES, file_digests
+from pxd.models.store.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled, tensor_spans
+from pxd.models.store.manifest import MAX_FILES, read_label
+from pxd.models.store.stamps import cached_by_files
+from pxd.models.store.weight_digests import READ_BYTES, file_digests
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.tensors import (
     EMBEDDING,

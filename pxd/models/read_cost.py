@@ -5,12 +5,12 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.config import ModelConfig, read_json
-from pxd.models.containment import check_directory
 from pxd.models.describe import INDEX_NAME, ModelFiles, describe_files
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
 from pxd.models.gguf.cost import read_gguf_cost
 from pxd.models.gguf.directory import is_gguf, weight_files
+from pxd.models.store.containment import check_directory
 from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task

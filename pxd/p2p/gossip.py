@@ -8,18 +8,18 @@ from typing import Unpack
 
 import trio
 
-from pxd.cluster.leadership import (
+from pxd.cluster.membership.leadership import (
     LeaderChanged,
     Leadership,
     LeadershipEvent,
     LeftOffice,
     TookOffice,
 )
-from pxd.cluster.member_list import Member, MemberEvent
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import MAX_MESSAGE, GossipMessage
+from pxd.cluster.membership.member_list import Member, MemberEvent
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import MAX_MESSAGE, GossipMessage
+from pxd.cluster.membership.signing import Signer
 from pxd.cluster.records import NodeRecord, RecordChanges
-from pxd.cluster.signing import Signer
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.wire import max_count
 

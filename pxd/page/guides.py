@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from pxd import docs
-from pxd.api.rules import PUBLIC, RuledRoute
+from pxd.api.access.rules import PUBLIC, RuledRoute
 
 MAX_QUERY = 200
 

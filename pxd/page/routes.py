@@ -20,15 +20,15 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from pxd.api.callers import caller_of
+from pxd.api.access.callers import caller_of
+from pxd.api.access.model_permissions import usable_models
+from pxd.api.access.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
+from pxd.api.access.sign_in import SignIn, cookie_name, is_encrypted
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, ApiError, json_response
-from pxd.api.fields import decode_body
-from pxd.api.model_permissions import usable_models
-from pxd.api.request_body import MAX_BODY, read_json_body
-from pxd.api.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
-from pxd.api.sign_in import SignIn, cookie_name, is_encrypted
-from pxd.chat.image_limits import MAX_FILE_BYTES, MAX_PIXELS
+from pxd.api.http.request_body import MAX_BODY, read_json_body
+from pxd.api.parsing.fields import decode_body
+from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.page.agents import AgentsQuery, agent_cards
 from pxd.page.dashboard import build_dashboard

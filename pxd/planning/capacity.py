@@ -11,10 +11,10 @@ from itertools import accumulate, pairwise
 
 import msgspec
 
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.planning.groups import Group, narrowed
 from pxd.planning.model import MAX_SIZE, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.result import PlanInputs
+from pxd.planning.tensor_parallel.groups import Group, narrowed
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import Shard
 
 

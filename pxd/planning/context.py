@@ -9,13 +9,13 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
 from pxd.planning.capacity import Budget, StageSizes, budgets_of
 from pxd.planning.fixed_layers import fixed_placements, has_fixed
 from pxd.planning.model import AGENT_CONTEXT, ModelCost, Placement, PlanSettings
 from pxd.planning.result import PlanInputs
 from pxd.planning.strategies.farthest import farthest_placement
 from pxd.planning.working_memory import working_bytes
+from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
 
 MIN_CONTEXT = 1024
 """Unless people ask for less, a model waits for more memory rather than serve a shorter one."""

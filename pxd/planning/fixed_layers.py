@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, budgets_of
-from pxd.planning.groups import devices_of
 from pxd.planning.model import Placement, can_follow, node_and_device
 from pxd.planning.result import PlanInputs
+from pxd.planning.tensor_parallel.groups import devices_of
 
 
 def has_fixed(inputs: PlanInputs) -> bool:

@@ -5,11 +5,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.planning.context import MAX_RAM_CONTEXT, RAM_KINDS, free_context
-from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal
-from pxd.planning.grouping.requested import choose_groups
-from pxd.planning.groups import devices_of
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs
+from pxd.planning.tensor_parallel.goal import GroupingChoice, GroupingGoal
+from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.planning.tensor_parallel.requested import choose_groups
 
 
 class Forecast(NamedTuple):

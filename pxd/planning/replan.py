@@ -22,11 +22,11 @@ from pxd.planning.capacity import max_copies
 from pxd.planning.context import context_of_placement, for_tokens, target_context, with_context
 from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, machines_of
 from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.groups import devices_of
 from pxd.planning.loaded_stages import join_loaded
 from pxd.planning.model import Placement, covers
 from pxd.planning.planner import describe_plan, divide, plan_fixed
 from pxd.planning.result import Basis, ClusterPlan
+from pxd.planning.tensor_parallel.groups import devices_of
 
 MOVE_GAIN = 1.1
 """How many times faster a session must get for loaded layers to be moved."""

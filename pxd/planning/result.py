@@ -4,7 +4,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.planning.groups import Group
 from pxd.planning.links import Link
 from pxd.planning.model import (
     Allocation,
@@ -17,6 +16,7 @@ from pxd.planning.model import (
     Shortage,
     Size,
 )
+from pxd.planning.tensor_parallel.groups import Group
 
 Strategy = Literal["auto", "greedy", "dp"]
 

@@ -6,13 +6,13 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.capacity import StageSizes, budgets_of, fixed_bytes
 from pxd.planning.context import MIN_CONTEXT, holds_model, max_context
 from pxd.planning.fixed_layers import fixed_holders, has_fixed, stages_on
 from pxd.planning.model import MAX_RANGES, ModelCost, NodeOffer, PlanSettings, Shortage
 from pxd.planning.result import PlanInputs
 from pxd.planning.strategies.farthest import farthest_placement
+from pxd.scheduler.blocks import BLOCK_TOKENS
 
 
 def find_shortage(inputs: PlanInputs) -> Shortage:

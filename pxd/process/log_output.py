@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from pxd.cluster.token_bucket import TokenBucket
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.process.log_file import MAX_BYTES, LogFileHandler
 from pxd.settings import LAUNCHD_LABEL, LogLevel
 

@@ -12,7 +12,7 @@ import trio
 
 from pxd import identity
 from pxd.cluster.demand import DemandTracker, ModelUse
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_choice import latest_choice
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status

@@ -9,8 +9,8 @@ from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plan_memory import planned_tokens
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.allocated_context import context_limit
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.model import AGENT_CONTEXT
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
 from pxd.serving.context_price import could_hold
 from pxd.views.shortage import in_gib

@@ -7,8 +7,8 @@ from pxd.cluster.plans import Plan
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
-from pxd.serving.models.source import ModelSource
-from pxd.serving.models.tokenizers import Tokenizers
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.head_host import HeadHost
 from pxd.serving.pipeline.stage_context import OpenExecutor
 from pxd.serving.pipeline.stage_host import StageHost

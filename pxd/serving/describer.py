@@ -12,12 +12,12 @@ from pxd.cluster.causes import Support
 from pxd.cluster.model_spec import ModelSpec
 from pxd.control.inputs import nodes_by_software
 from pxd.control.snapshot import SpecQuery
+from pxd.executors.client.ready_executors import DESCRIBE_TIMEOUT_S
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.executors.ready_executors import DESCRIBE_TIMEOUT_S
 from pxd.models.errors import ModelError
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError, PeerUnreachable
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.specs import ModelSpecs
+from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.wire import MAX_REASON
 
 GOSSIP_S = 10.0

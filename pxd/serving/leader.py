@@ -12,7 +12,7 @@ from pxd.control.snapshot import Memory, Snapshot
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.describer import Describer
-from pxd.serving.models.specs import ModelSpecs
+from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.serving.plan_sync import PlanSync
 from pxd.units import layer_range
 from pxd.views.causes import explain

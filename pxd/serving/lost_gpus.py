@@ -6,10 +6,10 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.records import Device
-from pxd.executors.devices import environment_of
+from pxd.executors.client.devices import environment_of
+from pxd.executors.client.unusable_gpu import ACCEPT, LOST_GPU
+from pxd.executors.client.worker_process import measure_device
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
-from pxd.executors.worker_process import measure_device
 from pxd.serving.cluster import Cluster
 
 log = logging.getLogger("pxd.serving.devices")

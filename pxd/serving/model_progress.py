@@ -8,7 +8,7 @@ import trio
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import FETCH_SHARE
-from pxd.models.weight_digests import file_digests
+from pxd.models.store.weight_digests import file_digests
 from pxd.serving.cluster import Cluster
 from pxd.views.formats import clean, gib_of
 from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, Progress, ProgressEstimator

@@ -25,8 +25,8 @@ from pxd.models.errors import CodeRefused, ModelError
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
-from pxd.serving.models.check_results import key_of
-from pxd.serving.models.tokenizers import Tokenizers
+from pxd.serving.model_manager.check_results import key_of
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.wire import SamplingParams

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import assert_never
 
 from pxd.cluster.records import StageReport
-from pxd.planning.grouping.goal import NoGroup
+from pxd.planning.tensor_parallel.goal import NoGroup
 from pxd.views.formats import clean, listed, short_time
 from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES

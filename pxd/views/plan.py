@@ -5,10 +5,10 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.planning.groups import devices_of
 from pxd.planning.model import Allocation
 from pxd.planning.result import PipelineEstimate, Spare
 from pxd.planning.session import TURNS
+from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.units import layer_range
 from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rough, rough_time
 from pxd.views.groups import explain_no_group, format_group, no_group_note

@@ -6,16 +6,16 @@ from typing import Any
 
 import msgspec
 
-from pxd.engine.blocks import blocks_for
 from pxd.planning.capacity import budget_of, layer_capacity
 from pxd.planning.forecast import forecast
-from pxd.planning.grouping.goal import GroupingChoice
-from pxd.planning.groups import Group, ranks_of
 from pxd.planning.machines import MachineSpec
 from pxd.planning.model import Allocation, ModelCost, NodeOffer, Placement, node_and_device
 from pxd.planning.planner import plan_cluster, plan_placement
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import with_vision_saving
+from pxd.planning.tensor_parallel.goal import GroupingChoice
+from pxd.planning.tensor_parallel.groups import Group, ranks_of
+from pxd.scheduler.blocks import blocks_for
 from pxd.views.causes import NO_ENCODER
 from pxd.views.formats import GIB
 from pxd.views.groups import explain_no_group

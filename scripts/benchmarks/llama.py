@@ -18,7 +18,7 @@ from pxd.bench.agent_replay import TurnResult, fit_session, median_seconds, repl
 from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
-from pxd.cli.bench.agent import session_notes
+from pxd.cli.commands.bench.agent import session_notes
 from pxd.weights.gguf import read_header
 from scripts.benchmarks import report
 from scripts.benchmarks.baselines import is_healthy

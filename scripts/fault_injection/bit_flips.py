@@ -16,9 +16,9 @@ import psutil
 import trio
 from safetensors.numpy import save_file
 
-from pxd.models import adapter_files
-from pxd.models.chunks import DIGEST_BYTES, ChunkedFile
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub import adapter_files
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models.store.chunks import DIGEST_BYTES, ChunkedFile
 from pxd.weights.safetensors import read_header
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.errors import BenchError

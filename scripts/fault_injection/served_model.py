@@ -10,7 +10,7 @@ import msgspec
 from pxd.cluster.records import Device
 from pxd.control.inputs import stage_overhead
 from pxd.models.describe import describe_files
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import settings_for

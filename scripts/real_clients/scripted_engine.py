@@ -10,14 +10,9 @@ from typing import cast
 
 import numpy as np
 
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.capabilities import Capabilities
-from pxd.engine.sampling import SamplingState
-from pxd.engine.scheduler_config import MAX_STEP_TOKENS
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
-from pxd.executors.kv_offload_thread import Report
-from pxd.executors.numpy_ops import NumpyOps
+from pxd.executors.kv_cache.offload_thread import Report
 from pxd.executors.protocol import (
     CacheSize,
     LoadSpec,
@@ -26,10 +21,15 @@ from pxd.executors.protocol import (
     StageInfo,
     StepOutput,
 )
-from pxd.executors.sampler import Sampler
-from pxd.executors.step_checks import sample_positions
-from pxd.executors.worker import serve
+from pxd.executors.sampling.numpy_ops import NumpyOps
+from pxd.executors.sampling.sampler import Sampler
+from pxd.executors.worker.__main__ import serve
+from pxd.executors.worker.engine import Engine
+from pxd.executors.worker.step_checks import sample_positions
 from pxd.models.describe import describe_files
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.sampling import SamplingState
+from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
 from pxd.wire import MAX_SAMPLES, Buffer, NewRequest, Step, Tensor
 from scripts.real_clients.scripted_completions import completion_for
 

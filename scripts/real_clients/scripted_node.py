@@ -5,7 +5,7 @@ from typing import Any
 
 from pxd import run_daemon
 from pxd.cli.main import main
-from pxd.executors.worker_process import WorkerExecutor, open_executor
+from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 
 
 def open_scripted(_kind: str, **_: Any) -> WorkerExecutor:

@@ -10,9 +10,9 @@ from typing import Any
 
 import trio
 
+from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
-from pxd.api.server import serve
-from pxd.api.sharing import Sharing
+from pxd.api.http.server import serve
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
 from pxd.cluster.model_choice import ChoiceError, stop, use

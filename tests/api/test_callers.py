@@ -11,9 +11,9 @@ import msgspec
 import pytest
 import trio
 
-from pxd.api import callers
+from pxd.api.access import callers
 from pxd.api.app import create_app
-from pxd.api.body_size import decoded_size
+from pxd.api.http.body_size import decoded_size
 from pxd.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from pxd.serving.requests.model_loader import ModelLease
@@ -71,7 +71,7 @@ def test_a_body_has_its_memory_before_it_arrives(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("callers", "server"):
+    for module in ("access.callers", "http.server"):
         monkeypatch.setattr(f"pxd.api.{module}.MAX_CONNECTIONS", 16)
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server, ExitStack() as stack:
         guest = make(server, "guest")
@@ -203,7 +203,7 @@ async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.Mock
 def test_choices_and_embeddings_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
 ) -> None:
-    monkeypatch.setattr(f"pxd.api.{cost}", callers.MAX_MEMORY // 8)
+    monkeypatch.setattr(f"pxd.api.routes.{cost}", callers.MAX_MEMORY // 8)
     for texts, status in ((1, 200), (5, 400)):
         response = httpx.post(f"{server.url}/v1/embeddings", json={"input": ["a"] * texts})
         assert response.status_code == status
@@ -233,7 +233,7 @@ async def test_parallel_counts_sequences(autojump_clock: trio.testing.MockClock)
 def test_log_probabilities_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.api.choice_runner.LOGPROB_BYTES", callers.MAX_MEMORY // 8)
+    monkeypatch.setattr("pxd.api.routes.choice_runner.LOGPROB_BYTES", callers.MAX_MEMORY // 8)
     scored = Delta("a", 1, logprobs=(TokenLogprobs(ScoredPiece(b"a", -1.0), ()),))
     for stream, status in ((False, 400), (True, 200)):
         server.daemon.ingress.scripts.append([*[scored] * 5, Delta("", 0, "stop")])

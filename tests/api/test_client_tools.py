@@ -11,8 +11,8 @@ from openai.types.chat import ChatCompletion
 from openai.types.responses import Response, ResponseStreamEvent
 from pydantic import TypeAdapter
 
-from pxd.api.client_tools import skip_server_tools
 from pxd.api.dialects import chat_completions, messages, responses
+from pxd.api.parsing.client_tools import skip_server_tools
 from pxd.serving.requests.generation import CallDelta, Delta, InvalidRequest, Message
 from tests.api.fakes import LiveServer
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from pxd.api.dialects.base import ApiRequest
 from pxd.api.dialects.chat_completions import ChatRequest, read
-from pxd.api.response_format import ANY_OBJECT
+from pxd.api.parsing.response_format import ANY_OBJECT
 from pxd.serving.requests.generation import Delta, InvalidRequest
 
 from .fakes import LiveServer

@@ -8,7 +8,7 @@ from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.worker_context import WorkerContext
 from trio.testing import MockClock
 
-from pxd.api.http_connection import PIECE_BYTES, SEND_TIMEOUT_S, HttpConnection
+from pxd.api.http.http_connection import PIECE_BYTES, SEND_TIMEOUT_S, HttpConnection
 
 
 class _Client:

@@ -7,9 +7,9 @@ from ipaddress import ip_address, ip_network
 import pytest
 import trio
 
-from pxd.api import image_urls
-from pxd.api.attachments import UnusableAttachment
-from pxd.api.image_urls import ImageFetcher, is_public, own_networks
+from pxd.api.parsing import image_urls
+from pxd.api.parsing.attachments import UnusableAttachment
+from pxd.api.parsing.image_urls import ImageFetcher, is_public, own_networks
 
 PRIVATE = """0.0.0.0 10.0.0.1 100.64.0.1 127.0.0.1 169.254.169.254 172.16.0.1 192.0.0.192
 192.168.1.1 198.18.0.1 224.0.0.1 240.0.0.1 255.255.255.255 :: ::1 ::10.0.0.1 ::ffff:127.0.0.1

@@ -14,10 +14,15 @@ ROWS = {name: value for value, name in re.findall(r"\| ([^|]+) \|[^|]+\| `([\w.]
 UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
 
 ON_THE_WAY = (
-    *("api/**/*.py", "serving/requests/*.py", "wire.py"),
+    *("api/**/*.py", "serving/requests/**/*.py", "wire.py"),
     *("serving/pipeline/head*.py", "serving/pipeline/submission.py"),
-    *("chat/tokenizer*.py", "chat/tool*.py", "chat/grammars.py", "chat/templates.py"),
-    *("chat/schemas.py", "chat/argument_types.py", "chat/reasoning.py"),
+    *(
+        "chat/tokenization/tokenizer*.py",
+        "chat/tools/tool*.py",
+        "chat/grammars.py",
+        "chat/templates.py",
+    ),
+    *("chat/schemas.py", "chat/tools/argument_types.py", "chat/reasoning.py"),
 )
 """The code that a request passes."""
 BOUND = re.compile(r"_?(MAX|MOST|LONGEST)(_\w+)?|\w+_(TIMEOUT|DEADLINE)_S")
@@ -76,7 +81,7 @@ def test_every_bound_on_a_requests_way_is_in_the_table() -> None:
 
 def test_no_dialect_has_a_bound_without_a_name() -> None:
     for file in (
-        *(PACKAGE / f"api/{name}.py" for name in SHARED),
+        *(PACKAGE / f"api/parsing/{name}.py" for name in SHARED),
         *PACKAGE.glob("api/dialects/*.py"),
     ):
         assert not re.findall(r"max_length=\d.*", file.read_text()), file.name

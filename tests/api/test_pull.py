@@ -10,8 +10,8 @@ import ollama
 import pytest
 import trio
 
-from pxd.api import pull
-from pxd.api.control_token import CONTROL_HEADER
+from pxd.api.access.control_token import CONTROL_HEADER
+from pxd.api.routes import pull
 from pxd.views.status_types import DownloadView
 
 from .fakes import FakeDaemon, live_server

@@ -4,8 +4,8 @@ import httpx
 import pytest
 import trio
 
+from pxd.api.access.rules import RuledRoute
 from pxd.api.app import create_app
-from pxd.api.rules import RuledRoute
 from pxd.page.routes import STATIC, page_routes
 from pxd.wire import MAX_TIMEOUT_S
 from scripts.fault_injection.attacks import attacks
@@ -23,7 +23,7 @@ async def test_a_route_keeps_its_rule(index: int, autojump_clock: trio.testing.M
     daemon = FakeDaemon(http="0.0.0.0:0")
     app = create_app(daemon, page_routes)
     route = app.routes[index]
-    assert isinstance(route, RuledRoute), "give it a rule, see pxd/api/rules.py"
+    assert isinstance(route, RuledRoute), "give it a rule, see pxd/api/access/rules.py"
     rule, [method] = route.rule, route.methods - {"HEAD"}
     assert (rule.who == "anybody") == (route.path in OPEN)
     assert rule.max_body <= 64 << 20

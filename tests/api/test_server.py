@@ -16,12 +16,12 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-import pxd.api.http_connection
-import pxd.api.request_body
-import pxd.api.server
+import pxd.api.http.http_connection
+import pxd.api.http.request_body
+import pxd.api.http.server
 from pxd.api.app import create_app
-from pxd.api.request_body import DiscardUnreadBody
-from pxd.api.server import BindError, serve
+from pxd.api.http.request_body import DiscardUnreadBody
+from pxd.api.http.server import BindError, serve
 from pxd.p2p.data_channel.tls import server_context
 from pxd.serving.requests.generation import Delta
 
@@ -105,7 +105,7 @@ def test_a_client_that_leaves_amid_its_request(server: LiveServer) -> None:
 def test_a_client_that_reads_nothing_is_dropped(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pxd.api.http_connection, "SEND_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(pxd.api.http.http_connection, "SEND_TIMEOUT_S", 0.3)
     server.daemon.ingress.scripts.append([Delta("x" * 1_000_000, 1)] * 40)
     with connect(server) as connection:
         connection.sendall(request_bytes(True))
@@ -127,7 +127,7 @@ def test_a_connection_serves_many_requests(server: LiveServer) -> None:
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch, stream: bool) -> None:
-    monkeypatch.setattr(pxd.api.server, "IDLE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(pxd.api.http.server, "IDLE_TIMEOUT_S", 1.0)
     with live_server() as server, connect(server) as connection, connect(server) as silent:
         connection.sendall(request_bytes(stream))
         assert b"200 " in read_to_end(connection)
@@ -185,7 +185,7 @@ async def test_an_app_that_does_not_read_does_not_hang_the_connection(
 def test_a_request_that_sends_forever_is_ended(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, chunk: bytes
 ) -> None:
-    monkeypatch.setattr(pxd.api.request_body, "LINGER_S", 0.3)
+    monkeypatch.setattr(pxd.api.http.request_body, "LINGER_S", 0.3)
     with connect(server) as connection:
         connection.sendall(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
         with pytest.raises((BrokenPipeError, ConnectionResetError)):
@@ -230,7 +230,7 @@ def test_garbage_costs_only_its_own_connection(
 def test_who_keeps_the_server_waiting_makes_way(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
-    monkeypatch.setattr(pxd.api.server, "MAX_CONNECTIONS", 3)
+    monkeypatch.setattr(pxd.api.http.server, "MAX_CONNECTIONS", 3)
     server.daemon.ingress.scripts.append([Delta("a", 1), trio.Event()])
     with connect(server) as asks, ExitStack() as stack:
         asks.sendall(request_bytes(True))
@@ -244,7 +244,7 @@ def test_who_keeps_the_server_waiting_makes_way(
 
 
 def test_a_client_that_hangs_up_takes_up_no_connection(server: LiveServer) -> None:
-    assert DEADLINE_S < pxd.api.server.IDLE_TIMEOUT_S
+    assert DEADLINE_S < pxd.api.http.server.IDLE_TIMEOUT_S
     with connect(server) as connection:
         connection.shutdown(socket.SHUT_WR)
         assert connection.recv(1) == b""

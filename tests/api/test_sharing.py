@@ -9,7 +9,7 @@ import httpx
 import pytest
 import trio
 
-from pxd.api.sharing import Sharing
+from pxd.api.access.sharing import Sharing
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.serving.requests.generation import Delta
 from pxd.settings import Settings, StartupError
@@ -28,7 +28,7 @@ def addresses(monkeypatch: pytest.MonkeyPatch) -> None:
         LocalAddress("172.17.0.1", "docker0", "172.17.0.0/16"),
         LocalAddress("192.168.1.5", "eth0", "192.168.1.0/24"),
     )
-    monkeypatch.setattr("pxd.api.sharing.local_addresses", lambda: found)
+    monkeypatch.setattr("pxd.api.access.sharing.local_addresses", lambda: found)
 
 
 @pytest.fixture(scope="module")

@@ -7,8 +7,8 @@ import pytest
 import trio
 from starlette.requests import Request
 
+from pxd.api.access.sign_in import LINK_S, UNUSED_S, SignIn
 from pxd.api.errors import ApiError
-from pxd.api.sign_in import LINK_S, UNUSED_S, SignIn
 
 from .fakes import TICKET, TOKEN, FakeDaemon, LiveServer, live_server
 

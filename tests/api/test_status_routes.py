@@ -6,8 +6,8 @@ import openai
 import pytest
 from starlette.requests import Request
 
+from pxd.api.access.control_token import require_control
 from pxd.api.app import create_app
-from pxd.api.control_token import require_control
 from pxd.api.errors import ApiError
 from pxd.cluster.model_names import with_adapter
 from pxd.doctor.findings import DoctorReport

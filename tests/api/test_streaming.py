@@ -19,8 +19,8 @@ from openai.types.responses import ResponseStreamEvent
 from pydantic import TypeAdapter
 
 from pxd.api.app import create_app
-from pxd.api.streaming import BEGIN_S, KEEP_ALIVE_S, NOTICES
-from pxd.chat.tool_calls import CallDelta
+from pxd.api.routes.streaming import BEGIN_S, KEEP_ALIVE_S, NOTICES
+from pxd.chat.tools.tool_calls import CallDelta
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
 from pxd.views.progress import Progress
 

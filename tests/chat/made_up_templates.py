@@ -3,8 +3,8 @@
 
 from functools import cache
 
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.chat.tool_formats import ToolCallFormat
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
+from pxd.chat.tools.tool_formats import ToolCallFormat
 from tests.chat.template_check import byte_tokenizer
 
 _MACROS = """

@@ -20,10 +20,10 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from pxd.chat.conversation import Message, Tool, ToolCall
 from pxd.chat.grammars import LIMITS, ToolConstraint, table_of, write_grammar
 from pxd.chat.message_forms import as_function
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from pxd.patches import accept_llama_cpp_templates, index_transformers, without_torch
-from pxd.serving.requests.output_text import OutputText
+from pxd.serving.requests.outputs.output_text import OutputText
 from scripts.llama_cpp_source import llama_cpp_source
 
 

@@ -7,7 +7,7 @@ import jsonschema
 import pydantic
 import pytest
 
-from pxd.chat.argument_types import typed_arguments
+from pxd.chat.tools.argument_types import typed_arguments
 from pxd.serving.requests.generation import Tool
 from tests.chat.test_tool_calls import divide
 

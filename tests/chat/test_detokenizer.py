@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.models.files import write_model
 

@@ -7,10 +7,10 @@ import pytest
 from gguf import GGUFWriter
 from sentencepiece import SentencePieceProcessor, SentencePieceTrainer
 
-from pxd.chat import gguf_tokenizer
 from pxd.chat.conversation import Message
-from pxd.chat.gguf_tokenizer import load_gguf_tokenizer
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization import gguf_tokenizer
+from pxd.chat.tokenization.gguf_tokenizer import load_gguf_tokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.models.gguf_files import TOKENS, directory_of, split_gguf, write_gguf
 

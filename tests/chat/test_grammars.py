@@ -12,12 +12,12 @@ from llguidance import LLMatcher, LLTokenizer
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Constraint, Tool, ToolCall
-from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import LIMITS, GrammarRefused, ToolConstraint, table_of, write_grammar
 from pxd.chat.reasoning import KNOWN
-from pxd.engine.sampling import ConstraintError
-from pxd.executors.structured_output import GrammarMask
-from pxd.serving.requests.output_text import OutputText
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.executors.sampling.structured_output import GrammarMask
+from pxd.scheduler.sampling import ConstraintError
+from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 from tests.serving.requests.http_harness import masks_for

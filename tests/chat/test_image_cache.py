@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from pxd.chat import image_cache
-from pxd.chat.chat_worker import Job, JobResult, ReadImage
-from pxd.chat.image_cache import ImagesRefused
-from pxd.chat.tokenizer import PromptTooLong
-from pxd.chat.tokenizer_pool import Kind, TokenizerPool
-from pxd.chat.tokenizer_process import TokenizerProcess
+from pxd.chat.images import image_cache
+from pxd.chat.images.image_cache import ImagesRefused
+from pxd.chat.tokenization.chat_worker import Job, JobResult, ReadImage
+from pxd.chat.tokenization.tokenizer import PromptTooLong
+from pxd.chat.tokenization.tokenizer_pool import Kind, TokenizerPool
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from tests.chat.hostile_images import hostile_files
 from tests.chat.test_image_processor import ONE, THREE, TWO, said
 from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt

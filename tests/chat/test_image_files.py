@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from pxd.chat.image_files import decode_image, image_size
+from pxd.chat.images.image_files import decode_image, image_size
 from pxd.models.errors import ModelError
 from tests.chat.hostile_images import chunk, png
 

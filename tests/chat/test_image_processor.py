@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pxd.chat.conversation import Message, MessageImage, Tool, ToolCall
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 from pxd.wire import ImageSpan

@@ -7,10 +7,10 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, normalizers, processors
 from transformers import PreTrainedTokenizerFast
 
-from pxd.chat.tokenizer import ChatTokenizer, PromptTooLong
+from pxd.chat.tokenization.tokenizer import ChatTokenizer, PromptTooLong
 from pxd.models.errors import ModelError
 from pxd.models.infill_templates import infill_template
-from pxd.serving.models.capabilities import read_capabilities
+from pxd.serving.model_manager.capabilities import read_capabilities
 from tests.models.gguf_files import TOKENS, directory_of, write_gguf
 
 QWEN = "<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|>"

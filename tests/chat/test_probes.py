@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.models.files import write_model
 from tests.models.test_pointers import POINTER

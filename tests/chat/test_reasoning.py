@@ -11,7 +11,7 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from pxd.chat.reasoning import KNOWN, ReasoningMarkers, ReasoningParser, markers_of
-from pxd.chat.tokenizer import ChatTokenizer, OptionRefused
+from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused
 from pxd.serving.requests.generation import Message
 
 PLAIN_THINK = KNOWN[0]

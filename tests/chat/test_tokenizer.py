@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.chat.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
+from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message
 from tests.models.files import write_model

@@ -12,12 +12,12 @@ import psutil
 import pytest
 import trio
 
-from pxd.chat import tokenizer_pool
-from pxd.chat import tokenizer_process as tokenizer_process
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import GrammarRefused
-from pxd.chat.tokenizer import OptionRefused, PromptTooLong
-from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
+from pxd.chat.tokenization import tokenizer_pool
+from pxd.chat.tokenization import tokenizer_process as tokenizer_process
+from pxd.chat.tokenization.tokenizer import OptionRefused, PromptTooLong
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.models.errors import ModelError
 from pxd.process.child_process import worker_environment
 from pxd.serving.requests.generation import Message
@@ -127,7 +127,7 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
 
 def tokenizers() -> list[psutil.Process]:
     children = psutil.Process().children()
-    return [child for child in children if "pxd.chat.chat_worker" in child.cmdline()]
+    return [child for child in children if "pxd.chat.tokenization.chat_worker" in child.cmdline()]
 
 
 @pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has it from Python 3.13 on")

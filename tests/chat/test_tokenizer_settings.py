@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from transformers import AutoTokenizer
 
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 
 SECRET = "second-line-7731"
 SETTINGS = "tokenizer_config.json"

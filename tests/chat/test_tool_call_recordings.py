@@ -7,9 +7,9 @@ from canitoolcall.checks import case_status, run_checks
 from canitoolcall.fixtures import Family, Fixture, load_families, load_fixtures
 from canitoolcall.results import Observation, ParsedToolCall, ParseResult, Status
 
-from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Tool
-from pxd.serving.requests.output_text import OutputText
+from pxd.serving.requests.outputs.output_text import OutputText
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 from tests.chat.test_detokenizer import BYTE_LEVEL, vocabulary_of
 

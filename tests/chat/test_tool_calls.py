@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.chat.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser
+from pxd.chat.tools.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser
 from pxd.serving.requests.generation import Tool, ToolCall
 from tests.chat.made_up_templates import TEMPLATES, format_of
 

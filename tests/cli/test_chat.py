@@ -16,10 +16,10 @@ import pytest
 import trio
 from PIL import Image
 
-from pxd.cli.chat import command as chat_module
-from pxd.cli.chat import conversation as conversation_module
-from pxd.cli.chat.conversation import Conversation
-from pxd.cli.chat.user_message import UserMessage
+from pxd.cli.commands.chat import command as chat_module
+from pxd.cli.commands.chat import conversation as conversation_module
+from pxd.cli.commands.chat.conversation import Conversation
+from pxd.cli.commands.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, StreamFailed
 from pxd.cli.other_names import translated
 from pxd.serving.requests.generation import Delta, GenerationFailed, Message, NotReady

@@ -14,7 +14,7 @@ import typer
 from rich.text import Text
 
 import pxd as package
-from pxd.cli import stop as stop_module
+from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
 from pxd.serving.status.recommendations import recommend
 from pxd.views.status_types import Recommendation

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from pxd.cli.chat import completion_view
-from pxd.cli.chat.completion_view import CompletionView, blocks
+from pxd.cli.commands.chat import completion_view
+from pxd.cli.commands.chat.completion_view import CompletionView, blocks
 
 CODE = "".join(f"print({number})\n" for number in range(40))
 ANSWER = f"""# Title

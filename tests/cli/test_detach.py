@@ -11,9 +11,9 @@ import pytest
 import typer
 
 from pxd.cli import detach
+from pxd.cli.commands.cluster.join import start_if_needed
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import read_daemon_file
-from pxd.cli.join import start_if_needed
 from pxd.identity import lock_data_dir
 from pxd.settings import DataFiles, Settings
 from tests.api.fakes import TICKET, TOKEN, LiveServer

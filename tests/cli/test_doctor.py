@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd.cli import doctor, http_client
+from pxd.cli import http_client
+from pxd.cli.commands import doctor
 from pxd.doctor.findings import DoctorReport, Finding, problem, warning
 from tests.api.fakes import LiveServer, report
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli.chat.image_paths import find_images
+from pxd.cli.commands.chat.image_paths import find_images
 
 SHOT = "Screenshot 2026-01-02 at 9.41.07\u202fAM.png"
 ODD = "Bob's (1) é.JPG"

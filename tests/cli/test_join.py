@@ -5,7 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd.cli import detach, invite, progress
+from pxd.cli import detach, progress
+from pxd.cli.commands.cluster import invite
 from pxd.identity import Ticket
 from pxd.p2p.discovery import find_inviter
 from pxd.p2p.discovery.find_inviter import NoTicket

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from pxd.cli import progress
-from pxd.cli.drain import _drain_progress
+from pxd.cli.commands.cluster.drain import _drain_progress
 from pxd.cli.http_client import Client
 from pxd.cluster.model_names import with_adapter
 from pxd.serving.operations.drain import Drain

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from pxd.cluster import plans
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning, planning

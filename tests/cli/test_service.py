@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli import restart, service, start
+from pxd.cli.commands.node import restart, service, start
 from pxd.cluster.records import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer

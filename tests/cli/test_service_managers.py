@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from pxd.cli.commands.node.service_managers import Launchd, Systemd
 from pxd.cli.options import CommandError
-from pxd.cli.service_managers import Launchd, Systemd
 
 TICKET = "pxd1ticket"
 Script = Callable[[str, str], None]

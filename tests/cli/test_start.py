@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.cli.start import build_settings, command_line, resolve_model
+from pxd.cli.commands.node.start import build_settings, command_line, resolve_model
 from pxd.identity import IdentityError, Ticket
 from pxd.process import log_output
 from pxd.settings import Settings, StartupError, keep_caches_below

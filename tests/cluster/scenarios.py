@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import msgspec
 
-from pxd.cluster.leadership import TookOffice
-from pxd.cluster.member_list import MemberEvent
+from pxd.cluster.membership.leadership import TookOffice
+from pxd.cluster.membership.member_list import MemberEvent
 from pxd.p2p.gossip import GossipEvent
 from tests.cluster.simulated_node import Process
 from tests.cluster.simulator import Simulator

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from pxd.cluster import member_list
+from pxd.cluster.membership import member_list
 from pxd.cluster.plans import Epoch
 from tests.cluster.simulated_node import Process
 from tests.cluster.simulated_plans import STAGES

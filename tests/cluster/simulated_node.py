@@ -8,10 +8,10 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
-from pxd.cluster.leadership import Leadership, LeadershipEvent, TookOffice
-from pxd.cluster.member_list import Member, MemberEvent
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import GossipMessage
+from pxd.cluster.membership.leadership import Leadership, LeadershipEvent, TookOffice
+from pxd.cluster.membership.member_list import Member, MemberEvent
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import GossipMessage
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import HAND_OVER_S, GossipEvent

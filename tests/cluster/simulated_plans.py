@@ -14,7 +14,7 @@ from pxd.cluster.diverged_plans import (
     must_reissue,
     reachable_members,
 )
-from pxd.cluster.member_list import Member, MemberEvent
+from pxd.cluster.membership.member_list import Member, MemberEvent
 from pxd.cluster.plan_acceptance import Members, applies_to, flaw, later_source, may_push
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, PlanStore, StagePlan
 from pxd.cluster.plans import pipeline_id as id_of

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from pxd.cluster.messages import MAX_MESSAGE, GossipMessage
+from pxd.cluster.membership.messages import MAX_MESSAGE, GossipMessage
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import GossipEvent
 from tests.cluster.simulated_node import Disk, Process

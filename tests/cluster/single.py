@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from pxd.cluster.member_list import MemberTable
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import (
+from pxd.cluster.membership.member_list import MemberTable
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import (
     Ack,
     Claim,
     GossipDelta,
@@ -14,8 +14,8 @@ from pxd.cluster.messages import (
     PingRequest,
     Updates,
 )
+from pxd.cluster.membership.signing import goodbye
 from pxd.cluster.records import NodeRecord
-from pxd.cluster.signing import goodbye
 from tests.signers import FakeSigner, signed
 
 

@@ -3,8 +3,8 @@ import math
 import msgspec
 import pytest
 
-from pxd.cluster.dissemination import RETRANSMISSIONS, BroadcastQueue
-from pxd.cluster.messages import MAX_MESSAGE, Claim, SignedRecord
+from pxd.cluster.membership.dissemination import RETRANSMISSIONS, BroadcastQueue
+from pxd.cluster.membership.messages import MAX_MESSAGE, Claim, SignedRecord
 from pxd.cluster.records import NodeRecord, StageReport
 from tests.signers import signed
 
@@ -79,7 +79,7 @@ def test_the_least_sent_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     queue.push_record(record("older", padding=28_000))
     assert [r.node for r in queue.take("peer0", others(9)).records] == ["older", "old"]
     queue.push_record(record("new", padding=28_000))
-    monkeypatch.setattr("pxd.cluster.dissemination.UPDATES_BUDGET", 40_000)
+    monkeypatch.setattr("pxd.cluster.membership.dissemination.UPDATES_BUDGET", 40_000)
     assert [r.node for r in queue.take("peer1", others(9)).records] == ["new"]
 
 

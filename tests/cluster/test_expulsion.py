@@ -2,7 +2,7 @@
 
 import pytest
 
-from pxd.cluster.messages import Claim, Digest, DigestEntry, GossipDelta, Ping
+from pxd.cluster.membership.messages import Claim, Digest, DigestEntry, GossipDelta, Ping
 
 from .simulator import Simulator
 from .single import kinds, left, member, record, sent, tell, updates

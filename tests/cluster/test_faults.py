@@ -4,7 +4,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from pxd.cluster.member_list import MemberEvent
+from pxd.cluster.membership.member_list import MemberEvent
 from tests.cluster.simulator import Process, Simulator
 
 MAX_NODES = 7

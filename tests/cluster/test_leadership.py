@@ -3,7 +3,7 @@ import random
 
 import pytest
 
-from pxd.cluster.leadership import (
+from pxd.cluster.membership.leadership import (
     CALM_S,
     ISOLATED_TIMEOUT_S,
     LEADER_TIMEOUT_S,
@@ -14,8 +14,8 @@ from pxd.cluster.leadership import (
     LeftOffice,
     TookOffice,
 )
-from pxd.cluster.member_list import Member
-from pxd.cluster.messages import MemberState
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import Device, NodeRecord
 from pxd.wire import MAX_COUNT

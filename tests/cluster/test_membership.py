@@ -5,10 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.cluster.anti_entropy import compare, deltas, digests
-from pxd.cluster.member_list import DROP_AFTER_S
-from pxd.cluster.membership import SYNC_EVERY_S, Membership
-from pxd.cluster.messages import (
+from pxd.cluster.membership.anti_entropy import compare, deltas, digests
+from pxd.cluster.membership.member_list import DROP_AFTER_S
+from pxd.cluster.membership.membership import SYNC_EVERY_S, Membership
+from pxd.cluster.membership.messages import (
     MAX_MESSAGE,
     Ack,
     Claim,
@@ -19,7 +19,7 @@ from pxd.cluster.messages import (
     PingRequest,
     Updates,
 )
-from pxd.cluster.probing import LOST_TIMEOUT_S
+from pxd.cluster.membership.probing import LOST_TIMEOUT_S
 from pxd.cluster.records import NodeRecord, StageReport
 from tests.cluster.single import (
     kinds,
@@ -170,7 +170,7 @@ def test_a_dropped_node_stays_away_until_it_shows_a_new_incarnation() -> None:
 
 
 def test_a_tombstone_is_forgotten_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.TOMBSTONE_S", 10.0)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.TOMBSTONE_S", 10.0)
     membership = member(record("a"), record("b"))
     tell(membership, left("a"))
     membership.tick(DROP_AFTER_S)
@@ -268,7 +268,7 @@ def test_leaving_says_goodbye_to_the_connected_and_goes_silent() -> None:
 
 
 def test_the_accused_hears_of_it_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.membership.GOSSIP_EVERY_S", 100.0)
+    monkeypatch.setattr("pxd.cluster.membership.membership.GOSSIP_EVERY_S", 100.0)
     membership = member(record("a"))
     membership.disconnected(0.0, "a")
     membership.take_outbox()

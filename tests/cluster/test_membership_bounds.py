@@ -3,10 +3,10 @@
 import msgspec
 import pytest
 
-from pxd.cluster.dissemination import RECORD_BURST, RECORD_RATE
-from pxd.cluster.member_list import DROP_AFTER_S
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import (
+from pxd.cluster.membership.dissemination import RECORD_BURST, RECORD_RATE
+from pxd.cluster.membership.member_list import DROP_AFTER_S
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import (
     MAX_MESSAGE,
     MAX_RECORD,
     Claim,
@@ -18,8 +18,8 @@ from pxd.cluster.messages import (
     PingRequest,
     Updates,
 )
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import NodeRecord, StageReport
-from pxd.cluster.token_bucket import TokenBucket
 from tests.cluster.single import (
     kinds,
     left,
@@ -67,7 +67,7 @@ def test_an_allowance_is_a_burst_and_a_rate() -> None:
 
 
 def test_unknown_nodes_beyond_the_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 10)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.MAX_MEMBERS", 10)
     membership = member(*(record(f"n{index}") for index in range(9)))
     membership.receive(1.0, "bad", updates(*(record(f"x{index}") for index in range(500))))
     assert len(membership.members) == 10
@@ -81,7 +81,7 @@ def test_unknown_nodes_beyond_the_bound_are_refused(monkeypatch: pytest.MonkeyPa
 
 
 def test_the_gone_make_way_for_new_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 10)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.MAX_MEMBERS", 10)
     membership = member(*(record(f"n{index}") for index in range(9)))
     tell(membership, left("n3"))
     membership.receive(1.0, "new", updates(record("new"), record("other")))
@@ -93,7 +93,7 @@ def test_the_gone_make_way_for_new_nodes(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_all_records_together_have_an_end_and_everybody_a_share_of_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 10)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.MAX_MEMBERS", 10)
     membership = member(record("honest"))
     membership.receive(1.0, "bad", updates(*(large(f"x{index}") for index in range(20))))
     assert 200_000 < held(membership) <= 10 * MAX_RECORD
@@ -137,8 +137,8 @@ def test_versions_of_a_record_are_taken_at_a_bounded_rate_and_the_last_one_in_th
 
 
 def test_a_flood_of_forgeries_is_not_even_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_RATE", 10.0)
-    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_BURST", 64.0)
+    monkeypatch.setattr("pxd.cluster.membership.gossip_filter.PEER_RATE", 10.0)
+    monkeypatch.setattr("pxd.cluster.membership.gossip_filter.PEER_BURST", 64.0)
     checked = 0
 
     membership = member(record("a"))
@@ -196,8 +196,8 @@ def test_load_is_published_less_often_the_more_members_there_are() -> None:
 
 
 def test_a_digest_is_answered_only_so_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_RATE", 10.0)
-    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_BURST", 1000.0)
+    monkeypatch.setattr("pxd.cluster.membership.gossip_filter.PEER_RATE", 10.0)
+    monkeypatch.setattr("pxd.cluster.membership.gossip_filter.PEER_BURST", 1000.0)
     """Few bytes ask for the whole table."""
     others = tuple(record(f"n{index:03}") for index in range(300))
     membership = member(*others)
@@ -274,7 +274,7 @@ def test_what_is_kept_about_peers_has_an_end() -> None:
 def test_members_that_come_and_go_do_not_lengthen_the_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.DROP_AFTER_S", 0.1)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.DROP_AFTER_S", 0.1)
     membership = member(record("a"))
     for incarnation in range(1, 3000):
         membership.receive(incarnation / 1000, "bad", updates(record("bad", incarnation)))
@@ -288,8 +288,8 @@ def test_members_that_come_and_go_do_not_lengthen_the_round(
 
 
 def test_tombstones_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.MAX_TOMBSTONES", 50)
-    monkeypatch.setattr("pxd.cluster.member_list.DROP_AFTER_S", 1.0)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.MAX_TOMBSTONES", 50)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.DROP_AFTER_S", 1.0)
     membership = member()
     for index in range(200):
         now = index / 10

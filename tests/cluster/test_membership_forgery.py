@@ -5,12 +5,19 @@ import hashlib
 import msgspec
 import pytest
 
-from pxd.cluster.gossip_filter import IgnoredUpdate
-from pxd.cluster.member_list import DROP_AFTER_S
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Claim, Digest, DigestEntry, GossipDelta, SignedRecord, Updates
+from pxd.cluster.membership.gossip_filter import IgnoredUpdate
+from pxd.cluster.membership.member_list import DROP_AFTER_S
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import (
+    Claim,
+    Digest,
+    DigestEntry,
+    GossipDelta,
+    SignedRecord,
+    Updates,
+)
+from pxd.cluster.membership.signing import seal
 from pxd.cluster.records import NodeRecord
-from pxd.cluster.signing import seal
 from pxd.wire import MAX_COUNT
 from tests.cluster.single import (
     kinds,

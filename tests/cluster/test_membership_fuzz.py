@@ -4,7 +4,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.cluster.messages import (
+from pxd.cluster.membership.messages import (
     MAX_MESSAGE,
     Ack,
     Claim,

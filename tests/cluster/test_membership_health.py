@@ -2,9 +2,9 @@
 
 import pytest
 
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Ack, Claim, Ping, PingNack, PingRequest, Updates
-from pxd.cluster.probing import LOST_TIMEOUT_S, NACK_AFTER_S, PROBE_EVERY_S
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import Ack, Claim, Ping, PingNack, PingRequest, Updates
+from pxd.cluster.membership.probing import LOST_TIMEOUT_S, NACK_AFTER_S, PROBE_EVERY_S
 from tests.cluster.single import member, record, run, run_answered, sent, tell
 
 EMPTY = Updates()
@@ -81,8 +81,8 @@ def test_being_suspected_is_a_bad_sign_and_answers_are_good_ones() -> None:
 
 
 def test_it_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.probing.MAX_ILL_HEALTH", 3)
-    monkeypatch.setattr("pxd.cluster.member_list.DROP_AFTER_S", 1e9)
+    monkeypatch.setattr("pxd.cluster.membership.probing.MAX_ILL_HEALTH", 3)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.DROP_AFTER_S", 1e9)
     membership = member(record("a"), record("b"))
     for incarnation in range(1, 4):
         tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.1)
@@ -102,7 +102,7 @@ def test_ill_health_ends_when_there_is_nobody_left_to_judge() -> None:
 
 @pytest.mark.parametrize("health", [0, 1, 3])
 def test_ill_health_stretches_the_probes(health: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.dissemination._DENIAL_BURST", 9.0)
+    monkeypatch.setattr("pxd.cluster.membership.dissemination._DENIAL_BURST", 9.0)
     membership = of_four()
     for incarnation in range(1, health + 1):
         tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.0)

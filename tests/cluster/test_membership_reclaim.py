@@ -2,9 +2,9 @@
 
 import pytest
 
-from pxd.cluster.member_list import DROP_AFTER_S
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Claim
+from pxd.cluster.membership.member_list import DROP_AFTER_S
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import Claim
 from pxd.cluster.records import NodeRecord
 from tests.cluster.single import kinds, left, member, membership_of, record, run, tell, updates
 

@@ -2,8 +2,8 @@ import msgspec
 import pytest
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.member_list import Member
-from pxd.cluster.messages import MemberState
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.plan_acceptance import flaw, is_credible, later_source, may_push
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord

@@ -2,7 +2,7 @@ from collections import Counter
 
 import numpy as np
 
-from pxd.cluster.probing import sample
+from pxd.cluster.membership.probing import sample
 
 
 def test_samples_are_fair_and_without_repetition() -> None:

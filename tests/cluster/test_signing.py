@@ -1,8 +1,8 @@
 import msgspec
 
-from pxd.cluster.messages import Claim
+from pxd.cluster.membership.messages import Claim
+from pxd.cluster.membership.signing import evidence, goodbye, is_genuine, is_proven, seal, unseal
 from pxd.cluster.records import NodeRecord
-from pxd.cluster.signing import evidence, goodbye, is_genuine, is_proven, seal, unseal
 from tests.signers import FakeSigner
 
 SIGNER = FakeSigner("a")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pxd.cluster.member_list import DROP_AFTER_S
+from pxd.cluster.membership.member_list import DROP_AFTER_S
 from tests.cluster.simulator import Simulator
 
 

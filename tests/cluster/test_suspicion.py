@@ -1,14 +1,14 @@
 import pytest
 
-from pxd.cluster.messages import Ack, Claim, GossipDelta, PingRequest, Updates
-from pxd.cluster.suspicion import Suspicion
+from pxd.cluster.membership.messages import Ack, Claim, GossipDelta, PingRequest, Updates
+from pxd.cluster.membership.suspicion import Suspicion
 from tests.cluster.single import member, record, run_answered
 
 
 @pytest.fixture(autouse=True)
 def spread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Twice as long if nobody shares it, so that the difference shows."""
-    monkeypatch.setattr("pxd.cluster.suspicion.SPREAD", 2.0)
+    monkeypatch.setattr("pxd.cluster.membership.suspicion.SPREAD", 2.0)
 
 
 def length(members: int, *accusers: str) -> float:

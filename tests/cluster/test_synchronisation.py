@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from pxd.cluster.anti_entropy import Difference, compare, digests
-from pxd.cluster.dissemination import FLAT_MEMBERS
-from pxd.cluster.member_list import DROP_AFTER_S, MemberTable
-from pxd.cluster.membership import GOSSIP_FANOUT, Membership
-from pxd.cluster.messages import Claim, Digest, GossipDelta, Updates
+from pxd.cluster.membership.anti_entropy import Difference, compare, digests
+from pxd.cluster.membership.dissemination import FLAT_MEMBERS
+from pxd.cluster.membership.member_list import DROP_AFTER_S, MemberTable
+from pxd.cluster.membership.membership import GOSSIP_FANOUT, Membership
+from pxd.cluster.membership.messages import Claim, Digest, GossipDelta, Updates
 from pxd.cluster.plans import Epoch
 from tests.cluster.single import (
     member,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.causes import Support
 from pxd.cluster.demand import DemandTracker
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import NO_LAYERS, ModelSpec, Revision
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status

@@ -13,12 +13,12 @@ from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import overcommitted
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
-from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import VisionCost
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.cluster import Cluster
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.models.specs import merged_cost
+from pxd.serving.model_manager.specs import merged_cost
 from pxd.serving.plan_sync import PlanSync
 from pxd.views.causes import explain
 from pxd.wire import ModelOptions

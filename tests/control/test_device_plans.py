@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from rich.console import Console
 from trio.testing import MockClock
 
-from pxd.cli.plan_inputs import in_bytes, query_from_file
-from pxd.cluster.member_list import Member
+from pxd.cli.commands.plan_inputs import in_bytes, query_from_file
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import Reservations, all_reservations, usable_bytes

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from pxd.cluster.member_list import Member
-from pxd.cluster.messages import MemberState
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_memory import reservations_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan

@@ -16,7 +16,7 @@ from pxd.control.moves import AWAY_S
 from pxd.planning.model import CLASSIC_RATIOS, NodeOffer, Placement
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, PlanInputs, Spare
-from pxd.serving.models.specs import merged_cost
+from pxd.serving.model_manager.specs import merged_cost
 from tests.control.leader import GIB, Leader, Models, description
 
 COST = merged_cost(description(), None)

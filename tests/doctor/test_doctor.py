@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import Device, NodeRecord, PeerLink
 from pxd.doctor import doctor, firewall, multicast_probe
 from pxd.doctor.doctor import Doctor, all_within, examine_alone, run_check

@@ -13,9 +13,9 @@ from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
 from pxd.doctor.full.model_check import GREEDY, ModelCheck
 from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny
 from pxd.doctor.full.report import examine_fully
-from pxd.engine.sampling import gumbel_noise
 from pxd.identity import NodeState, write_state
 from pxd.models.errors import ModelError
+from pxd.scheduler.sampling import gumbel_noise
 from pxd.settings import DataFiles
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.cluster.messages import MAX_RECORD, GossipDelta, Updates
+from pxd.cluster.membership.messages import MAX_RECORD, GossipDelta, Updates
+from pxd.cluster.membership.signing import seal
 from pxd.cluster.records import NodeRecord
-from pxd.cluster.signing import seal
 from pxd.identity import Ticket
 from pxd.p2p import rpc_calls
 from pxd.p2p.gossip import GOSSIP

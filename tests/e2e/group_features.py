@@ -21,7 +21,7 @@ import httpx
 from tokenizers import Tokenizer
 
 from pxd.cluster.plans import SPARE_PREFIX
-from pxd.engine.cache_sizes import MAX_RUNNING
+from pxd.scheduler.cache_sizes import MAX_RUNNING
 from tests.e2e.daemons import DEADLINE_S, Daemon, Status, cluster, pipelines
 from tests.executors.family_matrix import text
 from tests.executors.shard_cases import TOLERANCE

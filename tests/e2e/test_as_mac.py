@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from pxd.executors.async_decode import FAST_PATH
+from pxd.executors.worker.async_decode import FAST_PATH
 from pxd.identity import Ticket
 from scripts.benchmarks.processes import wait_ended
 from tests.netns import needs_netns, network, why_not

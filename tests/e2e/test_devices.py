@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 
 from .daemons import DEADLINE_S, cluster, pipelines, serving_on
 from .test_token_identity import MAX_TOKENS, QUESTIONS, reference

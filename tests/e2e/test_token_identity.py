@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from tests.tiny_models import make_tiny_model
 
 from .daemons import Status, cluster

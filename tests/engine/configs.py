@@ -5,9 +5,9 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from pxd.cluster.records import StageReport
-from pxd.engine.capabilities import Capabilities
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.protocol import StageInfo
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.scheduler_config import SchedulerConfig
 
 StageT = TypeVar("StageT", StageInfo, StageReport)
 CACHES_PREFIXES = Capabilities(prefix_cache=True)

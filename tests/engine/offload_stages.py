@@ -7,10 +7,10 @@ somebody else in the meantime shows as wrong content.
 from collections import deque
 from collections.abc import Callable, Collection
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits, Stores
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits, Stores
 from pxd.wire import BlockCopy, SampledToken
 from tests.engine.configs import scheduler_config
 

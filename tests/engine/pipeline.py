@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.image_cache import ImageJob
-from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import NO_LIMITS, Scheduler
-from pxd.engine.scheduler_config import StepLimits
-from pxd.executors.block_tables import BlockTables, move_keys
-from pxd.executors.mlx.block_mirror import BlockMirror
+from pxd.executors.kv_cache.block_tables import BlockTables, move_keys
+from pxd.executors.mlx.cache.block_mirror import BlockMirror
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.image_cache import ImageJob
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler import NO_LIMITS, Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.wire import ImageSpan, SampledToken, SamplingParams, scored_tokens
 
 GREEDY = SamplingParams(temperature=0)

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
-from pxd.executors.mlx.block_mirror import BlockMirror, BlockRun, MirrorError
+from pxd.executors.mlx.cache.block_mirror import BlockMirror, BlockRun, MirrorError
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
 from pxd.wire import NewBlocks, NewRequest, SamplingParams
 
 GREEDY = SamplingParams(temperature=0)

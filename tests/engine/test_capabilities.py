@@ -1,6 +1,6 @@
 """What a pipeline can do, given its stages."""
 
-from pxd.engine.capabilities import Capabilities
+from pxd.scheduler.capabilities import Capabilities
 
 
 def test_a_pipeline_can_do_only_what_all_its_stages_can() -> None:

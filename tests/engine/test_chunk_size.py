@@ -4,10 +4,10 @@ from collections import deque
 
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.chunk_size import MAX_STEP_S, ChunkSizer
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.chunk_size import MAX_STEP_S, ChunkSizer
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.serving.pipeline.step_limits import step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import SampledToken

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Scheduler
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler import Scheduler
 
 from .pipeline import Pipeline, answer, request
 from .test_scheduler import drain, make

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.wire import ImageSpan, SampledToken
 from tests.engine.configs import scheduler_config
 

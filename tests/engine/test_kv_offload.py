@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-import pxd.engine.kv_cache
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler_config import Stores
+import pxd.scheduler.kv_cache
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler_config import Stores
 from tests.engine.offload_stages import Offloading
 from tests.engine.pipeline import answer, request
 
@@ -270,7 +270,7 @@ def test_a_load_fills_exactly_what_follows_the_local_hit(
 
 
 def test_a_long_hit_is_loaded_in_parts(stages: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pxd.engine.kv_cache, "MAX_STEP_BLOCKS", 3)
+    monkeypatch.setattr(pxd.scheduler.kv_cache, "MAX_STEP_BLOCKS", 3)
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
     system.settle()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.memory_pressure import EASE_STEPS, MIN_STEP_TOKENS, MemoryPressure
-from pxd.engine.scheduler import Scheduler
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.memory_pressure import EASE_STEPS, MIN_STEP_TOKENS, MemoryPressure
+from pxd.scheduler.scheduler import Scheduler
 from tests.engine.configs import scheduler_config
 from tests.engine.pipeline import Pipeline, answer, request
 

@@ -3,10 +3,10 @@
 from collections import Counter
 
 from pxd import wire
-from pxd.engine.batch import MAX_NEW_REQUEST_BYTES, PlannedStep
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import EngineRequest, Generated
-from pxd.engine.scheduler import Scheduler
+from pxd.scheduler.batch import MAX_NEW_REQUEST_BYTES, PlannedStep
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.requests import EngineRequest, Generated
+from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
     MAX_CONTEXT,
     Embed,

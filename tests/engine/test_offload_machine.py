@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.engine.configs import scheduler_config
 
 from .offload_stages import Stages

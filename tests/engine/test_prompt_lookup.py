@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.engine.prompt_lookup import MIN_MATCH, PromptLookup
+from pxd.scheduler.prompt_lookup import MIN_MATCH, PromptLookup
 
 
 def test_what_followed_before_is_proposed_again() -> None:

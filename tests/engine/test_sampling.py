@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.engine.requests import history_of
-from pxd.engine.sampling import SamplingState, gumbel_noise, sample
+from pxd.scheduler.requests import history_of
+from pxd.scheduler.sampling import SamplingState, gumbel_noise, sample
 from pxd.wire import SamplingParams
 
 VOCABULARY = 17

@@ -6,10 +6,10 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.memory_pressure import MIN_STEP_TOKENS
-from pxd.engine.scheduler import NeverFits, Scheduler
-from pxd.engine.waiting_queue import OLDEST_EVERY, QueueFull
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS
+from pxd.scheduler.scheduler import NeverFits, Scheduler
+from pxd.scheduler.waiting_queue import OLDEST_EVERY, QueueFull
 from pxd.wire import SampledToken, Score
 from tests.engine.configs import scheduler_config
 

@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import NeverFits
-from pxd.engine.scheduler_config import SchedulerConfig
-from pxd.engine.waiting_queue import QueueFull
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler import NeverFits
+from pxd.scheduler.scheduler_config import SchedulerConfig
+from pxd.scheduler.waiting_queue import QueueFull
 from pxd.wire import (
     MAX_DRAFT_TOKENS,
     CacheLimits,

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import Generated
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.requests import Generated
 from pxd.wire import Logprobs, SampledToken, SamplingParams
 from tests.engine.configs import scheduler_config
 

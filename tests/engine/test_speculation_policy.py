@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits
-from pxd.engine.speculation_policy import SpeculationPolicy
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
+from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_DRAFT_TOKENS, Drafts, SampledToken
 from tests.engine.configs import scheduler_config
 

@@ -5,14 +5,14 @@ from collections.abc import Sequence
 
 import pytest
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.scheduler import Scheduler
 from pxd.planning.auto.estimate import estimate, score
 from pxd.planning.auto.problem import Problem
 from pxd.planning.links import Link
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs, Workload
 from pxd.planning.session import SessionTimer
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import SampledToken
 from tests.engine.configs import scheduler_config
 from tests.planning.clusters import SETTINGS

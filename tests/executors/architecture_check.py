@@ -24,7 +24,7 @@ from mlx_lm.models.cache import make_prompt_cache
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import load_stage
-from pxd.executors.mlx.skeleton import model_classes
+from pxd.executors.mlx.split.skeleton import model_classes
 from pxd.executors.mlx.validation import supports_batches
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
 from pxd.models.describe import describe_files

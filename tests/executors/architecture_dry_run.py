@@ -6,9 +6,9 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from pxd.executors.mlx.layers import CannotSplit, find_layers
-from pxd.executors.mlx.skeleton import make_skeleton
-from pxd.executors.mlx.split import plan_split
+from pxd.executors.mlx.split.layers import CannotSplit, find_layers
+from pxd.executors.mlx.split.skeleton import make_skeleton
+from pxd.executors.mlx.split.split import plan_split
 from pxd.executors.protocol import ExecutorError
 from tests.executors.architecture_table import Row, architectures
 from tests.tiny_configs import CONFIGS

@@ -17,11 +17,8 @@ from types import SimpleNamespace
 import numpy as np
 
 from pxd.cluster.records import Device
-from pxd.engine.capabilities import Capabilities
-from pxd.executors import worker
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
-from pxd.executors.kv_offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import Report
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -33,9 +30,12 @@ from pxd.executors.protocol import (
     StepRejected,
 )
 from pxd.executors.runner import RunnerConfig
+from pxd.executors.worker import __main__ as worker
+from pxd.executors.worker.engine import Engine
 from pxd.models.image_inputs import ImageInputs
 from pxd.patches import without_torch
 from pxd.process.scratch import own_directory
+from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import Buffer, CopyDone, Step, Tensor
 
 

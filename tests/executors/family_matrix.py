@@ -18,9 +18,9 @@ from typing import Any
 import httpx
 import numpy as np
 
-from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline

@@ -24,11 +24,11 @@ from typing import NamedTuple
 import numpy as np
 import transformers
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import Backend
-from pxd.executors.mlx import sharding as mlx_sharding
+from pxd.executors.mlx.tensor_parallel import sharding as mlx_sharding
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.planning.model import Sharding
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests import vision_models
 from tests.executors import family_matrix, image_matrix, shard_cases
 from tests.executors.families import FAMILIES, FURTHER, Family, Reference

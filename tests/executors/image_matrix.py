@@ -19,12 +19,12 @@ from unittest import mock
 import numpy as np
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.state_checkpoints import TAIL_TOKENS
 from pxd.executors.backends import Backend
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError
 from pxd.models.vision import read_vision
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.vision_models import (
     FAMILIES,

@@ -16,14 +16,14 @@ from typing import Any
 
 import numpy as np
 
-from pxd.executors.group.rank_messages import receive_message, send_message
-from pxd.executors.group.shard_engine import ShardEngine
-from pxd.executors.group.socket_collective import SocketCollective
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.distributed import MlxCollective
 from pxd.executors.mlx.loader import load_runner
-from pxd.executors.mlx.sharding import CHECKED
+from pxd.executors.mlx.tensor_parallel.distributed import MlxCollective
+from pxd.executors.mlx.tensor_parallel.sharding import CHECKED
 from pxd.executors.protocol import LoadSpec
+from pxd.executors.tensor_parallel.rank_messages import receive_message, send_message
+from pxd.executors.tensor_parallel.shard_engine import ShardEngine
+from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.wire import LinkSpec, Shard, Step, Tensor
 from tests.engine.configs import with_capabilities
 from tests.executors.scheduled import ScheduledPipeline

@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from pxd.engine.blocks import blocks_for
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.executors.worker.engine import Engine
+from pxd.scheduler.blocks import blocks_for
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,

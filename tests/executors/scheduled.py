@@ -11,18 +11,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.capabilities import Capabilities
-from pxd.engine.image_cache import ImageJob
-from pxd.engine.prompt_lookup import PromptLookup
-from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits, Stores
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.executors.worker import run_step
+from pxd.executors.worker.__main__ import run_step
+from pxd.executors.worker.engine import Engine
 from pxd.models.image_inputs import ImageInputs
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.image_cache import ImageJob
+from pxd.scheduler.prompt_lookup import PromptLookup
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits, Stores
 from pxd.wire import CopyDone, ImageSpan, Sampled, SampledToken, SamplingParams
 from tests.engine.configs import scheduler_config
 

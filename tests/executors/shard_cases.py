@@ -7,8 +7,8 @@ from unittest import mock
 
 import numpy as np
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.sampler import Sampler
+from pxd.executors.sampling.sampler import Sampler
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.tiny_configs import CONFIGS
 from tests.tiny_models import make_in_process

@@ -2,10 +2,10 @@
 
 import trio
 
-from pxd.engine.batch import PlannedStep
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import StepOutput, StepResult
-from pxd.executors.step_checks import sample_positions
-from pxd.executors.worker_process import WorkerExecutor
+from pxd.executors.worker.step_checks import sample_positions
+from pxd.scheduler.batch import PlannedStep
 from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step
 
 

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from pxd.cluster.records import FastPath
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler_config import StepLimits
-from pxd.executors import async_decode
-from pxd.executors.async_decode import FAST_PATH, SWITCH
 from pxd.executors.mlx import runner
-from pxd.executors.sampler import Sampler
+from pxd.executors.sampling.sampler import Sampler
+from pxd.executors.worker import async_decode
+from pxd.executors.worker.async_decode import FAST_PATH, SWITCH
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.wire import SamplingParams
 from tests.executors.mlx_counts import as_on_a_gpu, counting_waits
 from tests.executors.pipeline import GREEDY, Pipeline

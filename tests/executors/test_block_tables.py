@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.block_tables import BlockTables, TableError
+from pxd.executors.kv_cache.block_tables import BlockTables, TableError
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest, SamplingParams
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
 from pxd.executors.protocol import ExecutorError, LoadSpec

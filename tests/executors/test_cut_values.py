@@ -4,7 +4,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from pxd.executors.mlx.cut_values import (
+from pxd.executors.mlx.split.cut_values import (
     CarriedValue,
     arguments_of,
     arrays_in,
@@ -15,7 +15,7 @@ from pxd.executors.mlx.cut_values import (
     unpack,
 )
 from pxd.executors.protocol import StepRejected
-from pxd.executors.step_checks import FRAME_BYTES, check_output
+from pxd.executors.worker.step_checks import FRAME_BYTES, check_output
 from pxd.wire import Row, Step, Tensor
 
 USES = ((1, (1,)),)

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from pxd import hardware
 from pxd.cluster.records import Device, device_labels
-from pxd.executors import device_speed, devices, executor_choice
 from pxd.executors.backends import Backend
-from pxd.executors.devices import (
+from pxd.executors.client import devices, executor_choice
+from pxd.executors.client.devices import (
     device_environment,
     environment_of,
     measure_devices,
@@ -22,10 +22,11 @@ from pxd.executors.devices import (
     stored_devices,
     with_free_memory,
 )
-from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.client.executor_choice import installed_kinds
+from pxd.executors.client.unusable_gpu import REQUIRED
+from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
-from pxd.executors.unusable_gpu import REQUIRED
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
 from pxd.startup import GPU_MARGIN, with_offers
 from scripts.install_llama_cpp import Unavailable

@@ -10,9 +10,9 @@ import pytest
 
 from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.backends import Backend
-from pxd.executors.encoder_engine import EncoderEngine, batches
-from pxd.executors.health_check import HealthCheck
+from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
+from pxd.executors.worker.encoder_engine import EncoderEngine, batches
 from pxd.wire import EncoderPass, Generate, NewRequest, Row, SamplingParams, Step, Task, Tensor
 
 torch = pytest.importorskip("torch")

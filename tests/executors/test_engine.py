@@ -13,15 +13,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Scheduler
-from pxd.executors.engine import Engine
-from pxd.executors.numpy_ops import NumpyOps
-from pxd.executors.paged_kv_cache import PagedKVCache
+from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.runner import BlockFormat, ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.executors.step_checks import check_finite
-from pxd.executors.step_errors import NotFinite
+from pxd.executors.sampling.numpy_ops import NumpyOps
+from pxd.executors.worker.engine import Engine
+from pxd.executors.worker.step_checks import check_finite
+from pxd.executors.worker.step_errors import NotFinite
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
     BlockCopy,
     Buffer,

@@ -9,8 +9,13 @@ import pytest
 
 import pxd
 from pxd.cluster.records import Device
-from pxd.executors.environments import is_in_this_environment, is_installed, python_for, releases
-from pxd.executors.executor_choice import software, with_preferred
+from pxd.executors.client.environments import (
+    is_in_this_environment,
+    is_installed,
+    python_for,
+    releases,
+)
+from pxd.executors.client.executor_choice import software, with_preferred
 from pxd.executors.protocol import ExecutorError
 from pxd.process import child_process
 from pxd.settings import Settings

@@ -7,8 +7,8 @@ import pytest
 
 from pxd.cluster.records import Device
 from pxd.doctor import executor_check
-from pxd.executors import executor_choice
-from pxd.executors.executor_choice import best_device, choose_executor, installed_kinds
+from pxd.executors.client import executor_choice
+from pxd.executors.client.executor_choice import best_device, choose_executor, installed_kinds
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 
 

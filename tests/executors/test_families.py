@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("torch")
 
 from pxd.executors.backends import Backend
-from pxd.executors.mlx import sliding_windows
-from pxd.executors.mlx.vlm import has_vlm
+from pxd.executors.mlx.cache import sliding_windows
+from pxd.executors.mlx.extra_models.vlm import has_vlm
 from tests import vision_models
 from tests.executors.families import FAMILIES, Family, Reference
 from tests.executors.family_matrix import KINDS, TOLERANCE, cases, load

@@ -4,14 +4,14 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import FastPath
-from pxd.executors.fast_paths import (
+from pxd.executors.checks.fast_paths import (
     fast_paths,
     forget_fast_paths,
     leave_out,
     try_fast_path,
     use_fast_path,
 )
-from pxd.executors.worker_messages import Suspects
+from pxd.executors.worker.messages import Suspects
 
 
 def test_trials_are_announced_and_their_outcomes_suit_peers(request: pytest.FixtureRequest) -> None:

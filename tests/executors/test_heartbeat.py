@@ -2,8 +2,8 @@
 
 from unittest.mock import Mock
 
-from pxd.executors.heartbeat import INTERVAL_S, KEEP_ALIVE_S, Heartbeat
-from pxd.executors.worker_messages import Check, command_decoder
+from pxd.executors.worker.heartbeat import INTERVAL_S, KEEP_ALIVE_S, Heartbeat
+from pxd.executors.worker.messages import Check, command_decoder
 from pxd.process.worker_socket import FrameSocket, socket_pair
 
 

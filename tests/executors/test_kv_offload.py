@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Scheduler
 from pxd.executors.backends import Backend
-from pxd.executors.executor_choice import installed_kinds
-from pxd.executors.kv_offload_files import SlotFiles
+from pxd.executors.client.executor_choice import installed_kinds
+from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.executors.protocol import LoadSpec, StepRejected
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
     BlockCopy,
     CopyDone,

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pxd.executors.kv_offload_files import DISK_RESERVE, SlotFiles, delete_model
+from pxd.executors.kv_cache.offload_files import DISK_RESERVE, SlotFiles, delete_model
 
 SLOT, FILE = 4000, 4096
 LIMIT = 32 * FILE

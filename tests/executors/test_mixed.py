@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 import trio
 
-from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.client.executor_choice import installed_kinds
+from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.executors.worker_process import open_executor
 from pxd.wire import NewBlocks, NewRequest, Row, Sampled, SamplingParams, Step, Tensor
 from tests.executors.pipeline import Pipeline
 from tests.executors.steps import run_step

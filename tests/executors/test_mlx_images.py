@@ -16,9 +16,10 @@ from mlx.utils import tree_flatten
 
 from pxd.cluster.records import FastPath
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.mlx import attention_pieces, vlm
 from pxd.executors.mlx.describe import describe
+from pxd.executors.mlx.extra_models import vlm
 from pxd.executors.mlx.loader import check_weights, load_runner
+from pxd.executors.mlx.vision import attention_pieces
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
 from pxd.models.describe import describe_files

@@ -18,13 +18,13 @@ pytest.importorskip("torch")
 import torch
 from safetensors.torch import load_file, save_file
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.mtp_head import MlxMtpHead
-from pxd.models import hugging_face
 from pxd.models.describe import describe_files
-from pxd.serving.models.specs import merged_cost
+from pxd.models.hub import hugging_face
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.serving.model_manager.specs import merged_cost
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, SamplingParams
 from tests.executors.families import FAMILIES, LAYERS, Family, Reference
 from tests.executors.mlx_mtp import HEAD_FILE, OUTPUT_TOKENS, PROMPT, PROMPTS

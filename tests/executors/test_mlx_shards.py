@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.sharding import CHECKED
+from pxd.executors.mlx.tensor_parallel.sharding import CHECKED
 from pxd.executors.protocol import ExecutorError
 from pxd.wire import Embed
 from tests.executors.scheduled import ScheduledPipeline

@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 import trio
 
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
+from pxd.executors.client.watchdog import StepWatchdog
+from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec, ModelRefused
-from pxd.executors.watchdog import StepWatchdog
-from pxd.executors.worker_messages import Checked
-from pxd.executors.worker_process import open_executor
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.executors.worker.messages import Checked
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.requests.generation import Message
 from pxd.wire import (
     BlockCopy,

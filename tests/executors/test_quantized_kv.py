@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import ModelVariant
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 

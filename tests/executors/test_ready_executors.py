@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from pxd.cluster.records import Device
-from pxd.executors import ready_executors
+from pxd.executors.client import ready_executors
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.ready_executors import ReadyExecutors
-from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.gguf.linked_directory import temporary_directory
 from pxd.planning.model import ExecutorRefusal
 from tests.executors.test_worker_process import fake_executor

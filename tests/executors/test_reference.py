@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pxd.executors.backends import Backend
-from pxd.executors.mlx.skeleton import make_skeleton
+from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.describe import describe_files
 from tests.models.files import keep_part
@@ -68,7 +68,7 @@ def test_the_indexer_is_that_of_transformers_or_refused(
     assert make_skeleton(tmp_path).layers[0].self_attn.indexer.k_norm.eps == wanted.k_norm.eps
     config.indexer_types[-1] = "shared"
     config.save_pretrained(tmp_path)
-    monkeypatch.setattr("pxd.executors.mlx.vlm.RELEASE", "0.1")
+    monkeypatch.setattr("pxd.executors.mlx.extra_models.vlm.RELEASE", "0.1")
     with pytest.raises(ExecutorError, match=r"needs mlx-vlm 0\.1 .* `scripts/install vlm`"):
         make_skeleton(tmp_path)
 

@@ -8,9 +8,9 @@ from typing import Any
 import psutil
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.protocol import StepRejected
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Step
 from tests.executors.pipeline import Pipeline
 from tests.executors.scheduled import ScheduledPipeline
@@ -62,7 +62,7 @@ def test_mlx_pads_only_where_that_pays_and_fits(
     pass_cost: int, max_padding: int, sizes: list[int]
 ) -> None:
     pytest.importorskip("mlx.core")
-    from pxd.executors.mlx.request_caches import RequestCaches, group_by_length
+    from pxd.executors.mlx.cache.request_caches import RequestCaches, group_by_length
 
     lengths = {RequestCaches(0, n, [], num_blocks=blocks_for(n + 1)): n for n in [32] * 7 + [2048]}
     groups, _ = group_by_length(lengths, pass_cost, max_padding)

@@ -8,7 +8,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from pxd.executors.mlx.skeleton import make_skeleton
+from pxd.executors.mlx.split.skeleton import make_skeleton
 from tests.tiny_configs import CONFIGS
 
 torch = pytest.importorskip("torch")

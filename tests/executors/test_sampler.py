@@ -11,14 +11,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import ArrayLike
 
-from pxd.engine import sampling as reference
-from pxd.engine.sampling import ConstraintError, SamplingState
-from pxd.executors.array_ops import ArrayOps
-from pxd.executors.host_sampling import sample_from_few
-from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.protocol import SampleResult, TokenWithLogprobs
-from pxd.executors.sampler import Sampler, gumbel_noise
-from pxd.executors.step_errors import NotFinite
+from pxd.executors.sampling.array_ops import ArrayOps
+from pxd.executors.sampling.host_sampling import sample_from_few
+from pxd.executors.sampling.numpy_ops import NumpyOps
+from pxd.executors.sampling.sampler import Sampler, gumbel_noise
+from pxd.executors.worker.step_errors import NotFinite
+from pxd.scheduler import sampling as reference
+from pxd.scheduler.sampling import ConstraintError, SamplingState
 from pxd.wire import MIN_LOGPROB, SamplingParams
 from tests.engine.test_sampling import VOCABULARY, Case, OnlySome, cases, long_cases, row
 

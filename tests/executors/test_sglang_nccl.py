@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from pxd.executors.group.socket_collective import SocketCollective
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.sglang.nccl import NcclCollective, all_reduce_tensor, nccl_environment
+from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.p2p.group_link import OpenLink
 from pxd.wire import LinkEnd, LinkPeer, LinkSpec
 from tests.executors.test_socket_collective import on_loopback

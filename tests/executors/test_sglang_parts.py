@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch
@@ -20,9 +19,10 @@ from pxd.executors.sglang.architectures import CPU_ENGINE, import_sglang
 from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_view import TIED_LM_HEAD, make_view
 from pxd.models.catalog import catalog
-from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.config import read_json
 from pxd.models.describe import INDEX_NAME, describe_files
+from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.weights.safetensors import read_header
 from pxd.wire import ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded

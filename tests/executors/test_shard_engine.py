@@ -5,12 +5,12 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from pxd.executors.group.collective import GroupBroken
-from pxd.executors.group.rank_messages import Discard, StepEmbeddings, receive_message
-from pxd.executors.group.shard_engine import ShardEngine
-from pxd.executors.group.socket_collective import SocketCollective
 from pxd.executors.protocol import LoadSpec, StepRejected
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.executors.tensor_parallel.collective import GroupBroken
+from pxd.executors.tensor_parallel.rank_messages import Discard, StepEmbeddings, receive_message
+from pxd.executors.tensor_parallel.shard_engine import ShardEngine
+from pxd.executors.tensor_parallel.socket_collective import SocketCollective
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.wire import (
     ImageSpan,
     LinkSpec,

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import trio
 
-from pxd.executors.group.collective import GroupBroken
-from pxd.executors.group.socket_collective import SocketCollective
+from pxd.executors.tensor_parallel.collective import GroupBroken
+from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.p2p.group_link import OpenLink, open_link
 from pxd.wire import LinkEnd
 from tests.memory_network import MemoryHub

@@ -8,8 +8,8 @@ import mlx.nn as nn
 import pytest
 from mlx_lm.models.cache import KVCache, RotatingKVCache
 
-from pxd.executors.mlx.layers import CannotSplit
-from pxd.executors.mlx.split import BATCH, TOKENS, MlxSplitPlan, axes_of, plan_split
+from pxd.executors.mlx.split.layers import CannotSplit
+from pxd.executors.mlx.split.split import BATCH, TOKENS, MlxSplitPlan, axes_of, plan_split
 from pxd.executors.mlx.stage import PartialMlxStage
 from pxd.executors.mlx.validation import supports_batches
 

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from pxd.executors.backends import Backend
+from pxd.executors.loading.stage_memory import RESERVE, check_fits, kv_cache_budget, stage_bytes
 from pxd.executors.mlx import loader
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
-from pxd.executors.stage_memory import RESERVE, check_fits, kv_cache_budget, stage_bytes
 from pxd.models.describe import describe_files
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from tests.models.files import model_shapes, write_model
 
 GIB = 1 << 30

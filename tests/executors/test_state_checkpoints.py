@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.kv_cache.state_checkpoints import Replay
 from pxd.executors.protocol import StepRejected
-from pxd.executors.state_checkpoints import Replay
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.tiny_models import make_tiny_model

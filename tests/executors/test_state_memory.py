@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.backends import Backend
+from pxd.scheduler.cache_sizes import CacheSizes
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 
 pytest.importorskip("torch")

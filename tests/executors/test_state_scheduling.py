@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.engine import Engine
-from pxd.executors.numpy_ops import NumpyOps
-from pxd.executors.paged_kv_cache import PagedKVCache
+from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import BlockFormat, ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.sampling.numpy_ops import NumpyOps
+from pxd.executors.worker.engine import Engine
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
-from pxd.engine.sampling import GrammarFailed, SamplingState, sample
-from pxd.executors.structured_output import GrammarMask
+from pxd.executors.sampling.structured_output import GrammarMask
+from pxd.scheduler.sampling import GrammarFailed, SamplingState, sample
 from pxd.wire import History, NewRequest, SamplingParams
 from tests.executors.contract.test_constraints import Schema, schemas
 from tests.serving.requests.http_harness import SIZE, demo, demo_masks

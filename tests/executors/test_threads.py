@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from pxd.executors import threads
-from pxd.executors.threads import MAX_WAITING, ThreadCount, waited_for_cores
+from pxd.executors.loading import threads
+from pxd.executors.loading.threads import MAX_WAITING, ThreadCount, waited_for_cores
 
 BUSY, CALM = 2 * MAX_WAITING, MAX_WAITING / 2
 

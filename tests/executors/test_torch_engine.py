@@ -14,8 +14,8 @@ torch = pytest.importorskip("torch")
 
 from transformers import AutoModelForCausalLM  # noqa: E402
 
-from pxd.executors import validate  # noqa: E402
 from pxd.executors.backends import Backend  # noqa: E402
+from pxd.executors.checks import validate  # noqa: E402
 from pxd.executors.torch import (  # noqa: E402
     attention,
     split_attention,

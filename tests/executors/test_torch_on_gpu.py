@@ -9,11 +9,11 @@ pytest.importorskip("torch")
 
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.paged_attention import PagedAttention
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Row
 from tests.executors.cuda_double import CUDA, pretend_cuda
 from tests.executors.rewritten import scores

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from pxd.executors.loading.stage_memory import RESERVE
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.executors.stage_memory import RESERVE
 from pxd.models.describe import describe_files
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.weights.quant_config import hub_config
 from pxd.wire import Shard
 

@@ -16,14 +16,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
-from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.protocol import LoadSpec
+from pxd.executors.worker.engine import Engine
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.wire import CopyDone, OffloadedBlocks, SampledToken, SamplingParams
 from tests.engine.configs import scheduler_config
 from tests.executors.steps import sampled_tokens, wire_step

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from pxd.executors.findings import check_once, has_passed, remembering
-from pxd.executors.numpy_ops import NumpyOps
+from pxd.executors.checks.cached_results import check_once, has_passed, remembering
+from pxd.executors.checks.validate import TOLERANCE, Validator
 from pxd.executors.protocol import Mismatch
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.executors.validate import TOLERANCE, Validator
+from pxd.executors.sampling.numpy_ops import NumpyOps
 
 VOCABULARY = 8
 

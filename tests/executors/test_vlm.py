@@ -16,8 +16,8 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from pxd.executors.backends import Backend
-from pxd.executors.mlx.skeleton import make_skeleton
-from pxd.executors.mlx.vlm import has_vlm
+from pxd.executors.mlx.extra_models.vlm import has_vlm
+from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.torch.skeleton import read_config
 from tests.executors.families import Family, Reference

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.executors.watchdog import FACTOR, MAX_S, MIN_S, StepWatchdog
+from pxd.executors.client.watchdog import FACTOR, MAX_S, MIN_S, StepWatchdog
 
 steps = st.lists(st.tuples(st.integers(0, 1 << 20), st.floats(0, 1000)), max_size=30)
 

@@ -15,9 +15,9 @@ import pytest
 import trio
 import trio.testing
 
+from pxd.executors.client.watchdog import StepWatchdog
+from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
-from pxd.executors.watchdog import StepWatchdog
-from pxd.executors.worker_process import WorkerExecutor, open_executor
 from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
@@ -92,7 +92,7 @@ async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPat
         assert result.nbytes == fine.nbytes
         return result.reused
 
-    monkeypatch.setattr("pxd.executors.worker_process.POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr("pxd.executors.client.worker_process.POLL_INTERVAL_S", 0.02)
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(watchdog=StepWatchdog(min_s=5)) as executor:
             with pytest.raises(ExecutorError, match="no vision encoder"):
@@ -114,7 +114,7 @@ async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPat
             ]:
                 with pytest.raises(ExecutorError, match=message):
                     await encode(3, action, values)
-            monkeypatch.setattr("pxd.executors.worker_process.image_limit", lambda _: 0.1)
+            monkeypatch.setattr("pxd.executors.client.worker_process.image_limit", lambda _: 0.1)
             with pytest.raises(ExecutorDied, match="vision encoder took more than"):
                 await encode(3, "hang", np.ones(1))
 

@@ -10,12 +10,12 @@ import psutil
 import pytest
 
 from pxd import hardware
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec
-from pxd.executors.sampler import Sampler
-from pxd.executors.step_size import max_step_samples
+from pxd.executors.sampling.sampler import Sampler
+from pxd.executors.worker.step_size import max_step_samples
 from pxd.process import memory
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewRequest, Row, SamplingParams
 from tests.executors.pipeline import Pipeline
 

@@ -12,10 +12,10 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from pxd.engine.capabilities import Capabilities
 from pxd.executors.backends import Backend
-from pxd.executors.group.collective import GroupBroken
 from pxd.executors.protocol import LoadSpec
+from pxd.executors.tensor_parallel.collective import GroupBroken
+from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import Buffer, Shard, Step
 from tests.executors.scheduled import TIMEOUT_S, ScheduledPipeline
 

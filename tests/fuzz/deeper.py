@@ -15,25 +15,25 @@ import msgspec
 import trio
 
 from pxd import hardware, identity, wire
-from pxd.api.control_routes import KickBody, NodeBody, RotateBody, parse_body
 from pxd.api.errors import ApiError
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.api.routes.control_routes import KickBody, NodeBody, RotateBody, parse_body
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.cli import http_client
 from pxd.cli.find_daemon import NoDaemon, NotRunning, read_daemon_file
 from pxd.cli.http_client import Client, DaemonError, DaemonUnreachable, StreamFailed
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_of
 from pxd.cluster.bans import BanTable
-from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Claim, GossipDelta, GossipMessage, Updates
+from pxd.cluster.membership.membership import Membership
+from pxd.cluster.membership.messages import Claim, GossipDelta, GossipMessage, Updates
+from pxd.cluster.membership.signing import Signer, evidence, is_proven, seal, unseal
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.cluster.replicated import next_stamp
-from pxd.cluster.signing import Signer, evidence, is_proven, seal, unseal
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
-from pxd.executors.step_checks import check_hidden
+from pxd.executors.worker.step_checks import check_hidden
 from pxd.identity import IdentityError, Keyring, NodeState
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError

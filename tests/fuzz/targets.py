@@ -22,9 +22,9 @@ from pxd.api.dialects import (
     rerank,
     responses,
 )
-from pxd.api.fields import decode_body
-from pxd.api.keep_alive import KeepAliveFields
-from pxd.executors.worker_messages import Command, WorkerReply, command_decoder, reply_decoder
+from pxd.api.parsing.fields import decode_body
+from pxd.api.parsing.keep_alive import KeepAliveFields
+from pxd.executors.worker.messages import Command, WorkerReply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
 from pxd.p2p import rpc_calls

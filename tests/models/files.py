@@ -8,10 +8,10 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from pxd.models.files_to_send import SharedFiles
-from pxd.models.library import ModelLibrary
-from pxd.models.manifest import ModelLabel
-from pxd.models.model_store import make_directory, open_weights, write_header, write_label
+from pxd.models.store.files_to_send import SharedFiles
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.manifest import ModelLabel
+from pxd.models.store.model_store import make_directory, open_weights, write_header, write_label
 
 CONFIG: dict[str, Any] = {
     "model_type": "llama",

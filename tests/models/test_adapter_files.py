@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.adapter_files import files_of, find_adapter
 from pxd.models.errors import ModelError
+from pxd.models.hub.adapter_files import files_of, find_adapter
 from tests.models.adapters import write_peft
 
 MATTERS = {"adapter_config.json", "adapter_model.safetensors", "tokenizer_config.json"}

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pxd.models.chunks import CHUNK_BYTES, DIGEST_BYTES, ChunkedFile, MissingData, digest_of
-from pxd.models.manifest import WeightsFile
+from pxd.models.store.chunks import CHUNK_BYTES, DIGEST_BYTES, ChunkedFile, MissingData, digest_of
+from pxd.models.store.manifest import WeightsFile
 from tests.models.files import write_safetensors
 
 SIZES = st.one_of(

@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.models import hugging_face
-from pxd.models.adapter_files import find_adapter
-from pxd.models.chunks import MissingData
-from pxd.models.containment import check_directory, model_paths
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.files_digest import digest_files
-from pxd.models.files_to_send import SharedFiles
-from pxd.models.library import ModelLibrary
-from pxd.models.local_models import layers_of, parts_of
+from pxd.models.hub import hugging_face
+from pxd.models.hub.adapter_files import find_adapter
 from pxd.models.pooling import read_embedding
 from pxd.models.read_cost import read_cost
+from pxd.models.store.chunks import MissingData
+from pxd.models.store.containment import check_directory, model_paths
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.files_to_send import SharedFiles
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.local_models import layers_of, parts_of
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, write_model, write_random
 from tests.models.gguf_files import write_ollama

@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.disk_space import reserve_disk
 from pxd.models.errors import DiskFull
+from pxd.models.store.disk_space import reserve_disk
 
 GIB = 1 << 30
 

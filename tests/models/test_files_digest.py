@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from pxd.models.errors import ModelError
-from pxd.models.files_digest import digest_files
-from pxd.models.hugging_face import DEMO_DIRECTORY, cached_directory
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY, cached_directory
+from pxd.models.store.files_digest import digest_files
 
 from .files import flip, model_shapes, write_model
 

@@ -9,22 +9,22 @@ import numpy as np
 import pytest
 from gguf import GGUFWriter, PoolingType
 
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.config import ModelConfig
-from pxd.models.containment import model_paths
 from pxd.models.describe import describe_files
-from pxd.models.disk_usage import used_bytes
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.gguf.directory import read_model
 from pxd.models.gguf.linked_directory import why_unusable
-from pxd.models.hugging_face import local_directory
-from pxd.models.integrity import verify_weights
-from pxd.models.library import ModelLibrary
+from pxd.models.hub.hugging_face import local_directory
 from pxd.models.pooling import read_embedding
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import yarn_for
+from pxd.models.store.containment import model_paths
+from pxd.models.store.disk_usage import used_bytes
+from pxd.models.store.integrity import verify_weights
+from pxd.models.store.library import ModelLibrary
 from pxd.models.template_files import read_templates
-from pxd.serving.models.capabilities import read_capabilities
+from pxd.serving.model_manager.capabilities import read_capabilities
 from tests.executors.llama_cpp import tiny
 from tests.models.files import keep_part
 from tests.models.gguf_files import HIDDEN, directory_of, split_gguf, write_gguf, write_ollama

@@ -6,10 +6,10 @@ from pathlib import Path
 import huggingface_hub
 import pytest
 
-from pxd.models import hub_cache, hugging_face
 from pxd.models.errors import ModelError
-from pxd.models.library import ModelLibrary
-from pxd.models.running_downloads import cancel_downloads, running_downloads
+from pxd.models.hub import hub_cache, hugging_face
+from pxd.models.hub.running_downloads import cancel_downloads, running_downloads
+from pxd.models.store.library import ModelLibrary
 from tests.models.fake_hub import local_hub
 from tests.models.files import du, model_shapes, write_sharded
 

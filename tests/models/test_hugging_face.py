@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
-from pxd.models import hugging_face
 from pxd.models.describe import INDEX_NAME, describe_files
 from pxd.models.errors import ModelError
-from pxd.models.hub_download import BUFFER_BYTES
-from pxd.models.library import ModelLibrary
+from pxd.models.hub import hugging_face
+from pxd.models.hub.hub_download import BUFFER_BYTES
+from pxd.models.store.library import ModelLibrary
 from tests.models.fake_hub import COMMIT, Hub
 from tests.models.files import model_shapes, write_model, write_random, write_sharded
 from tests.tiny_models import save_tokenizer
@@ -78,7 +78,7 @@ def fetch(
 
 FETCH = """
 import shutil, sys
-from pxd.models import hugging_face
+from pxd.models.hub import hugging_face
 from pxd.models.errors import ModelError
 usage = shutil.disk_usage("/")._replace(free=int(sys.argv[2]))
 shutil.disk_usage = lambda _: usage

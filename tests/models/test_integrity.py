@@ -6,13 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_path
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError
-from pxd.models.files_to_send import SharedFiles
-from pxd.models.integrity import HEADER_DIGESTS, WeightStamps, damaged_metadata, verify_weights
-from pxd.models.library import ModelLibrary
-from pxd.models.manifest import LABEL
+from pxd.models.store.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_path
+from pxd.models.store.files_to_send import SharedFiles
+from pxd.models.store.integrity import (
+    HEADER_DIGESTS,
+    WeightStamps,
+    damaged_metadata,
+    verify_weights,
+)
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.manifest import LABEL
 from scripts.fault_injection.bit_flips import tensor_in
 from tests.models.files import flip, keep_part, write_random
 from tests.models.gguf_files import directory_of, write_gguf
@@ -90,7 +95,7 @@ def test_own_weights_may_change_but_not_behind_the_file_systems_back(
 ) -> None:
     directory = write_random(tmp_path / "own")
     # A failing disk changes no time at all, which a test cannot do for the ctime.
-    monkeypatch.setattr("pxd.models.weight_digests.file_stamp", lambda stat: stat.st_mtime_ns)
+    monkeypatch.setattr("pxd.models.store.weight_digests.file_stamp", lambda stat: stat.st_mtime_ns)
     assert not verify(directory)
     file = flip_weight(directory, secretly=True)
     with pytest.raises(ChecksumError, match=UP):

@@ -6,8 +6,8 @@ import pytest
 from huggingface_hub import constants
 
 from pxd.models.describe import describe_files
-from pxd.models.library import ModelLibrary
-from pxd.models.manifest import LABEL, ModelLabel, read_label
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.manifest import LABEL, ModelLabel, read_label
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 
 HUB = "acme/tiny"

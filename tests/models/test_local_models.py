@@ -8,7 +8,7 @@ import pytest
 from huggingface_hub import constants
 
 from pxd.models.errors import ModelError
-from pxd.models.local_models import LocalModel, find_local, gguf_of, local_models
+from pxd.models.store.local_models import LocalModel, find_local, gguf_of, local_models
 from tests.models.files import model_shapes, write_model, write_sharded
 
 HUB = ".cache/huggingface/hub/models--acme--"

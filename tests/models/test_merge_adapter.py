@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 from mlx.utils import tree_flatten, tree_unflatten
 
-from pxd.executors.copy_worker import loaded_by_mlx
-from pxd.models.convert.merge_adapter import merge
+from pxd.executors.worker.copy_worker import loaded_by_mlx
 from pxd.models.errors import ModelError
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models.lora.merge_adapter import merge
 from pxd.models.template_files import read_templates
 from tests.models.adapters import RANK, write_mlx, write_peft
 from tests.tiny_models import make_in_process
@@ -53,7 +53,7 @@ def is_same(one: mx.array, other: mx.array) -> bool:
 
 def copied(model: Path, adapter: Path, target: Path) -> Path:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("pxd.models.convert.copy_tasks.SLICE", 10_000)
+        patch.setattr("pxd.models.lora.copy_tasks.SLICE", 10_000)
         shares = list(merge(model, adapter, target, loaded_by_mlx, lambda *_: 3))
     assert shares == sorted(shares)
     assert shares[-1] == 1

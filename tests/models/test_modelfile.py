@@ -6,7 +6,7 @@ import pytest
 from gguf import GGUFWriter
 
 from pxd.chat.conversation import Message
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.config import ModelConfig, RequestDefaults
 from pxd.models.errors import ModelError
 from tests.models.gguf_files import directory_of, write_gguf, write_ollama

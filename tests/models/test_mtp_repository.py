@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from pxd.models import hugging_face
 from pxd.models.describe import describe_files
-from pxd.models.files_digest import digest_files
 from pxd.models.gguf.directory import MTP_HEAD
-from pxd.models.hub_cache import cache_root, delete_downloads, downloaded_sources
-from pxd.models.integrity import verify_weights
+from pxd.models.hub import hugging_face
+from pxd.models.hub.hub_cache import cache_root, delete_downloads, downloaded_sources
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.integrity import verify_weights
 from tests.models.fake_hub import local_hub
 from tests.models.files import flip, model_shapes, write_model, write_sharded
 from tests.serving.models.test_source import FakeFetcher, Source

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models import weight_digests
 from pxd.models.describe import describe_files
-from pxd.models.weight_digests import FileDigests
+from pxd.models.store import weight_digests
+from pxd.models.store.weight_digests import FileDigests
 from tests.models.files import flip
 from tests.models.gguf_files import directory_of, write_gguf
 

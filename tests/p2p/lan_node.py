@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from pxd import wire
-from pxd.cluster.member_list import MemberEvent
+from pxd.cluster.membership.member_list import MemberEvent
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import Gossip, GossipEvent
 from pxd.p2p.libp2p_network import Libp2pNetwork

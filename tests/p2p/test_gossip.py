@@ -10,11 +10,11 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from pxd.cluster.leadership import LeaderChanged, TookOffice
-from pxd.cluster.member_list import MemberEvent
-from pxd.cluster.messages import MAX_RECORD, GossipDelta, GossipMessage, Updates
+from pxd.cluster.membership.leadership import LeaderChanged, TookOffice
+from pxd.cluster.membership.member_list import MemberEvent
+from pxd.cluster.membership.messages import MAX_RECORD, GossipDelta, GossipMessage, Updates
+from pxd.cluster.membership.signing import seal
 from pxd.cluster.records import NodeRecord
-from pxd.cluster.signing import seal
 from pxd.p2p.gossip import GOSSIP, HAND_OVER_S, PERSIST_AGAIN_S, Gossip, GossipEvent
 from pxd.p2p.network import CallFailed
 from tests.memory_network import MemoryHub, MemoryNetwork
@@ -440,7 +440,7 @@ async def test_a_full_cluster_is_logged_once_a_minute(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 2)
+    monkeypatch.setattr("pxd.cluster.membership.member_list.MAX_MEMBERS", 2)
     a = Node(hub, "a", alone=True)
     b = Node(hub, "b")
     for node in (a, b):

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import trio
 
-from pxd.executors.group.socket_collective import SocketCollective
+from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.p2p.data_channel import bare_sockets
 from pxd.p2p.group_link import OpenLink, new_link_id, open_link
 from pxd.p2p.libp2p_network import Libp2pNetwork

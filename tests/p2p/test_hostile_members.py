@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from pxd import wire
-from pxd.cluster.messages import Claim, GossipDelta, SignedRecord, Updates
+from pxd.cluster.membership.messages import Claim, GossipDelta, SignedRecord, Updates
+from pxd.cluster.membership.signing import goodbye, seal
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import ModelChoice, NodeRecord
-from pxd.cluster.signing import goodbye, seal
 from pxd.p2p import rpc_calls
 from pxd.p2p.data_channel import channels
 from pxd.p2p.gossip import GOSSIP, Gossip

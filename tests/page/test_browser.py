@@ -19,7 +19,7 @@ from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.views.status_types import Event
 from tests.api.fakes import TOKEN, FakeDaemon, live_server
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for

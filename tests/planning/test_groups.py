@@ -13,10 +13,10 @@ from pxd.control.divide_kv import divide_kv
 from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.planning.context import settings_for
 from pxd.planning.forecast import forecast
-from pxd.planning.grouping.goal import GroupingGoal
 from pxd.planning.links import GroupPath, Link
 from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
 from pxd.planning.result import Basis, PlanInputs
+from pxd.planning.tensor_parallel.goal import GroupingGoal
 from pxd.views.groups import explain_no_group
 from tests.specs import spec
 

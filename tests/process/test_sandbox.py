@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from pxd.doctor.sandbox_check import sandbox
+from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.worker_process import open_executor
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
 from pxd.process.sandbox import VARIABLE, landlock_version
@@ -91,9 +91,9 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "start",
     [
-        "from pxd.chat.chat_worker import *; "
+        "from pxd.chat.tokenization.chat_worker import *; "
         f"TokenizerWorker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
-        "from pxd.executors.copy_worker import *; "
+        "from pxd.executors.worker.copy_worker import *; "
         f"restrict(CopyJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
     ],
     ids=["tokenizer", "converter"],

@@ -17,17 +17,15 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd.chat.chat_worker import CompiledGrammar
 from pxd.chat.grammars import ToolConstraint, write_grammar
 from pxd.chat.reasoning import ReasoningParser
 from pxd.chat.schemas import violation
-from pxd.chat.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
-from pxd.chat.tokenizer_process import EncodedPrompt
-from pxd.chat.tool_formats import GENERIC
+from pxd.chat.tokenization.chat_worker import CompiledGrammar
+from pxd.chat.tokenization.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
+from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
+from pxd.chat.tools.tool_formats import GENERIC
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
-from pxd.engine.blocks import blocks_for
-from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import (
     CacheSize,
     ExecutorDied,
@@ -39,12 +37,14 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
-from pxd.executors.worker_messages import Checked, ImageEncoded, Suspects
+from pxd.executors.worker.messages import Checked, ImageEncoded, Suspects
 from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageArray, ImageInputs
-from pxd.models.integrity import WeightStamps
 from pxd.models.pooling import EmbeddingConfig
+from pxd.models.store.integrity import WeightStamps
+from pxd.scheduler.blocks import blocks_for
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings

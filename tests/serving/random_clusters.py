@@ -29,12 +29,12 @@ from pxd.executors.protocol import (
     ModelDescription,
     StageInfo,
 )
-from pxd.executors.worker import run_step
+from pxd.executors.worker.__main__ import run_step
 from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
 from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.models.specs import merged_cost
+from pxd.serving.model_manager.specs import merged_cost
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
 from pxd.views.status_types import ModelView

@@ -13,7 +13,7 @@ from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_of
-from pxd.executors.executor_per_model import combine
+from pxd.executors.client.executor_per_model import combine
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
@@ -25,7 +25,7 @@ from pxd.executors.protocol import (
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import Basis
 from pxd.serving import lost_gpus
-from pxd.serving.models.specs import merged_cost
+from pxd.serving.model_manager.specs import merged_cost
 from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
 from pxd.serving.status.view import _problems
 from pxd.wire import ModelOptions

@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from pxd import hardware
 from pxd.cluster.records import Device, StageReport
-from pxd.executors import stage_memory
+from pxd.executors.loading import stage_memory
 from pxd.serving import memory_offer
 from pxd.serving.memory_offer import CHECK_S, follow_memory, next_offer
 from tests.serving.harness import ServingCluster

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import StagePlan
-from pxd.executors.kv_offload_files import SlotFiles
+from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.p2p.network import CallFailed
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.submission import SUBMIT, Submission

@@ -11,7 +11,7 @@ index_transformers()
 import_sglang()
 for name in (
     "pxd.executors.sglang.loader",
-    "pxd.executors.worker",
+    "pxd.executors.worker.__main__",
     "sglang.srt.layers.attention.triton_backend",
     "sglang.srt.model_executor.runner.decode_cuda_graph_runner",
     "sglang.srt.models.llama",

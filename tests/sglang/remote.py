@@ -16,9 +16,8 @@ from typing import Any
 import msgspec
 from huggingface_hub import constants
 
-from pxd.executors import worker
 from pxd.executors.backends import Backend
-from pxd.executors.kv_offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import Report
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -30,7 +29,8 @@ from pxd.executors.protocol import (
     StepRejected,
     TokenWithLogprobs,
 )
-from pxd.executors.worker_messages import (
+from pxd.executors.worker import __main__ as worker
+from pxd.executors.worker.messages import (
     Describe,
     Described,
     EncodeImageInputs,
@@ -86,7 +86,7 @@ def _serve(
 
 
 class RemoteEngine:
-    """See `pxd.executors.engine.Engine`. Raises `EOFError` once the process is gone."""
+    """See `pxd.executors.worker.engine.Engine`. Raises `EOFError` once the process is gone."""
 
     def __init__(
         self, kind: str = "sglang", prepare: Sequence[Prepare] = (), report: Report = lambda _: None

@@ -25,7 +25,7 @@ def _close_all() -> None:
 
 
 class SharedEngine:
-    """See `pxd.executors.engine.Engine`."""
+    """See `pxd.executors.worker.engine.Engine`."""
 
     def __init__(self) -> None:
         self._engine: RemoteEngine | None = None

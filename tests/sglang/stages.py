@@ -11,12 +11,12 @@ import msgspec
 import torch
 from transformers import AutoModelForCausalLM
 
-from pxd.engine.batch import PlannedStep
-from pxd.engine.prompt_lookup import PromptLookup
-from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.protocol import LoadSpec
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.prompt_lookup import PromptLookup
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.wire import MAX_DRAFT_TOKENS, Buffer, SampledToken, Step
 from tests.engine.configs import scheduler_config
 from tests.executors.steps import sampled_tokens, wire_step

@@ -11,11 +11,11 @@ import pytest
 from safetensors.torch import load_file, save_file
 
 from pxd.cluster.records import FastPath
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.sglang.architectures import ARCHITECTURES
 from pxd.executors.sglang.describe import describe
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
 from tests.executors import families
 from tests.executors.families import FAMILIES, LAYERS, Family, Reference
 from tests.executors.family_matrix import TOLERANCE, cases, difference, text

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from pxd.engine.image_cache import ImageJob
 from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.sglang.describe import describe
 from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import FAMILIES
 from pxd.models.image_inputs import ImageInputs
+from pxd.scheduler.image_cache import ImageJob
 from pxd.wire import ModelVariant
 from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
 from tests.executors.scheduled import ScheduledPipeline

@@ -16,9 +16,9 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from pxd.engine.blocks import blocks_for
-from pxd.engine.requests import EngineRequest
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
+from pxd.scheduler.blocks import blocks_for
+from pxd.scheduler.requests import EngineRequest
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.test_under_load import Knowing
 from tests.sglang.remote import RemoteEngine, opened

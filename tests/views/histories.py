@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd.cluster.member_list import DROP_AFTER_S
+from pxd.cluster.membership.member_list import DROP_AFTER_S
 from pxd.cluster.plans import Plan, spare_stages
 from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport
-from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import ModelDescription
 from pxd.models.errors import ModelError
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.requests.lost_answers import LostAnswerLog
 from pxd.serving.requests.notice import WaitNotice

@@ -10,8 +10,6 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.attachments import refused_attachment
-from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
 from pxd.api.dialects.base import (
     MAX_CHOICES,
     ApiDialect,
@@ -20,17 +18,19 @@ from pxd.api.dialects.base import (
     ResponseFormatter,
     event,
 )
-from pxd.api.fields import Label, decode_body
-from pxd.api.message_content import (
+from pxd.api.parsing.attachments import refused_attachment
+from pxd.api.parsing.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
+from pxd.api.parsing.fields import Label, decode_body
+from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     Content,
     content_pieces,
     message_of,
     unsupported_part,
 )
-from pxd.api.response_format import ResponseFormat
-from pxd.api.sampling_params import ReasoningFields, TokenCount
-from pxd.api.tool_choice import (
+from pxd.api.parsing.response_format import ResponseFormat
+from pxd.api.parsing.sampling_params import ReasoningFields, TokenCount
+from pxd.api.parsing.tool_choice import (
     MAX_TOOL_NAME,
     MAX_TOOLS,
     Arguments,
@@ -39,7 +39,7 @@ from pxd.api.tool_choice import (
     arguments_text,
     offered,
 )
-from pxd.api.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,
@@ -50,7 +50,7 @@ from pxd.serving.requests.generation import (
     Tool,
     ToolCall,
 )
-from pxd.serving.requests.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import MAX_LOGPROBS, Name
 
 

@@ -17,9 +17,9 @@ from pxd.api.dialects.base import (
     event,
 )
 from pxd.api.dialects.chat_completions import StreamOptions, usage
-from pxd.api.fields import Label, decode_body
-from pxd.api.sampling_params import SamplingFields
-from pxd.api.unsupported_fields import refused
+from pxd.api.parsing.fields import Label, decode_body
+from pxd.api.parsing.sampling_params import SamplingFields
+from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name, TokenId
 

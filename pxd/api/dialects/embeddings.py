@@ -11,8 +11,8 @@ from msgspec import Meta
 
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.completions import TextList, Texts, prompts_of
-from pxd.api.fields import Label, decode_body
-from pxd.api.keep_alive import KeepAliveFields
+from pxd.api.parsing.fields import Label, decode_body
+from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.models.pooling import normalized
 from pxd.serving.requests.generation import Generation
 from pxd.wire import MAX_CONTEXT, Name

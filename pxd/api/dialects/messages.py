@@ -8,16 +8,27 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from pxd.api.attachments import Attachment, file_attachment, image_attachment, refused_attachment
-from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter, event
 from pxd.api.errors import ApiError
-from pxd.api.fields import EncodedFile, decode_body
-from pxd.api.keep_alive import KeepAliveFields
-from pxd.api.message_content import MAX_MESSAGES, Piece, joined, message_of, unsupported_part
-from pxd.api.response_format import json_schema
-from pxd.api.sampling_params import Count, StopString, stop_strings
-from pxd.api.tool_choice import MAX_TOOLS, arguments_text, offered
+from pxd.api.parsing.attachments import (
+    Attachment,
+    file_attachment,
+    image_attachment,
+    refused_attachment,
+)
+from pxd.api.parsing.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
+from pxd.api.parsing.fields import EncodedFile, decode_body
+from pxd.api.parsing.keep_alive import KeepAliveFields
+from pxd.api.parsing.message_content import (
+    MAX_MESSAGES,
+    Piece,
+    joined,
+    message_of,
+    unsupported_part,
+)
+from pxd.api.parsing.response_format import json_schema
+from pxd.api.parsing.sampling_params import Count, StopString, stop_strings
+from pxd.api.parsing.tool_choice import MAX_TOOLS, arguments_text, offered
 from pxd.cluster.model_settings import MAX_STOPS, Probability
 from pxd.serving.requests.generation import (
     Delta,
@@ -28,7 +39,7 @@ from pxd.serving.requests.generation import (
     Tool,
     ToolCall,
 )
-from pxd.serving.requests.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import Name
 
 CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")

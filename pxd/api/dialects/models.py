@@ -9,13 +9,13 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from pxd.api.access.model_permissions import usable_models
+from pxd.api.access.rules import READ, RENDER, RuledRoute
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.ollama import VERSION
 from pxd.api.errors import ApiError, json_response
-from pxd.api.fields import decode_body
-from pxd.api.model_permissions import usable_models
-from pxd.api.request_body import read_json_body
-from pxd.api.rules import READ, RENDER, RuledRoute
+from pxd.api.http.request_body import read_json_body
+from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
 from pxd.models.catalog import asked_for

@@ -10,26 +10,26 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.attachments import image_attachment
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
-from pxd.api.fields import EncodedFile, decode_body
-from pxd.api.keep_alive import KeepAliveFields
-from pxd.api.message_content import MAX_MESSAGES
-from pxd.api.response_format import ANY_OBJECT, json_schema
-from pxd.api.sampling_params import (
+from pxd.api.parsing.attachments import image_attachment
+from pxd.api.parsing.fields import EncodedFile, decode_body
+from pxd.api.parsing.keep_alive import KeepAliveFields
+from pxd.api.parsing.message_content import MAX_MESSAGES
+from pxd.api.parsing.response_format import ANY_OBJECT, json_schema
+from pxd.api.parsing.sampling_params import (
     REPEAT_LAST_N,
     Count,
     StopString,
     TokenCount,
     stop_strings,
 )
-from pxd.api.tool_choice import MAX_TOOLS, Arguments, FunctionTool, arguments_text, offered
-from pxd.api.unsupported_fields import refused
+from pxd.api.parsing.tool_choice import MAX_TOOLS, Arguments, FunctionTool, arguments_text, offered
+from pxd.api.parsing.unsupported_fields import refused
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
 from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
-from pxd.serving.requests.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name
 
 VERSION = "0.13.5"

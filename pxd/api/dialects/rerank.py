@@ -12,8 +12,8 @@ from msgspec import Meta
 
 from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.embeddings import TruncationFields
-from pxd.api.fields import Label, decode_body
-from pxd.api.unsupported_fields import refused
+from pxd.api.parsing.fields import Label, decode_body
+from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import Generation, InvalidRequest, TextPair
 from pxd.wire import MAX_CONTEXT, Name
 

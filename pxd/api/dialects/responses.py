@@ -11,8 +11,6 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.body_size import decoded_size
-from pxd.api.client_tools import custom_arguments
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, StoredResponse
@@ -24,8 +22,10 @@ from pxd.api.dialects.responses_tools import (
     names_of,
 )
 from pxd.api.errors import ApiError
-from pxd.api.fields import Label, decode_body, decode_json
-from pxd.api.message_content import (
+from pxd.api.http.body_size import decoded_size
+from pxd.api.parsing.client_tools import custom_arguments
+from pxd.api.parsing.fields import Label, decode_body, decode_json
+from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     ContentPart,
     Piece,
@@ -33,10 +33,10 @@ from pxd.api.message_content import (
     joined,
     message_of,
 )
-from pxd.api.response_format import ResponseFormat
-from pxd.api.sampling_params import ReasoningFields, TokenCount
-from pxd.api.tool_choice import MAX_TOOLS, Arguments, arguments_text
-from pxd.api.unsupported_fields import refused
+from pxd.api.parsing.response_format import ResponseFormat
+from pxd.api.parsing.sampling_params import ReasoningFields, TokenCount
+from pxd.api.parsing.tool_choice import MAX_TOOLS, Arguments, arguments_text
+from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,
@@ -44,7 +44,7 @@ from pxd.serving.requests.generation import (
     Message,
     ToolCall,
 )
-from pxd.serving.requests.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import MAX_LOGPROBS, Name
 
 # Values of a request's `include` field.

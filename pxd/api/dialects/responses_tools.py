@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.client_tools import (
+from pxd.api.parsing.client_tools import (
     ApplyPatch,
     CustomFormat,
     LocalShell,
@@ -18,8 +18,8 @@ from pxd.api.client_tools import (
     predefined_tool,
     skip_server_tools,
 )
-from pxd.api.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, offered
-from pxd.api.unsupported_fields import refused
+from pxd.api.parsing.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, offered
+from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
 _PREDEFINED: dict[str, type[msgspec.Struct]] = {

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from pxd.engine.sampling import gumbel_noise
+from pxd.scheduler.sampling import gumbel_noise
 
 Score = Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]
 """Reads a prompt, then tokens one by one, and yields the float32 logits ``(vocab,)`` before each.

@@ -32,9 +32,9 @@ from pxd.doctor.full.private_cluster import (
     private_cluster,
 )
 from pxd.doctor.full.requests import Requests, tokens_per_s
-from pxd.executors.environments import python_for
+from pxd.executors.client.environments import python_for
 from pxd.executors.protocol import ExecutorError
-from pxd.models.local_models import gguf_of
+from pxd.models.store.local_models import gguf_of
 from pxd.units import layer_range
 from pxd.views.formats import rate, seconds
 from pxd.views.status_types import ClusterStatus

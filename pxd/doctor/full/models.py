@@ -17,9 +17,9 @@ from pxd.models.catalog import asked_for, repositories_of
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf, weight_files
-from pxd.models.hugging_face import DEMO_DIRECTORY, cached_directory, is_hub_id
-from pxd.models.local_models import find_local
-from pxd.models.model_store import ModelStore
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY, cached_directory, is_hub_id
+from pxd.models.store.local_models import find_local
+from pxd.models.store.model_store import ModelStore
 from pxd.settings import DEMO_MODEL, GGUF, DataFiles
 from pxd.weights.dtypes import to_bfloat16, to_float32
 from pxd.weights.mapped_file import map_tensors

@@ -21,7 +21,7 @@ from pxd.doctor.full import model_check
 from pxd.doctor.full.model_check import ModelCheck
 from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny
 from pxd.doctor.full.redact import model_name, redact
-from pxd.executors.environments import is_installed, releases
+from pxd.executors.client.environments import is_installed, releases
 from pxd.views.formats import GIB, device, gib, plural
 
 

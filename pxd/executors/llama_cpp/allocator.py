@@ -11,9 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.engine.capabilities import Capabilities
+from pxd.executors.checks.probe import PROBE_TOKENS
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext, NoContext
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache, SharedPrefixCache, WholeSequenceCache
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory
@@ -27,11 +25,13 @@ from pxd.executors.llama_cpp.sizes import (
     max_batch,
     pad_cells,
 )
-from pxd.executors.probe import PROBE_TOKENS
+from pxd.executors.loading.stage_memory import ADVICE, DEFAULT_KV_TOKENS, RESERVE, host_memory
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.executors.runner import CacheSpec
-from pxd.executors.stage_memory import ADVICE, DEFAULT_KV_TOKENS, RESERVE, host_memory
 from pxd.planning.context import longest
+from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_TOKENS
 
 log = logging.getLogger("pxd.executors")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from pxd.executors.findings import once
+from pxd.executors.checks.cached_results import once
 from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
@@ -14,7 +14,7 @@ from pxd.executors.llama_cpp.sizes import measure_layers
 from pxd.executors.llama_cpp.split_proof import SplitProver, Splits
 from pxd.executors.llama_cpp.stage_header import placeholder_bytes, stage_header
 from pxd.executors.llama_cpp.vision import why_no_images
-from pxd.executors.model_files import (
+from pxd.executors.loading.model_files import (
     DEFAULT_CONTEXT,
     as_executor_error,
     describe_with,

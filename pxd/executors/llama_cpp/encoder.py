@@ -4,16 +4,16 @@ from pathlib import Path
 
 import numpy as np
 
-from pxd.executors.encoder_engine import EncoderModel, Integers
-from pxd.executors.fast_paths import use_fast_path
+from pxd.executors.checks.fast_paths import use_fast_path
 from pxd.executors.llama_cpp.context import Batch, ContextOptions, ContextSize, Floats, LlamaContext
 from pxd.executors.llama_cpp.library import count_cores, free_memory, llama
 from pxd.executors.llama_cpp.model import LlamaModel, simulate
 from pxd.executors.llama_cpp.sizes import pad_cells
-from pxd.executors.model_files import as_executor_error
+from pxd.executors.loading.model_files import as_executor_error
+from pxd.executors.loading.stage_memory import ADVICE, check_fits
+from pxd.executors.loading.threads import ThreadCount, adapted
 from pxd.executors.protocol import LoadSpec, ModelRefused
-from pxd.executors.stage_memory import ADVICE, check_fits
-from pxd.executors.threads import ThreadCount, adapted
+from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.describe import ModelFiles
 from pxd.models.gguf.directory import WEIGHTS, read_model
 from pxd.models.pooling import read_embedding

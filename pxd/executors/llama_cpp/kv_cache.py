@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.llama_cpp.library import free_memory
 from pxd.executors.llama_cpp.shared_cells import SharedCells
-from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.runner import BlockFormat, CacheSpec
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 
 

@@ -16,8 +16,8 @@ import psutil
 from llama_cpp import llama_cpp
 
 from pxd import hardware
+from pxd.executors.loading.stage_memory import host_memory
 from pxd.executors.protocol import NoMemory
-from pxd.executors.stage_memory import host_memory
 
 log = logging.getLogger("pxd.executors")
 

@@ -7,8 +7,14 @@ from pathlib import Path
 import numpy as np
 
 from pxd.cluster.records import VISION_ENCODER
-from pxd.executors.fast_paths import is_allowed, record_fast_path, try_fast_path, use_fast_path
-from pxd.executors.findings import once
+from pxd.executors.checks.cached_results import once
+from pxd.executors.checks.fast_paths import (
+    is_allowed,
+    record_fast_path,
+    try_fast_path,
+    use_fast_path,
+)
+from pxd.executors.client.unusable_gpu import refuse_cpu
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
@@ -30,15 +36,14 @@ from pxd.executors.llama_cpp.stage_header import (
 )
 from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.llama_cpp.vision import VisionEncoder
-from pxd.executors.model_files import (
+from pxd.executors.loading.model_files import (
     as_executor_error,
     explained,
     read_files,
     vision_to_run,
 )
+from pxd.executors.loading.stage_memory import ADVICE, check_fits
 from pxd.executors.protocol import DEFAULT_SCRATCH, ExecutorError, LoadSpec, ModelRefused, Progress
-from pxd.executors.stage_memory import ADVICE, check_fits
-from pxd.executors.unusable_gpu import refuse_cpu
 from pxd.models.gguf.directory import WEIGHTS, read_model
 from pxd.models.gguf.projector import Projector
 from pxd.weights.gguf import GgufHeader

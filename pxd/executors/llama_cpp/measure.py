@@ -8,10 +8,10 @@ import psutil
 
 from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP, Device
-from pxd.executors.device_speed import context_bytes, measure_speed
+from pxd.executors.client.unusable_gpu import refuse_cpu
 from pxd.executors.llama_cpp.library import declare, find_gpus, ggml
+from pxd.executors.loading.device_speed import context_bytes, measure_speed
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.unusable_gpu import refuse_cpu
 
 _KINDS = {"CUDA": "cuda", "ROCm": "rocm", "Vulkan": "vulkan", "MTL": "metal"}
 """pxd's kind of device, by ggml's name for the device without its number."""

@@ -11,7 +11,7 @@ from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.sizes import LayerSizes
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.stage_ports import StagePorts
-from pxd.executors.mtp import MAX_PASS
+from pxd.executors.worker.mtp import MAX_PASS
 from pxd.weights.gguf import GgufHeader
 from pxd.wire import MTP_CONTEXT
 

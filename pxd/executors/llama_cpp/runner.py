@@ -8,8 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.engine.chunked_prefill import without_short_rest
-from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import Batch, Floats, LlamaContext
@@ -18,12 +16,14 @@ from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
 from pxd.executors.llama_cpp.sizes import max_batch
-from pxd.executors.model_files import check_skip
-from pxd.executors.numpy_ops import NumpyOps
+from pxd.executors.loading.model_files import check_skip
+from pxd.executors.loading.threads import ThreadCount, adapted
 from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.executors.threads import ThreadCount, adapted
+from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.models.gguf.projector import Projector
+from pxd.scheduler.chunked_prefill import without_short_rest
+from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
 from pxd.weights.dtypes import to_float32
 from pxd.wire import Buffer, DType, Row, Tensor
 

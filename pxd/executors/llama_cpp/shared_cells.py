@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.llama_cpp.context import LlamaContext
+from pxd.scheduler.blocks import BLOCK_TOKENS
 
 MAX_REQUESTS = 64
 HOLDERS = range(MAX_REQUESTS + 1, 256)

@@ -13,7 +13,7 @@ from pxd.executors.llama_cpp.context import (
 )
 from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, viewed_tensors
 from pxd.executors.llama_cpp.model import LlamaModel
-from pxd.executors.model_files import refuse_kv_bits
+from pxd.executors.loading.model_files import refuse_kv_bits
 from pxd.executors.protocol import ModelRefused
 from pxd.units import cdiv
 

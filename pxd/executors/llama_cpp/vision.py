@@ -8,7 +8,7 @@ import numpy as np
 from llama_cpp import mtmd_cpp
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.fast_paths import is_allowed
+from pxd.executors.checks.fast_paths import is_allowed
 from pxd.executors.llama_cpp.library import count_cores, find_gpus, llama, logged, on_log
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.split_proof import SplitProver

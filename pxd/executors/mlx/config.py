@@ -11,7 +11,7 @@ from typing import Any
 from mlx_lm.utils import load_config
 from transformers import CONFIG_MAPPING
 
-from pxd.executors.config_errors import UNREADABLE
+from pxd.executors.loading.config_errors import UNREADABLE
 from pxd.executors.mlx.repack import format_of, is_mxfp8
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config

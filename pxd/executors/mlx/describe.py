@@ -6,27 +6,27 @@ import mlx.core as mx
 import mlx.nn as nn
 import msgspec
 
-from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.cut_values import columns
-from pxd.executors.mlx.image_effects import ImageEffects
-from pxd.executors.mlx.kv_cache import example_caches
-from pxd.executors.mlx.layers import CannotSplit
-from pxd.executors.mlx.loader import check_weights
-from pxd.executors.mlx.mtp_head import mtp_bytes
-from pxd.executors.mlx.quantized_kv import quantize_kv
-from pxd.executors.mlx.sharding import describe_sharding
-from pxd.executors.mlx.skeleton import make_skeleton
-from pxd.executors.mlx.split import MlxSplitPlan, plan_split
-from pxd.executors.mlx.stage import Caches, MlxStage, vocab_size_of
-from pxd.executors.mlx.state import sizes_of
-from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
-from pxd.executors.model_files import (
+from pxd.executors.loading.model_files import (
     context_of,
     describe_with,
     open_files,
     splits_with_images,
     vision_to_run,
 )
+from pxd.executors.mlx.cache.kv_cache import example_caches
+from pxd.executors.mlx.cache.quantized_kv import quantize_kv
+from pxd.executors.mlx.cache.state import sizes_of
+from pxd.executors.mlx.config import read_config
+from pxd.executors.mlx.loader import check_weights
+from pxd.executors.mlx.mtp_head import mtp_bytes
+from pxd.executors.mlx.split.cut_values import columns
+from pxd.executors.mlx.split.layers import CannotSplit
+from pxd.executors.mlx.split.skeleton import make_skeleton
+from pxd.executors.mlx.split.split import MlxSplitPlan, plan_split
+from pxd.executors.mlx.stage import Caches, MlxStage, vocab_size_of
+from pxd.executors.mlx.tensor_parallel.sharding import describe_sharding
+from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision

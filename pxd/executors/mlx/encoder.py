@@ -9,16 +9,16 @@ import numpy as np
 from mlx import nn
 from mlx.utils import tree_flatten
 
-from pxd.executors.config_errors import UNREADABLE
-from pxd.executors.encoder_engine import EncoderModel, Integers
-from pxd.executors.encoder_files import Floats, read_weights
+from pxd.executors.loading.config_errors import UNREADABLE
+from pxd.executors.loading.encoder_files import Floats, read_weights
+from pxd.executors.loading.model_files import check_tensors
+from pxd.executors.loading.stage_memory import ADVICE, check_fits
 from pxd.executors.mlx import patches
-from pxd.executors.mlx.attention_pieces import attend_in_pieces
+from pxd.executors.mlx.extra_models.vlm import import_vlm
 from pxd.executors.mlx.measure import check_device, free_memory
-from pxd.executors.mlx.vlm import import_vlm
-from pxd.executors.model_files import check_tensors
+from pxd.executors.mlx.vision.attention_pieces import attend_in_pieces
 from pxd.executors.protocol import LoadSpec, ModelRefused
-from pxd.executors.stage_memory import ADVICE, check_fits
+from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.config import Config, ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.planning.cost.encoders import encoder_task

@@ -19,31 +19,8 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import load_model, maybe_set_recommended_wired_limit
 
 from pxd.cluster.records import VISION_ENCODER
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.engine.capabilities import Capabilities
-from pxd.executors.fast_paths import record_fast_path, try_fast_path
-from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.cpu_quantized import multiply_in_float32
-from pxd.executors.mlx.image_effects import ImageEffects
-from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
-from pxd.executors.mlx.layers import CannotSplit
-from pxd.executors.mlx.measure import check_device, free_memory, wired_limit
-from pxd.executors.mlx.mtp_head import MlxMtpHead
-from pxd.executors.mlx.quantized_kv import quantize_kv
-from pxd.executors.mlx.repack import convert, format_of
-from pxd.executors.mlx.runner import MlxRunner
-from pxd.executors.mlx.shard_group import ShardGroup
-from pxd.executors.mlx.sharded_runner import MlxShardedRunner
-from pxd.executors.mlx.sharding import shard_layers
-from pxd.executors.mlx.skeleton import build_model, model_classes
-from pxd.executors.mlx.split import plan_split
-from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, dummy_inputs, vocab_size_of
-from pxd.executors.mlx.state import layout_of, sizes_of
-from pxd.executors.mlx.tensors import upcast
-from pxd.executors.mlx.validation import supports_batches, supports_speculation
-from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
-from pxd.executors.model_files import (
+from pxd.executors.checks.fast_paths import record_fast_path, try_fast_path
+from pxd.executors.loading.model_files import (
     check_cuts,
     check_tensors,
     explained,
@@ -52,11 +29,34 @@ from pxd.executors.model_files import (
     splits_with_images,
     vision_to_run,
 )
+from pxd.executors.loading.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
+from pxd.executors.mlx.cache.kv_cache import MlxKVCache, example_caches
+from pxd.executors.mlx.cache.quantized_kv import quantize_kv
+from pxd.executors.mlx.cache.state import layout_of, sizes_of
+from pxd.executors.mlx.config import read_config
+from pxd.executors.mlx.cpu_quantized import multiply_in_float32
+from pxd.executors.mlx.measure import check_device, free_memory, wired_limit
+from pxd.executors.mlx.mtp_head import MlxMtpHead
+from pxd.executors.mlx.repack import convert, format_of
+from pxd.executors.mlx.runner import MlxRunner
+from pxd.executors.mlx.split.layers import CannotSplit
+from pxd.executors.mlx.split.skeleton import build_model, model_classes
+from pxd.executors.mlx.split.split import plan_split
+from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, dummy_inputs, vocab_size_of
+from pxd.executors.mlx.tensor_parallel.shard_group import ShardGroup
+from pxd.executors.mlx.tensor_parallel.sharded_runner import MlxShardedRunner
+from pxd.executors.mlx.tensor_parallel.sharding import shard_layers
+from pxd.executors.mlx.tensors import upcast
+from pxd.executors.mlx.validation import supports_batches, supports_speculation
+from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import CacheSpec
-from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.models.describe import ModelFiles
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.capabilities import Capabilities
 from pxd.weights.safetensors import TensorInfo, read_header
 
 Weights = dict[str, mx.array]

@@ -6,9 +6,9 @@ import mlx.core as mx
 import psutil
 
 from pxd.cluster.records import Device
-from pxd.executors.device_speed import measure_speed
-from pxd.executors.stage_memory import host_memory
-from pxd.executors.unusable_gpu import refuse_cpu
+from pxd.executors.client.unusable_gpu import refuse_cpu
+from pxd.executors.loading.device_speed import measure_speed
+from pxd.executors.loading.stage_memory import host_memory
 
 
 def check_device() -> None:

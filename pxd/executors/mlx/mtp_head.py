@@ -14,14 +14,14 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import infer_quant_config
 from numpy.typing import NDArray
 
+from pxd.executors.loading.model_files import explained
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
+from pxd.executors.mlx.extra_models.vlm import import_vlm, needs_vlm
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.repack import Weights, convert, format_of
 from pxd.executors.mlx.stage import Caches, MlxStage
-from pxd.executors.mlx.vlm import import_vlm, needs_vlm
-from pxd.executors.model_files import explained
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles

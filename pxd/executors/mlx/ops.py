@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 
 class MlxOps:
-    """Implements `pxd.executors.array_ops.ArrayOps`."""
+    """Implements `pxd.executors.sampling.array_ops.ArrayOps`."""
 
     exp: Any = staticmethod(mx.exp)
     log: Any = staticmethod(mx.log)

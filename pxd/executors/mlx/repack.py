@@ -10,7 +10,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from pxd.executors.model_files import as_executor_error
+from pxd.executors.loading.model_files import as_executor_error
 from pxd.weights.quant_config import METHODS, QuantConfig, hub_config, method_of
 from pxd.weights.quantized_weight import MLX_BITS, MLX_GROUP_SIZES, QuantizedWeight, mlx_group_size
 from pxd.weights.reader import find_quantized

@@ -8,20 +8,20 @@ import mlx.core as mx
 import numpy as np
 from mlx.utils import tree_flatten
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.mlx.image_effects import ImageEffects
-from pxd.executors.mlx.kv_cache import MlxKVCache
+from pxd.executors.mlx.cache.kv_cache import MlxKVCache
+from pxd.executors.mlx.cache.request_caches import grow_by_blocks
+from pxd.executors.mlx.cache.state import compact, undo_token
 from pxd.executors.mlx.measure import wired_limit
 from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.executors.mlx.ops import MlxOps
 from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
-from pxd.executors.mlx.request_caches import grow_by_blocks
 from pxd.executors.mlx.stage import Caches, MlxStage, PartialMlxStage
-from pxd.executors.mlx.state import compact, undo_token
 from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
-from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
+from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import DType
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
@@ -31,7 +31,7 @@ MAX_BORROWED = 2 << 30
 
 
 class MlxRunner:
-    """Implements `pxd.executors.async_decode.AsyncRunner`."""
+    """Implements `pxd.executors.worker.async_decode.AsyncRunner`."""
 
     def __init__(
         self,

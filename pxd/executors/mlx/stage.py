@@ -16,7 +16,8 @@ import mlx.core as mx
 import mlx.nn as nn
 from mlx_lm.models.cache import make_prompt_cache
 
-from pxd.executors.mlx.cut_values import (
+from pxd.executors.loading.model_files import check_skip
+from pxd.executors.mlx.split.cut_values import (
     CarriedValue,
     Path,
     arguments_of,
@@ -26,9 +27,8 @@ from pxd.executors.mlx.cut_values import (
     replace_at_path,
     unpack,
 )
-from pxd.executors.mlx.layers import CannotSplit, Standin, find_layers
-from pxd.executors.mlx.split import MlxSplitPlan
-from pxd.executors.model_files import check_skip
+from pxd.executors.mlx.split.layers import CannotSplit, Standin, find_layers
+from pxd.executors.mlx.split.split import MlxSplitPlan
 
 Caches = list[Any]
 

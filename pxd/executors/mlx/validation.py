@@ -13,15 +13,15 @@ from typing import Any
 import mlx.core as mx
 from mlx.utils import tree_map
 
-from pxd.engine.capabilities import Capabilities
-from pxd.executors.fast_paths import try_fast_path
-from pxd.executors.findings import check_once
-from pxd.executors.mlx.kv_cache import MlxKVCache
+from pxd.executors.checks.cached_results import check_once
+from pxd.executors.checks.fast_paths import try_fast_path
+from pxd.executors.checks.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward, Validator
+from pxd.executors.mlx.cache.kv_cache import MlxKVCache
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import MlxStage
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import CacheSpec, ForwardBatch, ForwardOutput
-from pxd.executors.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward, Validator
+from pxd.scheduler.capabilities import Capabilities
 from pxd.settings import FastPathName
 
 log = logging.getLogger("pxd.executors.mlx")

@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from pxd.executors.model_files import as_executor_error
+from pxd.executors.loading.model_files import as_executor_error
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.required_release import check_version

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import torch
 
-from pxd.executors.model_files import context_of, describe_with, open_files
+from pxd.executors.loading.model_files import context_of, describe_with, open_files
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.images import accepted_vision

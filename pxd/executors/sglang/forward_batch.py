@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.sglang.passes import SglangPass
+from pxd.scheduler.blocks import BLOCK_TOKENS
 
 
 class PassTensors(NamedTuple):

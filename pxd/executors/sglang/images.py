@@ -5,7 +5,7 @@ SGLang runs only the language model. The vision encoder is the PyTorch executor'
 
 from pathlib import Path
 
-from pxd.executors.model_files import vision_to_run
+from pxd.executors.loading.model_files import vision_to_run
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder

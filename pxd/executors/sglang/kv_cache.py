@@ -6,10 +6,10 @@ from typing import Any, cast
 
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.paged_kv_cache import PagedKVCache
+from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.runner import BlockFormat
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer
 
 

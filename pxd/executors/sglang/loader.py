@@ -7,9 +7,9 @@ from pathlib import Path
 
 import torch
 
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.findings import has_passed
-from pxd.executors.model_files import explained, read_files
+from pxd.executors.checks.cached_results import has_passed
+from pxd.executors.loading.model_files import explained, read_files
+from pxd.executors.loading.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
@@ -21,13 +21,13 @@ from pxd.executors.sglang.sharded_runner import SglangShardedRunner
 from pxd.executors.sglang.stage_view import make_view
 from pxd.executors.sglang.validation import WITH_TRANSFORMERS, compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers, check_written, watching_weights
-from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import read_vision_cost
 from pxd.planning.model import Sharding
 from pxd.process.compilers import limit_jobs
 from pxd.process.scratch import own_directory
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.units import cdiv
 
 

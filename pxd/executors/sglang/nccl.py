@@ -19,9 +19,9 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 
-from pxd.executors.group.collective import Collective, GroupBroken, Messenger
+from pxd.executors.client.watchdog import MAX_S
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.watchdog import MAX_S
+from pxd.executors.tensor_parallel.collective import Collective, GroupBroken, Messenger
 from pxd.wire import CollectiveKind, LinkEnd, LinkSpec
 
 TIMEOUT = timedelta(seconds=MAX_S)

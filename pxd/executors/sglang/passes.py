@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.runner import ForwardBatch, Indices
+from pxd.scheduler.blocks import BLOCK_TOKENS
 
 MAX_DECODED = 16
 """A request with more tokens is extended instead, as each decoded token reads all of its KV."""

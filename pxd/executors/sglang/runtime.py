@@ -18,17 +18,17 @@ import msgspec
 import torch
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
+from pxd.executors.checks.validate import NUM_BLOCKS
+from pxd.executors.loading.stage_memory import ADVICE, cache_capacity
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import CPU_ENGINE, register
 from pxd.executors.sglang.passes import MAX_SEQS
 from pxd.executors.sglang.tensor_parallel import as_rank
-from pxd.executors.stage_memory import ADVICE, cache_capacity
 from pxd.executors.torch.device import free_memory
-from pxd.executors.validate import NUM_BLOCKS
 from pxd.models.vision import Vision
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import Shard
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}

@@ -4,17 +4,17 @@ from typing import Any
 
 import torch
 
-from pxd.executors.group.collective import Collective, Messenger
 from pxd.executors.sglang.nccl import NcclCollective
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import SglangStageSpec
 from pxd.executors.sglang.tensor_parallel import group_all_reduce
 from pxd.executors.sglang.validation import validate_group
+from pxd.executors.tensor_parallel.collective import Collective, Messenger
 from pxd.wire import CollectiveKind, LinkSpec
 
 
 class SglangShardedRunner(SglangRunner):
-    """Implements `pxd.executors.group.collective.NativeCollectiveRunner`."""
+    """Implements `pxd.executors.tensor_parallel.collective.NativeCollectiveRunner`."""
 
     def __init__(self, sglang: Any, spec: SglangStageSpec) -> None:
         super().__init__(sglang, spec)

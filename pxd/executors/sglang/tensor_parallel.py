@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 import torch
 
-from pxd.executors.group.collective import Collective
 from pxd.executors.sglang.nccl import all_reduce_tensor
+from pxd.executors.tensor_parallel.collective import Collective
 from pxd.wire import Shard
 
 _SHARDED = ("tp", "attn_tp", "moe_tp")

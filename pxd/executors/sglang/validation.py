@@ -23,24 +23,29 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.fast_paths import forget_fast_paths, is_allowed, record_fast_path, try_fast_path
-from pxd.executors.findings import check_once, has_passed
-from pxd.executors.group.collective import Collective
+from pxd.executors.checks.cached_results import check_once, has_passed
+from pxd.executors.checks.fast_paths import (
+    forget_fast_paths,
+    is_allowed,
+    record_fast_path,
+    try_fast_path,
+)
+from pxd.executors.checks.validate import Outputs, Span, Validator, judge
+from pxd.executors.loading.stage_memory import WeightsDoNotFit
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.nccl import NcclCollective
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import Reference, SglangStageSpec
-from pxd.executors.stage_memory import WeightsDoNotFit
+from pxd.executors.tensor_parallel.collective import Collective
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
-from pxd.executors.validate import Outputs, Span, Validator, judge
 from pxd.models.describe import ModelFiles
 from pxd.process import memory
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import (
     ImageSpan,
     ModelVariant,

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from pxd.executors.model_files import check_tensors, listed, open_files
+from pxd.executors.loading.model_files import check_tensors, listed, open_files
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import language_model_name

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import torch
 
-from pxd.executors.model_files import (
+from pxd.executors.loading.model_files import (
     context_of,
     describe_with,
     open_files,

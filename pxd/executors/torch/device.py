@@ -3,8 +3,8 @@
 import torch
 
 from pxd import hardware
-from pxd.executors.stage_memory import host_memory
-from pxd.executors.unusable_gpu import is_gpu_required, refuse_cpu
+from pxd.executors.client.unusable_gpu import is_gpu_required, refuse_cpu
+from pxd.executors.loading.stage_memory import host_memory
 
 
 def choose_device() -> torch.device:

@@ -7,13 +7,13 @@ from typing import Any
 import torch
 from transformers import AutoModel, AutoModelForSequenceClassification
 
-from pxd.executors.encoder_engine import EncoderModel, Integers
-from pxd.executors.encoder_files import Floats, is_needed, read_weights
-from pxd.executors.model_files import check_tensors
+from pxd.executors.loading.encoder_files import Floats, is_needed, read_weights
+from pxd.executors.loading.model_files import check_tensors
+from pxd.executors.loading.stage_memory import ADVICE, check_fits
 from pxd.executors.protocol import LoadSpec
-from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.skeleton import read_config
+from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.describe import ModelFiles
 from pxd.models.encoders import task_of
 

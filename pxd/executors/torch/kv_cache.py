@@ -8,11 +8,11 @@ from typing import cast
 
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.paged_kv_cache import PagedKVCache
+from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.runner import BlockFormat
 from pxd.executors.torch.device import free_memory, wait_for
 from pxd.executors.torch.recurrent import State, state_bytes
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 
 KVShapes = Mapping[int, tuple[int, int, int]]

@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.device_speed import seconds
+from pxd.executors.loading.device_speed import seconds
 
 MIN_POSITIONS = 8
 """For fewer positions, converting the weights takes longer than it saves."""

@@ -13,10 +13,8 @@ from typing import Any
 import torch
 
 from pxd.cluster.records import VISION_ENCODER
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.fast_paths import record_fast_path
-from pxd.executors.model_files import (
+from pxd.executors.checks.fast_paths import record_fast_path
+from pxd.executors.loading.model_files import (
     check_cuts,
     check_tensors,
     explained,
@@ -24,8 +22,8 @@ from pxd.executors.model_files import (
     splits_with_images,
     vision_to_run,
 )
+from pxd.executors.loading.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
-from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.describe import NO_TENSOR_PARALLELISM
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
@@ -48,6 +46,8 @@ from pxd.executors.torch.validation import validate
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
 
 log = logging.getLogger("pxd.executors.torch")
 

@@ -6,7 +6,7 @@ import psutil
 import torch
 
 from pxd.cluster.records import Device
-from pxd.executors.device_speed import context_bytes, measure_speed
+from pxd.executors.loading.device_speed import context_bytes, measure_speed
 from pxd.executors.torch.device import choose_device, free_memory, is_integrated, wait_for
 from pxd.executors.torch.linear import linear
 from pxd.hardware import device_name, gpu_memory_free, memory_available

@@ -10,7 +10,7 @@ from pxd.process import memory
 
 
 class TorchOps:
-    """Implements `pxd.executors.array_ops.ArrayOps`."""
+    """Implements `pxd.executors.sampling.array_ops.ArrayOps`."""
 
     exp = staticmethod(torch.exp)
     log = staticmethod(torch.log)

@@ -18,7 +18,6 @@ import torch
 import torch.nn.functional as F
 from numpy.typing import NDArray
 
-from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
@@ -30,6 +29,7 @@ from pxd.executors.torch.split_attention import ReadKV, max_keys, split_attentio
 from pxd.executors.torch.tensors import as_bytes, upload
 from pxd.executors.torch.windows import WindowBatch, window_key
 from pxd.models.vision import Vision
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 
 INDEX_BYTES = 512
 """The scratch memory per pair of query and key, in an indexer with 64 heads."""

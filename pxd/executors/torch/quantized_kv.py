@@ -6,7 +6,7 @@ and offloads them like any KV. A layer dequantizes its KV for each pass.
 
 import torch
 
-from pxd.executors.model_files import KV_GROUP, check_kv_dims
+from pxd.executors.loading.model_files import KV_GROUP, check_kv_dims
 from pxd.executors.torch.kv_cache import KVShapes
 
 

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from pxd.executors.model_files import as_executor_error
+from pxd.executors.loading.model_files import as_executor_error
 from pxd.executors.protocol import ModelRefused
 from pxd.weights.quant_config import QuantConfig, hub_config
 from pxd.weights.reader import find_quantized

@@ -9,7 +9,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 from transformers.initialization import no_init_weights
 from transformers.utils import logging as transformers_logging
 
-from pxd.executors.config_errors import UNREADABLE
+from pxd.executors.loading.config_errors import UNREADABLE
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.split import FEED_FORWARD

@@ -14,14 +14,14 @@ import torch
 from torch import nn
 from torch.fx.experimental import _config as fx_config
 
-from pxd.engine.blocks import MAX_STATE_WINDOW
-from pxd.executors.findings import once
+from pxd.executors.checks.cached_results import once
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention, attention_backend
 from pxd.executors.torch.recurrent import State, route_mixers
 from pxd.executors.torch.sparse import extra_key, layer_of, route_indexers
 from pxd.executors.torch.windows import RING, window_key
 from pxd.models.describe import ModelFiles
+from pxd.scheduler.blocks import MAX_STATE_WINDOW
 
 DRY_RUN_TOKENS = 3
 FEED_FORWARD = ("dummy", "mlp", "moe")

@@ -14,8 +14,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.model_files import check_skip
-from pxd.executors.threads import ThreadCount, adapted
+from pxd.executors.loading.model_files import check_skip
+from pxd.executors.loading.threads import ThreadCount, adapted
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.recurrent import mixers_of
 from pxd.executors.torch.split import TorchSplitPlan, find_layers, route

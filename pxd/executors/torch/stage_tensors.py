@@ -18,9 +18,9 @@ from pxd.executors.torch.repack import (
     LazyTensors,
     with_quantized,
 )
-from pxd.models.chunks import journal_path
 from pxd.models.describe import ModelFiles
 from pxd.models.gguf.directory import MTP_HEAD
+from pxd.models.store.chunks import journal_path
 from pxd.models.vision import is_vision_tensor
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.safetensors import data_offset, read_header

@@ -13,15 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from pxd.executors.findings import check_once, has_passed
-from pxd.executors.protocol import DEFAULT_SCRATCH
-from pxd.executors.runner import ForwardBatch, ForwardOutput
-from pxd.executors.torch.attention import NAME
-from pxd.executors.torch.kv_cache import StatefulTorchKVCache
-from pxd.executors.torch.runner import TorchRunner
-from pxd.executors.torch.stage import TorchStage
-from pxd.executors.torch.tensors import from_wire
-from pxd.executors.validate import (
+from pxd.executors.checks.cached_results import check_once, has_passed
+from pxd.executors.checks.validate import (
     NUM_BLOCKS,
     TOLERANCE,
     TOLERANCE_FLOAT32,
@@ -30,6 +23,13 @@ from pxd.executors.validate import (
     distance,
     judge,
 )
+from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.executors.torch.attention import NAME
+from pxd.executors.torch.kv_cache import StatefulTorchKVCache
+from pxd.executors.torch.runner import TorchRunner
+from pxd.executors.torch.stage import TorchStage
+from pxd.executors.torch.tensors import from_wire
 
 log = logging.getLogger("pxd.executors.torch")
 

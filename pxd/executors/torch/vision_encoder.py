@@ -20,11 +20,11 @@ from transformers import AutoModelForImageTextToText
 from transformers.initialization import no_init_weights
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.config_errors import UNREADABLE
-from pxd.executors.model_files import check_tensors, listed
+from pxd.executors.loading.config_errors import UNREADABLE
+from pxd.executors.loading.model_files import check_tensors, listed
+from pxd.executors.loading.stage_memory import ADVICE, check_fits
+from pxd.executors.loading.threads import ThreadCount, adapted
 from pxd.executors.protocol import ModelRefused
-from pxd.executors.stage_memory import ADVICE, check_fits
-from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.linear import is_slow, linear
 from pxd.executors.torch.repack import quantization_of

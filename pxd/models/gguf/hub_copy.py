@@ -15,19 +15,25 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from pxd.models import model_store
-from pxd.models.chunks import ChunkedFile, digest_of, journal_path
 from pxd.models.describe import contents_digest, describe_files
 from pxd.models.errors import HubUnavailable, ModelError
-from pxd.models.files_digest import digest_metadata
 from pxd.models.gguf.directory import MMPROJ, part_file_names, typed
 from pxd.models.gguf.hub_repository import GgufRepository, RemoteGguf
 from pxd.models.gguf.linked_directory import metadata_texts
 from pxd.models.gguf.origin import ORIGIN, HubFile, read_origin
-from pxd.models.hub_reader import HubReader
-from pxd.models.integrity import damaged_metadata
-from pxd.models.local_models import part_names
-from pxd.models.manifest import LABEL, MAX_METADATA_BYTES, MetadataFile, ModelLabel, WeightsFile
+from pxd.models.hub.hub_reader import HubReader
+from pxd.models.store import model_store
+from pxd.models.store.chunks import ChunkedFile, digest_of, journal_path
+from pxd.models.store.files_digest import digest_metadata
+from pxd.models.store.integrity import damaged_metadata
+from pxd.models.store.local_models import part_names
+from pxd.models.store.manifest import (
+    LABEL,
+    MAX_METADATA_BYTES,
+    MetadataFile,
+    ModelLabel,
+    WeightsFile,
+)
 from pxd.weights.gguf import join_parts
 
 log = logging.getLogger("pxd.models")

@@ -18,9 +18,9 @@ from pxd.cluster.model_names import quantization_of
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.gguf.directory import auxiliary_kind, is_projector_for
 from pxd.models.gguf.origin import HubFile
-from pxd.models.hub_reader import HubReader
-from pxd.models.hugging_face import ASK_TIMEOUT_S, hub_errors
-from pxd.models.local_models import (
+from pxd.models.hub.hub_reader import HubReader
+from pxd.models.hub.hugging_face import ASK_TIMEOUT_S, hub_errors
+from pxd.models.store.local_models import (
     DEFAULT_QUANTIZATION,
     choose_projectors,
     first_part,

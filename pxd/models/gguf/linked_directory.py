@@ -17,9 +17,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.config import MAX_CONFIG_BYTES, MAX_LAYERS, Config, ModelConfig
-from pxd.models.disk_space import disk_error
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import (
     MMPROJ,
@@ -30,7 +28,9 @@ from pxd.models.gguf.directory import (
 )
 from pxd.models.gguf.modelfile import generation_config
 from pxd.models.gguf.special_tokens import special_tokens
-from pxd.models.local_models import gguf_of, layers_of, parts_of, projectors_of
+from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.models.store.disk_space import disk_error
+from pxd.models.store.local_models import gguf_of, layers_of, parts_of, projectors_of
 from pxd.models.template_files import DEFAULT, TOKENIZER_CONFIG
 from pxd.weights.gguf import GgufHeader, read_header, read_parts
 

@@ -9,7 +9,7 @@ import msgspec
 
 from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile, ModelfileMessage
 from pxd.models.errors import ModelError
-from pxd.models.local_models import layers_of
+from pxd.models.store.local_models import layers_of
 
 _LLAMA_CPP = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05, "repeat_last_n": 64}
 _OLLAMA = _LLAMA_CPP | {"top_p": 0.9, "min_p": 0.0}

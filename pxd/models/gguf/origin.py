@@ -5,7 +5,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.models.manifest import MAX_MODEL_BYTES, WeightsName
+from pxd.models.store.manifest import MAX_MODEL_BYTES, WeightsName
 from pxd.wire import DECODE_ERRORS
 
 ORIGIN = "hub_origin.json"

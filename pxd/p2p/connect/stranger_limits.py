@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import trio
 
-from pxd.cluster.token_bucket import TokenBucket
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.recent import Recent
 
 CAPACITY = 4096

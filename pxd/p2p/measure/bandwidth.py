@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from pxd import wire
-from pxd.cluster.token_bucket import TokenBucket
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.p2p.recent import Recent
 

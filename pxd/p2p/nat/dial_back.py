@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 import trio
 
-from pxd.cluster.token_bucket import TokenBucket
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.address.address_book import routes
 from pxd.p2p.address.announced import MAX_ANNOUNCED, data_port_at
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses

@@ -1,4 +1,4 @@
-// Sends requests to this node, and knows whether this browser is signed in: see ../../api/sign_in.py.
+// Sends requests to this node, and knows whether this browser is signed in: see ../../api/access/sign_in.py.
 
 // The node's URL, without a slash at its end. A proxy may serve it below a path.
 export const BASE = new URL('..', import.meta.url).href.slice(0, -1)

@@ -15,7 +15,6 @@ import numpy.typing as npt
 from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, budgets_of
-from pxd.planning.groups import work_of
 from pxd.planning.links import Links
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
@@ -28,6 +27,7 @@ from pxd.planning.speed import (
     SpeedModel,
     floats,
 )
+from pxd.planning.tensor_parallel.groups import work_of
 from pxd.units import cdiv
 
 Bools = npt.NDArray[np.bool_]

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from pxd.engine.blocks import MAX_STATE_WINDOW
 from pxd.planning.cost.fields import MAX_POSITIONS, ConfigFields
 from pxd.planning.cost.formats import WeightSizes
 from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
 from pxd.planning.model import Experts, ModelCost, Sharding
+from pxd.scheduler.blocks import MAX_STATE_WINDOW
 
 RECURRENT_MATRICES, RECURRENT_STATE_BYTES = 6, 1024
 """Estimates for a block such as Mamba: its square matrices, and state bytes per hidden value."""

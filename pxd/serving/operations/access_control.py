@@ -20,9 +20,9 @@ from pxd import identity
 from pxd.cluster import replicated
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.token_bucket import TokenBucket
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster

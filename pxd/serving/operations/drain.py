@@ -7,8 +7,8 @@ from contextlib import suppress
 import msgspec
 import trio
 
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import Timestamp
-from pxd.cluster.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member

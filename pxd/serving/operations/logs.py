@@ -4,7 +4,7 @@ from pathlib import Path
 
 import trio
 
-from pxd.cluster.token_bucket import TokenBucket
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.process.log_file import LogChunk, LogQuery, read_log
 from pxd.serving.cluster import Cluster

@@ -14,9 +14,9 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import asked_for, catalog, unknown_model_advice
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.manager import ModelManager
-from pxd.serving.models.name_resolution import aliases_in_force, known_sources, resolve_alias
-from pxd.serving.models.unsplittable import split_note
+from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.name_resolution import aliases_in_force, known_sources, resolve_alias
+from pxd.serving.model_manager.unsplittable import split_note
 from pxd.serving.operations.access_control import AccessControl
 from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 

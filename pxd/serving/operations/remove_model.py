@@ -11,18 +11,18 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError, served
 from pxd.cluster.model_names import others
 from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.token_bucket import TokenBucket
-from pxd.executors.kv_offload_files import delete_model
+from pxd.executors.kv_cache.offload_files import delete_model
 from pxd.models.catalog import asked_for
-from pxd.models.library import Deleted
+from pxd.models.store.library import Deleted
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.downloads import Downloads
-from pxd.serving.models.name_resolution import resolve_alias
+from pxd.serving.model_manager.downloads import Downloads
+from pxd.serving.model_manager.name_resolution import resolve_alias
 from pxd.serving.operations.served_models import ServedModels
 from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import Removed, RemovedCopy

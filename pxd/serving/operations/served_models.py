@@ -27,8 +27,13 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import asked_for, entry_called
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.manager import ModelManager
-from pxd.serving.models.name_resolution import known_name, known_sources, named, remember_source
+from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.name_resolution import (
+    known_name,
+    known_sources,
+    named,
+    remember_source,
+)
 from pxd.serving.operations.access_control import AccessError
 from pxd.settings import DEMO_MODEL
 from pxd.views.operation_types import ModelChoiceResult, not_stored, nothing_changed

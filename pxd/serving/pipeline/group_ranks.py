@@ -29,9 +29,9 @@ import trio
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import StageReport
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.executors.worker_messages import Following, GroupEvent, JoinGroup
-from pxd.executors.worker_process import WorkerExecutor
+from pxd.executors.worker.messages import Following, GroupEvent, JoinGroup
 from pxd.p2p.group_link import LINK_ID_BYTES, OpenLink, new_link_id, open_link
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import ChangeSignal

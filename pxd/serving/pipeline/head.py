@@ -29,12 +29,12 @@ from pxd.cluster.pipeline_status import (
 )
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import KvUsage
-from pxd.engine.image_cache import ImageJob
-from pxd.engine.requests import EngineRequest, Generated
-from pxd.engine.scheduler import NeverFits, Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
-from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed
+from pxd.scheduler.image_cache import ImageJob
+from pxd.scheduler.requests import EngineRequest, Generated
+from pxd.scheduler.scheduler import NeverFits, Scheduler
+from pxd.scheduler.scheduler_config import SchedulerConfig
+from pxd.scheduler.waiting_queue import QueueFull
 from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
 from pxd.serving.pipeline.offload_pacer import OffloadPacer
 from pxd.serving.pipeline.outbox import Outbox

@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 import trio
 
-from pxd.chat.image_limits import MAX_FILE_BYTES
+from pxd.chat.images.image_limits import MAX_FILE_BYTES
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.wire import Count, Identifier, ImageDigest
 

@@ -2,14 +2,14 @@
 
 from collections.abc import Callable
 
-from pxd.chat.tokenizer_process import TokenizerStopped
+from pxd.chat.tokenization.tokenizer_process import TokenizerStopped
 from pxd.cluster.plans import ModelPlan, PipelinePlan
-from pxd.engine.image_cache import ImageJob
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageInputs
 from pxd.p2p.network import NetworkError
 from pxd.planning.cost.vision import MIN_CACHE_BYTES
+from pxd.scheduler.image_cache import ImageJob
 from pxd.serving.pipeline.image_files import fetch_image
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.wire import Failure, FailureCode

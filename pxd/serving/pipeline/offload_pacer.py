@@ -4,8 +4,8 @@ import math
 
 import trio
 
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import Stores
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import Stores
 from pxd.serving.pipeline.stage_host import StageHost
 
 PAUSE_S = 2.0

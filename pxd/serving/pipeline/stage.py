@@ -13,12 +13,12 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
     StepResult,
 )
-from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import NetworkError
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter

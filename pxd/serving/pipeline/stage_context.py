@@ -10,16 +10,16 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.executors.fallbacks import Fallbacks
-from pxd.executors.kv_offload_files import delete_model
+from pxd.executors.client.fallbacks import Fallbacks
+from pxd.executors.client.worker_process import WorkerExecutor
+from pxd.executors.kv_cache.offload_files import delete_model
 from pxd.executors.protocol import (
     ProbeResult,
 )
-from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import ModelSource
-from pxd.serving.models.tokenizers import Tokenizers
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings, parse_fast_paths
 from pxd.units import layer_range

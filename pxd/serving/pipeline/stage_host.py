@@ -6,13 +6,13 @@ from collections.abc import Hashable, Iterator, Mapping
 import msgspec
 import trio
 
+from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
-from pxd.cluster.token_bucket import TokenBucket
-from pxd.executors.worker_process import WorkerExecutor
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
-from pxd.serving.models.source import ModelSource
-from pxd.serving.models.tokenizers import Tokenizers
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import Stage

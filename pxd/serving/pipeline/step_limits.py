@@ -3,10 +3,10 @@ speculate."""
 
 from collections import Counter
 
-from pxd.engine.batch import work_at
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import StepLimits, Stores
+from pxd.scheduler.batch import work_at
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits, Stores
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS
 

@@ -6,7 +6,7 @@ health checks run between steps. A cycle ends in one of three ways:
 
 - A *reload* was asked for. Nothing has failed, and the next cycle begins at once.
 - The executor failed, and a *fallback* may help: another executor, or fewer fast paths. The next
-  cycle begins at once, with that fallback (`pxd.executors.fallbacks`).
+  cycle begins at once, with that fallback (`pxd.executors.client.fallbacks`).
 - Any other failure leads to a *restart* after a pause. Repeated ones quarantine the model on this
   node (`crash_loop.py`).
 
@@ -39,9 +39,9 @@ from pxd.cluster.records import (
     LoadStep,
     RejectedCut,
 )
-from pxd.engine.capabilities import Capabilities
-from pxd.executors.fallbacks import ExecutorFailure, Outcome, Selection
-from pxd.executors.health_check import agrees
+from pxd.executors.checks.health_check import agrees
+from pxd.executors.client.fallbacks import ExecutorFailure, Outcome, Selection
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     CacheTarget,
     ExecutorDied,
@@ -54,17 +54,17 @@ from pxd.executors.protocol import (
     StageInfo,
     StageRejected,
 )
-from pxd.executors.worker_messages import Checked
-from pxd.executors.worker_process import WorkerExecutor
+from pxd.executors.worker.messages import Checked
 from pxd.models.catalog import other_files
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.integrity import WeightStamps
+from pxd.models.store.integrity import WeightStamps
 from pxd.planning.model import offer_id
 from pxd.planning.working_memory import working_bytes_on
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.lost_gpus import mark_lost, mark_working
-from pxd.serving.models.check_results import key_of
-from pxd.serving.models.threads import in_thread
+from pxd.serving.model_manager.check_results import key_of
+from pxd.serving.model_manager.threads import in_thread
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
 from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
 from pxd.serving.pipeline.stage_context import Assignment, StageContext

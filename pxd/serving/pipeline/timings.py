@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from pxd.engine.batch import work_of
-from pxd.engine.chunk_size import ChunkSizer
-from pxd.engine.requests import Generated
-from pxd.engine.speculation_policy import SpeculationPolicy
-from pxd.executors.watchdog import StepWatchdog
+from pxd.executors.client.watchdog import StepWatchdog
+from pxd.scheduler.batch import work_of
+from pxd.scheduler.chunk_size import ChunkSizer
+from pxd.scheduler.requests import Generated
+from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.serving.pipeline.pipeline_speed import PipelineSpeed
 from pxd.wire import Row
 

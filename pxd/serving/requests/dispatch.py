@@ -12,9 +12,9 @@ from pxd.serving.pipeline.image_files import PIECE_BYTES, READ_IMAGE, ImagePiece
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.attempt import RequestAttempt
-from pxd.serving.requests.candidates import pick_pipeline
-from pxd.serving.requests.choose_pipeline import Router, RoutingHints
 from pxd.serving.requests.lost_answers import LostAnswerLog
+from pxd.serving.requests.routing.candidates import pick_pipeline
+from pxd.serving.requests.routing.choose_pipeline import Router, RoutingHints
 from pxd.serving.requests.throttle import Throttle
 from pxd.wire import Cancel, Failure, Output
 

@@ -5,8 +5,8 @@ from collections.abc import Collection
 from pxd.cluster.demand import ModelUse
 from pxd.models.catalog import asked_for, unknown_model_advice
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.offline import offline_models
-from pxd.serving.models.stored import rival_sources, stored_models
+from pxd.serving.model_manager.offline import offline_models
+from pxd.serving.model_manager.stored import rival_sources, stored_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 

@@ -21,11 +21,15 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import ToolConstraint
-from pxd.chat.image_cache import ImagesRefused
-from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
-from pxd.chat.tokenizer_process import EncodedPrompt, TokenizerProcess, TokenizerStopped
+from pxd.chat.images.image_cache import ImagesRefused
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenization.tokenizer_process import (
+    EncodedPrompt,
+    TokenizerProcess,
+    TokenizerStopped,
+)
 from pxd.cluster.causes import Cause
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
@@ -33,11 +37,10 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import Metrics
-from pxd.serving.models.stored import stored_models
-from pxd.serving.models.tokenizers import Tokenizers
+from pxd.serving.model_manager.stored import stored_models
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
-from pxd.serving.requests.embedding import check_embedding, check_task, encode_embedded, task_asked
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     NO_KEY,
@@ -52,19 +55,25 @@ from pxd.serving.requests.generation import (
     TextPair,
     as_chat,
 )
-from pxd.serving.requests.model_loader import ModelHold, ModelLoader
-from pxd.serving.requests.notice import WaitNotice
-from pxd.serving.requests.omitted_images import images_of, omit, omit_all
-from pxd.serving.requests.output_validation import Validation
-from pxd.serving.requests.recovery import PreparedRequest, RequestStream
-from pxd.serving.requests.sampling_defaults import (
+from pxd.serving.requests.inputs.embedding import (
+    check_embedding,
+    check_task,
+    encode_embedded,
+    task_asked,
+)
+from pxd.serving.requests.inputs.omitted_images import images_of, omit, omit_all
+from pxd.serving.requests.inputs.sampling_defaults import (
     sampling_params,
     with_defaults,
     with_reasoning_budget,
     with_settings,
 )
-from pxd.serving.requests.truncated_chat import encode_newest
-from pxd.serving.requests.unresponsive_nodes import Failover
+from pxd.serving.requests.inputs.truncated_chat import encode_newest
+from pxd.serving.requests.model_loader import ModelHold, ModelLoader
+from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.outputs.output_validation import Validation
+from pxd.serving.requests.recovery import PreparedRequest, RequestStream
+from pxd.serving.requests.routing.unresponsive_nodes import Failover
 from pxd.serving.vision_support import cannot_see, why_no_images
 from pxd.settings import Settings
 from pxd.views.causes import explain

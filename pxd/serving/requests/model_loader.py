@@ -25,9 +25,8 @@ import trio
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.records import MAX_DEMANDS, ModelDemand
 from pxd.serving.cluster import ChangeSignal, Cluster
+from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.model_progress import ModelProgress
-from pxd.serving.models.stored import stored_models
-from pxd.serving.requests.embedding import check_capability
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
@@ -36,6 +35,7 @@ from pxd.serving.requests.generation import (
     LoadForbidden,
     NotReady,
 )
+from pxd.serving.requests.inputs.embedding import check_capability
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings

@@ -11,7 +11,7 @@ class WaitNotice:
     While there is `progress`, pxd's own clients show that instead.
 
     Whoever makes the request wait sets it, and clears it afterwards. A streamed response passes
-    every change on: see `pxd.api.streaming`.
+    every change on: see `pxd.api.routes.streaming`.
     """
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from pxd.cluster.drained_nodes import is_stopped_by_drain
 from pxd.cluster.model_status import ModelStatus
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits
-from pxd.serving.models.offline import MissingMachines, alternatives, missing_machines
+from pxd.serving.model_manager.offline import MissingMachines, alternatives, missing_machines
 from pxd.serving.requests.generation import CannotLoad, NotReady, RequestError
 from pxd.views.causes import explain
 from pxd.views.formats import listed

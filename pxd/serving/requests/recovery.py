@@ -35,15 +35,14 @@ from itertools import takewhile
 import msgspec
 import trio
 
-from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.cluster.plans import ModelPlan
-from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.p2p.network import CallFailed, NetworkError
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.requests.attempt import Incarnations, RequestAttempt, size_of
-from pxd.serving.requests.choose_pipeline import RoutingHints
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.generation import (
@@ -60,9 +59,10 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
 )
 from pxd.serving.requests.model_loader import ModelHold, ModelLoader
-from pxd.serving.requests.output_text import OutputText, with_pieces
-from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS
-from pxd.serving.requests.reasoning_budget import ReasoningBudget
+from pxd.serving.requests.outputs.output_text import OutputText, with_pieces
+from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
+from pxd.serving.requests.routing.choose_pipeline import RoutingHints
+from pxd.serving.requests.routing.prefix_affinity import MAX_PREFIX_BLOCKS
 from pxd.views.progress import Progress
 from pxd.wire import (
     MAX_EOS_TOKENS,

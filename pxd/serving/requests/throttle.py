@@ -4,7 +4,7 @@ from collections import defaultdict
 
 import trio
 
-from pxd.cluster.token_bucket import TokenBucket
+from pxd.cluster.membership.token_bucket import TokenBucket
 
 SHARE = 0.1
 BURST_S = 0.5

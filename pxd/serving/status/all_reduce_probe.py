@@ -15,9 +15,9 @@ from typing import Annotated
 import msgspec
 import trio
 
-from pxd.executors.group.collective import GroupBroken
-from pxd.executors.group.socket_collective import SocketCollective
-from pxd.executors.group.time_all_reduces import time_all_reduces
+from pxd.executors.tensor_parallel.collective import GroupBroken
+from pxd.executors.tensor_parallel.socket_collective import SocketCollective
+from pxd.executors.tensor_parallel.time_all_reduces import time_all_reduces
 from pxd.p2p.group_link import LINK_ID_BYTES, new_link_id, open_link
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import CallFailed, Method, NetworkError, PeerUnreachable

@@ -15,7 +15,7 @@ from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
 from pxd.planning.links import GroupPath
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.manager import ModelManager
+from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.status.all_reduce_probe import AllReduceProber
 
 log = logging.getLogger("pxd.serving.prober")

@@ -8,7 +8,7 @@ import msgspec
 from pxd.cluster.causes import Cause
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.drained_nodes import blocking_drain
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status, stage_report
@@ -30,16 +30,16 @@ from pxd.control.inputs import (
     timed_all_reduce_s,
     with_fixed_layers,
 )
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.groups import devices_of
 from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of
 from pxd.planning.result import PlanInputs
+from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.context_price import context_price
-from pxd.serving.models.offline import missing_machines, offline_models
+from pxd.serving.model_manager.offline import missing_machines, offline_models
 from pxd.serving.status.resilience import essential_nodes, standby_views
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small

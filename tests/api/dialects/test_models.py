@@ -13,8 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.models.describe import describe_files
-from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.serving.models.details import read_details
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.serving.model_manager.details import read_details
 from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
 

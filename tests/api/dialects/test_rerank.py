@@ -10,7 +10,7 @@ from pxd.api.dialects.base import Choice
 from pxd.api.dialects.rerank import read
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import InvalidRequest, TextPair
-from pxd.serving.requests.sampling_defaults import with_settings
+from pxd.serving.requests.inputs.sampling_defaults import with_settings
 from tests.api.fakes import LiveServer
 
 

@@ -6,7 +6,7 @@ import threading
 
 
 def abort_in_trial() -> None:
-    from pxd.executors.validate import Validator
+    from pxd.executors.checks.validate import Validator
 
     Validator.check_batched_decoding = lambda *_: os.abort()
 

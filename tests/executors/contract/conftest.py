@@ -4,7 +4,7 @@ from contextlib import ExitStack
 import pytest
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.client.executor_choice import installed_kinds
 from tests.executors import toy
 from tests.simulated_card.card import SimulatedCard, skip_without_card
 

@@ -9,8 +9,8 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
-from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec
+from pxd.executors.worker.engine import Engine
 from tests.executors.pipeline import new_engine
 
 LAYERS = 6

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.chat.conversation import Constraint
-from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import write_grammar
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.wire import History, SamplingParams
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline

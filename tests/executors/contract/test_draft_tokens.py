@@ -6,11 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StepRejected, TokenWithLogprobs
+from pxd.executors.worker.engine import Engine
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.requests import history_of
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine

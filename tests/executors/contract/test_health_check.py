@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.executors.engine import Engine
-from pxd.executors.health_check import HealthCheck
+from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker.engine import Engine
 from tests.executors.contract.loading import LAYERS, in_format_of, load
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model

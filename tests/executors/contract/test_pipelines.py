@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
+from pxd.executors.worker.engine import Engine
 from pxd.models.describe import describe_files
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine

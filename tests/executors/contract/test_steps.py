@@ -11,12 +11,12 @@ import mlx.core as mx
 import msgspec
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
-from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
+from pxd.executors.worker.engine import Engine
 from pxd.models.describe import describe_files
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.requests import history_of
 from pxd.wire import (
     History,
     NewBlocks,

@@ -7,7 +7,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.mlx import tensors as mlx_tensors
 from pxd.wire import Buffer, Tensor
 

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from pxd.executors.llama_cpp.library import llama
+from pxd.executors.loading.threads import ThreadCount
 from pxd.executors.runner import ForwardBatch, ForwardOutput
-from pxd.executors.threads import ThreadCount
 from pxd.models.gguf.linked_directory import linked_directory
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline

@@ -11,8 +11,8 @@ from pxd.executors.llama_cpp import allocator
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.model import LlamaModel, simulate
 from pxd.executors.llama_cpp.sizes import GPU_BATCH, context_bytes
+from pxd.executors.loading.stage_memory import RESERVE
 from pxd.executors.protocol import NoMemory
-from pxd.executors.stage_memory import RESERVE
 from pxd.weights.gguf import read_header
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.executors.scheduled import ScheduledPipeline

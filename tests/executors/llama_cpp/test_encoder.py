@@ -8,7 +8,7 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from pxd.chat.conversation import TextPair
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp import encoder
 from pxd.executors.protocol import ModelRefused

@@ -13,7 +13,7 @@ from PIL import Image
 pytest.importorskip("llama_cpp")
 
 from pxd.chat.conversation import Message, MessageImage
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp.library import declare, llama
 from pxd.executors.llama_cpp.vision import mtmd

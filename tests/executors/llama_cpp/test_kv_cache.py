@@ -10,9 +10,6 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
-from pxd.engine import kv_offload
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp.context import (
     Batch,
@@ -22,6 +19,9 @@ from pxd.executors.llama_cpp.context import (
 )
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.protocol import CacheTarget
+from pxd.scheduler import kv_offload
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.tiny import VOCAB_SIZE, WIDTH, tiny_gguf
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline

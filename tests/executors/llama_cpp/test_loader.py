@@ -11,12 +11,12 @@ import trio
 pytest.importorskip("llama_cpp")
 
 from pxd.cluster.records import Device
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.worker_process import open_executor
 from pxd.executors.llama_cpp import library
 from pxd.executors.llama_cpp.library import logged
 from pxd.executors.llama_cpp.model import _load, weight_bytes
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.executors.ready_executors import ReadyExecutors
-from pxd.executors.worker_process import open_executor
 from pxd.weights.gguf import read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages

@@ -11,13 +11,13 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.llama_cpp.describe import describe
 from pxd.executors.llama_cpp.library import llama
-from pxd.executors.mtp import MAX_PASS, MtpDrafter
+from pxd.executors.worker.mtp import MAX_PASS, MtpDrafter
 from pxd.models.describe import describe_files
-from pxd.serving.models.specs import merged_cost
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.serving.model_manager.specs import merged_cost
 from pxd.weights.gguf import read_header
 from pxd.wire import MAX_MTP_TOKENS, Drafts, SamplingParams
 from tests.executors.llama_cpp.tiny import FAMILIES, MTP, VOCAB_SIZE, WIDTH, tiny_gguf

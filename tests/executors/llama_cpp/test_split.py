@@ -11,8 +11,8 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 
-from pxd.executors import findings
 from pxd.executors.backends import Backend
+from pxd.executors.checks import cached_results as findings
 from pxd.executors.llama_cpp import split_proof
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.loader import load_runner

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 
-from pxd.executors.model_files import describe_with, open_files, refuse_kv_bits
+from pxd.executors.loading.model_files import describe_with, open_files, refuse_kv_bits
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 

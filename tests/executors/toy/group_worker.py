@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.executors import worker
 from pxd.executors.backends import Backend
-from pxd.executors.group.collective import Collective, GroupBroken, Messenger
-from pxd.executors.numpy_ops import Array
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import BlockFormat, ForwardBatch
+from pxd.executors.sampling.numpy_ops import Array
+from pxd.executors.tensor_parallel.collective import Collective, GroupBroken, Messenger
+from pxd.executors.worker import __main__ as worker
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import Buffer, CollectiveKind, LinkSpec, Shard
 from tests.executors import toy

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.model_files import check_tensors, read_files
+from pxd.executors.loading.model_files import check_tensors, read_files
+from pxd.executors.loading.stage_memory import cache_capacity
 from pxd.executors.protocol import LoadSpec, Progress
-from pxd.executors.stage_memory import cache_capacity
 from pxd.hardware import memory_available
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.weights.safetensors import read_header
 from pxd.wire import Tensor
 from tests.executors.toy.describe import read_config, shapes_of

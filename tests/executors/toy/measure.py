@@ -6,7 +6,7 @@ import numpy as np
 import psutil
 
 from pxd.cluster.records import Device
-from pxd.executors.device_speed import measure_speed
+from pxd.executors.loading.device_speed import measure_speed
 
 
 def measure() -> Device:

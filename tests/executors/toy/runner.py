@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.model_files import check_skip
-from pxd.executors.numpy_ops import Array, NumpyOps
-from pxd.executors.paged_kv_cache import PagedKVCache
+from pxd.executors.kv_cache.paged import PagedKVCache
+from pxd.executors.loading.model_files import check_skip
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.sampling.numpy_ops import Array, NumpyOps
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import DType
 from tests.executors.toy.tensors import from_wire, to_wire
 

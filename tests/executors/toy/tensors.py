@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from pxd.executors.numpy_ops import Array
+from pxd.executors.sampling.numpy_ops import Array
 from pxd.wire import Buffer, Tensor
 
 

@@ -4,10 +4,10 @@ from pathlib import Path
 import pytest
 
 from pxd.models.errors import ModelError
-from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.models.model_store import ModelStore
-from pxd.serving.models.adapted_copy import adapted
-from pxd.serving.models.converter import Converter
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models.store.model_store import ModelStore
+from pxd.serving.model_manager.adapted_copy import adapted
+from pxd.serving.model_manager.converter import Converter
 from tests.models.adapters import write_peft
 from tests.serving.views import view
 

@@ -10,19 +10,19 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import Device, NodeRecord
-from pxd.models.convert.copy_jobs import CopyJob
 from pxd.models.errors import ConversionError, DiskFull
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models.lora.copy_jobs import CopyJob
 from pxd.serving.cluster import Cluster
-from pxd.serving.models import converter
-from pxd.serving.models.converter import Converter
+from pxd.serving.model_manager import converter
+from pxd.serving.model_manager.converter import Converter
 from tests.models.adapters import write_mlx
 from tests.serving.views import Member, view
 
 MIB = 1 << 20
 WORKER = """
 import socket, sys, time
-from pxd.models.convert.copy_jobs import *
+from pxd.models.lora.copy_jobs import *
 from pxd.process.worker_socket import FrameSocket
 frames = FrameSocket(socket.socket(fileno=int(sys.argv[1])), order_decoder)
 frames.receive()

@@ -13,9 +13,9 @@ from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import StageReport
 from pxd.identity import NodeState
 from pxd.models.errors import ModelError
-from pxd.models.library import ModelLibrary
-from pxd.serving.models.downloads import MAX_ADDED, RETRY_S, Downloads
-from pxd.serving.models.inventory import Inventory
+from pxd.models.store.library import ModelLibrary
+from pxd.serving.model_manager.downloads import MAX_ADDED, RETRY_S, Downloads
+from pxd.serving.model_manager.inventory import Inventory
 from tests.serving.views import Described, Remembered, set_revision, view
 
 pytestmark = pytest.mark.usefixtures("hub_cache")

@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 import trio
 
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.records import HeldModel, HubDownload, NodeRecord, StageReport
 from pxd.executors.protocol import ModelRefused
 from pxd.models.describe import describe_files
-from pxd.models.disk_usage import used_bytes
 from pxd.models.errors import ModelError
 from pxd.models.gguf import hub_repository
 from pxd.models.gguf.directory import weight_files
-from pxd.serving.models import hub_models, hub_transfer
-from pxd.serving.models.converter import Converter
-from pxd.serving.models.downloads import Downloads
-from pxd.serving.models.inventory import Inventory
-from pxd.serving.models.source import ModelSource
+from pxd.models.store.disk_usage import used_bytes
+from pxd.serving.model_manager import hub_models, hub_transfer
+from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager.downloads import Downloads
+from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.source import ModelSource
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.models.fake_hub import Hub, local_hub
 from tests.models.files import flip

@@ -8,11 +8,11 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
-from pxd.models.files_digest import digest_files
-from pxd.models.hub_cache import RECEIPTS, repository_directory
-from pxd.models.library import ModelLibrary
-from pxd.serving.models.inventory import RESCAN_S, Inventory
-from pxd.serving.models.stored import stored_models
+from pxd.models.hub.hub_cache import RECEIPTS, repository_directory
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.library import ModelLibrary
+from pxd.serving.model_manager.inventory import RESCAN_S, Inventory
+from pxd.serving.model_manager.stored import stored_models
 from tests.models.files import du, flip, keep_part, write_model
 from tests.serving.views import view
 
@@ -121,7 +121,7 @@ def test_a_model_is_complete_if_copies_of_one_revision_have_all_layers_together(
 async def test_a_node_says_so_if_it_cannot_list_all_its_models(
     clock: MockClock, nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.serving.models.inventory.MAX_MODELS", 1)
+    monkeypatch.setattr("pxd.serving.model_manager.inventory.MAX_MODELS", 1)
     record = Record(tmp_path, nursery)
     for name in ("one", "two"):
         write_model(tmp_path / name)

@@ -8,8 +8,8 @@ import trio
 
 from pxd.control.imagined_nodes import imagined_node
 from pxd.planning.machines import find_machine
-from pxd.serving.models.converter import Converter
-from pxd.serving.models.manager import ModelManager
+from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager.manager import ModelManager
 from tests.memory_network import MemoryHub
 from tests.serving.views import configure, view
 
@@ -28,8 +28,8 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
-    monkeypatch.setattr("pxd.serving.models.source.resolve_source", lambda name: name)
+    monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
+    monkeypatch.setattr("pxd.serving.model_manager.source.resolve_source", lambda name: name)
     cluster = view("a")
     cluster.update(devices=imagined_node("a", find_machine(card)).devices)
     configure(cluster, NAME, {"kv_bits": set_by_user})

@@ -10,9 +10,9 @@ from pxd.cluster.model_choice import use
 from pxd.cluster.model_names import name_for, with_adapter
 from pxd.cluster.records import HeldModel
 from pxd.models.errors import ModelError
-from pxd.models.files_digest import digest_files
+from pxd.models.store.files_digest import digest_files
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.name_resolution import named
+from pxd.serving.model_manager.name_resolution import named
 from tests.models.files import write_random
 from tests.serving.views import view
 

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from pxd.models.errors import ConversionError
-from pxd.models.library import ModelLibrary
-from pxd.serving.models.new_copy import new_copy
+from pxd.models.store.library import ModelLibrary
+from pxd.serving.model_manager.new_copy import new_copy
 from tests.models.files import write_random
 
 

@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from pxd.cluster.records import HeldModel
-from pxd.models.chunks import ChunkedFile
-from pxd.models.integrity import scrub_weights
-from pxd.models.library import ModelLibrary
-from pxd.serving.models import scrubber
-from pxd.serving.models.source import ModelSource
+from pxd.models.store.chunks import ChunkedFile
+from pxd.models.store.integrity import scrub_weights
+from pxd.models.store.library import ModelLibrary
+from pxd.serving.model_manager import scrubber
+from pxd.serving.model_manager.source import ModelSource
 from tests.models.files import write_random
 from tests.models.test_integrity import UP, flip_weight, verify
 from tests.serving.views import view

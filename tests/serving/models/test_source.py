@@ -9,23 +9,23 @@ import msgspec
 import pytest
 import trio
 
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_names import with_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import Device, HeldModel, ModelChoice, NodeRecord
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.identity import NodeState
-from pxd.models import hugging_face
 from pxd.models.describe import describe_files
 from pxd.models.errors import CodeRefused, DiskFull, ModelError, NoSuchModel
-from pxd.models.files_digest import digest_files
-from pxd.models.library import ModelLibrary
-from pxd.models.manifest import METADATA
-from pxd.serving.models.converter import Converter
-from pxd.serving.models.source import ModelSource
-from pxd.serving.models.specs import ModelSpecs
-from pxd.serving.models.tokenizers import Tokenizers
+from pxd.models.hub import hugging_face
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.manifest import METADATA
+from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.specs import ModelSpecs
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from tests.control.leader import description
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
@@ -332,7 +332,7 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
 async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
+    monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
     source = Source(nursery, tmp_path, FakeFetcher(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
     assert await source.models.located("qwen3:8b") == repository
@@ -354,8 +354,8 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
             raise failure
         return name
 
-    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
-    monkeypatch.setattr("pxd.serving.models.source.resolve_source", find)
+    monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
+    monkeypatch.setattr("pxd.serving.model_manager.source.resolve_source", find)
     source, notes = Source(nursery, tmp_path, FakeFetcher(None)), list[str]()
     source.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
     assert await source.models.located("qwen3:8b", notes=notes) in on_hub

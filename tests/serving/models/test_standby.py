@@ -6,7 +6,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.models.errors import ModelError
-from pxd.serving.models.standby import RETRY_S, stand_by
+from pxd.serving.model_manager.standby import RETRY_S, stand_by
 from tests.control.leader import Leader, Models, description
 
 

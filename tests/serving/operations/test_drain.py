@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import NodeRecord, Quarantine
-from pxd.executors.fallbacks import Fallbacks
+from pxd.executors.client.fallbacks import Fallbacks
 from pxd.p2p.network import CallFailed
 from pxd.serving.operations.drain import CHANGES_AT_ONCE, DRAIN, Drain, Drains
 from pxd.serving.operations.find_node import NodeCallError

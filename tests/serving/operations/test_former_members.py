@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.former_members import former_member, merge
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import MAX_FORMER_MEMBERS, NodeRecord
 from pxd.serving.operations.access_control import AccessError
 from pxd.serving.operations.former_members import RECONNECT_S, FormerMembers

@@ -10,12 +10,12 @@ from trio.testing import MockClock
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import FormerMember, ModelChoice, ModelDemand, StageReport
-from pxd.executors.kv_offload_files import SlotFiles
-from pxd.models.library import ModelLibrary
+from pxd.executors.kv_cache.offload_files import SlotFiles
+from pxd.models.store.library import ModelLibrary
 from pxd.p2p.network import NetworkError
-from pxd.serving.models.downloads import Downloads
-from pxd.serving.models.inventory import RESCAN_S, Inventory
-from pxd.serving.models.stored import stored_models
+from pxd.serving.model_manager.downloads import Downloads
+from pxd.serving.model_manager.inventory import RESCAN_S, Inventory
+from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.operations.remove_model import DELETE, UNLOAD_TIMEOUT_S, ModelRemover, Removal
 from pxd.serving.operations.served_models import ServedModels
 from pxd.views.stored import removal_sentences

@@ -14,7 +14,7 @@ from pxd import identity
 from pxd.cluster.model_choice import ChoiceError, latest_choice, stop, use
 from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
-from pxd.models.files_digest import digest_files
+from pxd.models.store.files_digest import digest_files
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,

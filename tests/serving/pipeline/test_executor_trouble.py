@@ -5,7 +5,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelRefused, StageRejected

@@ -11,10 +11,10 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import Device, FastPath, NodeRecord
-from pxd.executors.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
+from pxd.executors.client.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
-from pxd.executors.step_errors import code_of
-from pxd.executors.worker_messages import Suspects
+from pxd.executors.worker.messages import Suspects
+from pxd.executors.worker.step_errors import code_of
 from pxd.models.catalog import other_files
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.views.fallbacks import left_out

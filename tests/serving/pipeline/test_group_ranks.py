@@ -18,10 +18,10 @@ from pxd.chat.conversation import MessageImage
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import PipelinePlan, RankPlan, StagePlan, pipeline_id
 from pxd.cluster.records import StageReport, StageState
+from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
-from pxd.executors.worker_process import WorkerExecutor
-from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.process.child_process import worker_environment
 from pxd.serving.context import context_limits
 from pxd.serving.pipeline import group_ranks

@@ -15,10 +15,10 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.cluster.plans import PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.capabilities import Capabilities
-from pxd.executors.step_checks import sample_positions
+from pxd.executors.worker.step_checks import sample_positions
 from pxd.p2p.network import CallFailed
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline import head as head_module
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.submission import Submission

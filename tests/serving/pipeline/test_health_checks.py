@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.member_list import Member
+from pxd.cluster.membership.member_list import Member
 from pxd.executors.protocol import ProbeResult
 from pxd.serving.fault_log import SHOWN_S
 from pxd.serving.pipeline.supervisor import CHECK_EVERY_S

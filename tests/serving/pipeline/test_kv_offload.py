@@ -9,9 +9,9 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.mlx.block_mirror import BlockMirror
+from pxd.executors.mlx.cache.block_mirror import BlockMirror
 from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.pipeline.head import STEP_DEADLINE_S
 from pxd.serving.pipeline.offload_pacer import PAUSE_S
 from pxd.wire import BlockCopy, CopyDone, OffloadedBlocks, Step

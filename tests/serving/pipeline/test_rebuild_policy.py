@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import CacheTarget, MemoryReport, StageInfo
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
 
 INFO = StageInfo(capabilities=Capabilities(kv_tokens=1000), allocated_bytes=1000)

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import PipelinePlan, Plan, StagePlan
-from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.cache_budget import CacheBudget
-from pxd.executors.paged_kv_cache import PagedKVCache
+from pxd.executors.kv_cache.budget import CacheBudget
+from pxd.executors.kv_cache.paged import PagedKVCache
+from pxd.executors.loading.stage_memory import RESERVE
 from pxd.executors.protocol import CacheSize, CacheTarget, ExecutorError, LoadSpec, StageInfo
-from pxd.executors.stage_memory import RESERVE
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.serving.pipeline.stage_host import SHRINK_TIMEOUT_S
 from pxd.serving.requests.generation import ContextExceeded
 from pxd.wire import Buffer, CacheLimits, Nack, Output, Sampled, Step

@@ -7,8 +7,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plan_acceptance import flaw
-from pxd.serving.requests.candidates import candidates_of
 from pxd.serving.requests.generation import Generation, Sampling
+from pxd.serving.requests.routing.candidates import candidates_of
 from pxd.wire import CopyDone
 from tests.serving.harness import ServingCluster
 from tests.serving.test_serving import ask, expected, prompt

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.pipeline.stage import MAX_IN_FLIGHT
 from pxd.wire import ModelVariant, Nack, Sampled, Step, Tensor
 from tests.serving.harness import ArithmeticExecutor, FakeModels, ServingCluster

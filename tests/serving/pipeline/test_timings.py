@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import MAX_LINKS, NodeRecord, StageReport
-from pxd.engine.batch import DOUBLING_CONTEXT
-from pxd.engine.requests import Generated
+from pxd.scheduler.batch import DOUBLING_CONTEXT
+from pxd.scheduler.requests import Generated
 from pxd.serving.pipeline.timings import (
     MAX_STALLED_S,
     STALLED_FACTOR,

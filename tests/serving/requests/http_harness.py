@@ -20,13 +20,13 @@ import pytest
 import trio
 
 from pxd.api.app import create_app
-from pxd.api.server import serve
-from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.sampling import SamplingState, sample
+from pxd.api.http.server import serve
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
-from pxd.executors.structured_output import GrammarMask, mask_server
+from pxd.executors.sampling.structured_output import GrammarMask, mask_server
 from pxd.process.fork_server import ForkServer
+from pxd.scheduler.sampling import SamplingState, sample
 from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
 from tests.api.fakes import FakeDaemon
 from tests.engine.configs import with_capabilities

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from transformers import AutoTokenizer
 
-from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.engine.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.requests import http_harness

@@ -11,8 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from msgspec.structs import replace
 
 from pxd.cluster.records import KvUsage
-from pxd.engine.blocks import BlockHashes
-from pxd.serving.requests.choose_pipeline import (
+from pxd.scheduler.blocks import BlockHashes
+from pxd.serving.requests.routing.choose_pipeline import (
     BLOCKS_PER_SLACK,
     HASHED_SLACK,
     SESSION_SLACK,
@@ -22,8 +22,8 @@ from pxd.serving.requests.choose_pipeline import (
     RoutingHints,
     rendezvous,
 )
-from pxd.serving.requests.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S, CircuitBreaker
-from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS, PrefixAffinity
+from pxd.serving.requests.routing.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S, CircuitBreaker
+from pxd.serving.requests.routing.prefix_affinity import MAX_PREFIX_BLOCKS, PrefixAffinity
 
 NAMES = ("p", "q", "r")
 

@@ -7,11 +7,9 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
-from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline import head as head_module
-from pxd.serving.requests.choose_pipeline import rendezvous
-from pxd.serving.requests.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     Generation,
@@ -20,6 +18,8 @@ from pxd.serving.requests.generation import (
     Sampling,
     UnknownModel,
 )
+from pxd.serving.requests.routing.choose_pipeline import rendezvous
+from pxd.serving.requests.routing.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S
 from pxd.wire import Buffer, Nack, Output, Step
 from tests.engine.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode

@@ -7,8 +7,8 @@ import pytest
 
 from pxd.chat.embedding_inputs import InputTokens
 from pxd.models.pooling import EmbeddingConfig
-from pxd.serving.requests.embedding import encode_embedded
 from pxd.serving.requests.generation import Generation, InvalidRequest
+from pxd.serving.requests.inputs.embedding import encode_embedded
 
 CLS, SEP = 101, 102
 

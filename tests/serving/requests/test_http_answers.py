@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import MAX_CONTEXT, Generate
 from tests.serving.requests.http_harness import BOTH, demo, encode, serving
 

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 
 from pxd.chat.reasoning import THINK, ReasoningMarkers
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.config import RequestDefaults
 from pxd.serving.requests.generation import Generation, Message
-from pxd.serving.requests.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from tests.serving.requests.http_harness import BOTH, Babbler, demo, serving
 
 PLACE = {

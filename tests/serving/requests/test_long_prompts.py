@@ -11,10 +11,10 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
-from pxd.executors.step_checks import sample_positions
+from pxd.executors.worker.step_checks import sample_positions
 from pxd.serving.requests.generation import Message
 from pxd.wire import Buffer, Sampled, SampledToken, Step
 from tests.engine.configs import with_capabilities

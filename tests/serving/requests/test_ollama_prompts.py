@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from tests.serving.requests.http_harness import demo, encode, serving
 
 

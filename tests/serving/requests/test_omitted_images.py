@@ -6,14 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, MessageImage
-from pxd.chat.image_cache import ImagesRefused
-from pxd.chat.tokenizer_process import EncodedPrompt
+from pxd.chat.images.image_cache import ImagesRefused
+from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
 from pxd.cluster.causes import Cause
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import VISION_ENCODER, FastPath
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, InvalidRequest
-from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
+from pxd.serving.requests.inputs.omitted_images import images_of, new_images, omit, omit_oldest
 from pxd.serving.status.view import model_views
 from pxd.wire import MAX_IMAGES
 from tests.engine.configs import with_capabilities

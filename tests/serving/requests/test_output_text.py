@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.serving.requests.generation import Tool
-from pxd.serving.requests.output_text import OutputText
-from pxd.serving.requests.stop_strings import StopMatcher
+from pxd.serving.requests.outputs.output_text import OutputText
+from pxd.serving.requests.outputs.stop_strings import StopMatcher
 from pxd.wire import Logprobs
 from tests.chat.test_detokenizer import BYTE_LEVEL, vocabulary_of
 

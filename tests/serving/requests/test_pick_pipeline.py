@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import Device, NodeRecord, StageReport
-from pxd.engine.capabilities import Capabilities
-from pxd.serving.requests.candidates import pick_pipeline
-from pxd.serving.requests.choose_pipeline import Router, RoutingHints
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.requests.generation import InvalidRequest, NotReady
+from pxd.serving.requests.routing.candidates import pick_pipeline
+from pxd.serving.requests.routing.choose_pipeline import Router, RoutingHints
 from tests.engine.configs import with_capabilities
 from tests.serving.views import Member
 from tests.specs import spec

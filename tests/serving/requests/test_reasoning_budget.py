@@ -9,9 +9,9 @@ import pytest
 from pxd.chat.reasoning import THINK, WRAP_UP
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import Generation
-from pxd.serving.requests.reasoning_budget import ReasoningBudget
-from pxd.serving.requests.reasoning_effort import thinking_options
-from pxd.serving.requests.sampling_defaults import with_reasoning_budget
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.sampling_defaults import with_reasoning_budget
+from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
 from tests.serving.requests.http_harness import Babbler, demo, encode, serving
 
 BEGIN, WORD = encode(THINK.begin), encode(" the")

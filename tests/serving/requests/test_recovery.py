@@ -8,8 +8,8 @@ from trio.testing import MockClock
 from pxd.cluster.causes import Cause
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
-from pxd.engine.sampling import ConstraintError, GrammarFailed
 from pxd.executors.protocol import ExecutorError
+from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
 from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.generation import (

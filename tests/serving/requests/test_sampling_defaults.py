@@ -6,7 +6,7 @@ import pytest
 
 from pxd.cluster.model_settings import Reasoning
 from pxd.serving.requests.generation import Generation, Message
-from pxd.serving.requests.reasoning_effort import thinking_options, with_reasoning
+from pxd.serving.requests.inputs.reasoning_effort import thinking_options, with_reasoning
 from tests.serving.requests.http_harness import Client, serving
 from tests.serving.views import configure
 

@@ -8,9 +8,9 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.records import HeldModel, NodeRecord
-from pxd.models.library import ModelLibrary
-from pxd.serving.models.peers.fetch_model import PeerFetcher
-from pxd.serving.models.peers.serve_files import FileServer
+from pxd.models.store.library import ModelLibrary
+from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
+from pxd.serving.model_manager.peers.serve_files import FileServer
 from pxd.wire import Buffer, Frame, Weights
 from tests.memory_network import MemoryHub, MemoryNetwork
 from tests.serving.views import Described, Member, view

@@ -15,14 +15,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.models.chunks import CHUNK_BYTES, MissingData
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.files_to_send import SharedFiles
-from pxd.models.manifest import Manifest
+from pxd.models.store.chunks import CHUNK_BYTES, MissingData
+from pxd.models.store.files_to_send import SharedFiles
+from pxd.models.store.manifest import Manifest
 from pxd.p2p.network import CallFailed, Method
-from pxd.serving.models.peers.fetch_chunks import STALL_TIMEOUT_S
-from pxd.serving.models.peers.protocol import (
+from pxd.serving.model_manager.peers.fetch_chunks import STALL_TIMEOUT_S
+from pxd.serving.model_manager.peers.protocol import (
     DIGESTS,
     OPEN,
     READ,

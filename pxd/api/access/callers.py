@@ -1,0 +1,259 @@
+"""Finds out who sends a request, and keeps each caller within its share of this node.
+
+A caller is an API key, or without one an address. The owner, who has the control token or a
+browser that is signed in, has no limits and needs nothing that others could use up.
+"""
+
+import base64
+import hashlib
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+from weakref import WeakValueDictionary
+
+import trio
+from starlette.requests import Request
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from pxd.api.access.sign_in import SignIn
+from pxd.api.daemon import Daemon
+from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
+from pxd.cluster.api_keys import ApiKey
+from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.process.open_files import connections_allowed
+from pxd.serving.pipeline.quota import Quota
+from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
+
+MAX_MEMORY = 192 << 20
+"""Bytes that the running requests of all callers may hold. One caller gets half at most."""
+MAX_SEQUENCES = 64
+"""How many sequences a key may run at once, unless it has its own limit. Further ones wait."""
+MAX_KEYLESS_SEQUENCES = 1024
+"""How many sequences an address without a key may run at once. Many people may share an address.
+Their bursts must wait here, because a pipeline refuses what exceeds its queue.
+"""
+MAX_LOAD_WAITERS = 32
+"""How many of a caller's requests may watch a model being loaded. Each change in the cluster wakes
+them all, so further ones queue behind them.
+"""
+
+# Estimates of how long a request, one byte of it, and the smallest chunk of its body keep the
+# event loop busy.
+REQUEST_S = 1e-3
+BYTE_S = 1e-8
+PIECE_S = 4e-5
+
+CPU_SHARE = 0.1
+"""The fraction of the event loop's time that one caller may use on average."""
+CPU_BURST_S = 0.5
+"""The event loop time that one caller may use in a burst, before it has to wait."""
+MAX_CHARGE_S = 0.25
+"""The process's time includes the work of others, so one request is charged this much at most."""
+
+
+class CallerQuotas:
+    """Tracks each caller's connections, memory, sequences and CPU time on this node."""
+
+    def __init__(self) -> None:
+        # Some connections stay free, so that the owner always gets one.
+        self.connections = Quota(connections_allowed(MAX_CONNECTIONS) * 7 // 8)
+        self.memory = Quota(MAX_MEMORY)
+        self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
+        self.load_waiters: WeakValueDictionary[object, trio.Semaphore] = WeakValueDictionary()
+        self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._cpu: dict[str, TokenBucket] = {}
+
+    def charge(self, caller: str, seconds: float) -> float:
+        """Charge `seconds` of event loop time, and return the time when the caller may go on."""
+        now = trio.current_time()
+        if caller not in self._cpu:
+            # A full bucket is the same as none.
+            self._cpu = {
+                name: bucket
+                for name, bucket in self._cpu.items()
+                if not bucket.has(now, CPU_BURST_S)
+            }
+            self._cpu[caller] = TokenBucket(CPU_SHARE, CPU_BURST_S)
+        self._cpu[caller].charge(now, seconds)
+        return self._cpu[caller].ready_at(0)
+
+
+class Caller:
+    """The sender of one request, and what that request holds of its quotas.
+
+    Attributes:
+        name: Identifies the caller across requests.
+        is_client: Whether the caller has a key, or needs none.
+        is_admitted: Whether it is a client and within its share of connections.
+    """
+
+    def __init__(
+        self, name: str, key: ApiKey | None, quotas: CallerQuotas, *, owner: bool, asks: bool
+    ) -> None:
+        self.name = name
+        self.key = key
+        self.is_owner = owner
+        self.needs_key = asks
+        self.is_client = owner or key is not None or not asks
+        self.is_admitted = owner or (self.is_client and quotas.connections.acquire(name, 1))
+        self._quotas = quotas
+        self._held_bytes = 0
+
+    @property
+    def may_load(self) -> bool:
+        """Whether the caller's requests may load models."""
+        return self.key is None or not self.key.no_load
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether the caller's key forbids it to control how long models stay loaded."""
+        return self.key is not None and (self.key.no_load or bool(self.key.models))
+
+    def close(self) -> None:
+        """Release all that the request holds."""
+        if self.is_admitted and not self.is_owner:
+            self._quotas.connections.release(self.name, 1)
+        if self._held_bytes:
+            self._quotas.memory.release(self.name, self._held_bytes)
+
+    def tenant(self, cache_salt: str = "") -> Tenant:
+        """Return the caller's tenant. A request's `cache_salt` splits the prefix cache further."""
+        salt = b"" if self.key is None or self.key.shares_cache else self.key.hash
+        if cache_salt:
+            salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
+        return Tenant(self.name if self.key else "", salt)
+
+    async def compute(self, seconds: float) -> None:
+        """Charge `seconds` of event loop time, and wait while the caller is over its quota."""
+        if self.is_owner:
+            return
+        ready_at = self._quotas.charge(self.name, seconds)
+        if ready_at <= trio.current_time():
+            return
+        try:
+            await trio.sleep_until(ready_at)
+        except trio.Cancelled:
+            self._quotas.charge(self.name, -seconds)
+            raise
+
+    @asynccontextmanager
+    async def exclusive(self) -> AsyncIterator[None]:
+        """Run a caller's costly requests one at a time, and charge their processor time."""
+        if self.is_owner:
+            yield
+            return
+        async with self._quotas.locks.setdefault(self.name, trio.Lock()):
+            await self.compute(0)
+            began = time.process_time()
+            try:
+                yield
+            finally:
+                self._quotas.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
+
+    def hold(self, size: int) -> None:
+        """Charge `size` bytes to the caller's memory quota until the request ends.
+
+        Raises:
+            Overloaded: The quota is used up for now.
+            InvalidRequest: This request alone exceeds the quota, so no retry could help.
+        """
+        if size <= 0 or self.is_owner:
+            return
+        if self._held_bytes + size > MAX_MEMORY // 2:
+            raise InvalidRequest(
+                f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
+                "fewer prompts or images, ask for fewer log probabilities, or stream them"
+            )
+        if not self._quotas.memory.acquire(self.name, size):
+            raise Overloaded(
+                "your requests are using their full share of this node's memory; send fewer at "
+                "once, or ask for fewer choices, embeddings or log probabilities"
+            )
+        self._held_bytes += size
+
+    def sequences(self) -> list[trio.Semaphore]:
+        """Return the semaphores that a sequence must acquire, in this order, before it runs.
+
+        A key has one limit for all its requests. Without a key, there is a limit for this request
+        and, except for the owner, another for the address.
+        """
+        by_caller = self._quotas.sequences
+        if self.key:
+            limit = self.key.parallel or MAX_SEQUENCES
+            return [by_caller.setdefault(self.name, trio.Semaphore(limit))]
+        per_request = trio.Semaphore(MAX_SEQUENCES)
+        if self.is_owner:
+            return [per_request]
+        per_address = by_caller.setdefault(self.name, trio.Semaphore(MAX_KEYLESS_SEQUENCES))
+        return [per_request, per_address]
+
+    def load_waiters(self, model: str | None) -> trio.Semaphore:
+        """Return the semaphore that limits the caller's requests waiting for `model` to load."""
+        limit = trio.Semaphore(MAX_LOAD_WAITERS)
+        return self._quotas.load_waiters.setdefault((self.name, model), limit)
+
+
+def caller_of(request: Request) -> Caller:
+    caller: Caller = request.state.caller
+    return caller
+
+
+class IdentifyCaller:
+    """Middleware that finds the caller of each request, for `caller_of`, and slows down one that
+    sends more than its share. It refuses nothing: the rules of the routes do.
+
+    A valid key counts also where none is needed.
+    """
+
+    def __init__(self, app: ASGIApp, daemon: Daemon, sign_in: SignIn) -> None:
+        self._app = app
+        self._daemon = daemon
+        self._sign_in = sign_in
+        self._quotas = CallerQuotas()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        request = Request(scope)
+        caller = request.state.caller = self._identify(request)
+        usage: ConnectionUsage = scope["state"].get("usage") or ConnectionUsage()
+        usage.key = caller.name if caller.key else ""
+        usage.is_admitted = caller.is_admitted
+
+        async def throttled_receive() -> Message:
+            message = await receive()
+            if size := len(message.get("body", b"")):
+                await caller.compute(max(size * BYTE_S, PIECE_S))
+            return message
+
+        with closing(caller):
+            await caller.compute(REQUEST_S)
+            await self._app(scope, throttled_receive, send)
+
+    def _identify(self, request: Request) -> Caller:
+        key = self._find_key(request)
+        owner = self._sign_in.controls(request)
+        if key:
+            name = key.hash[:16].hex()
+        else:
+            address = request.client.host if request.client else ""
+            name = f"@{address}"
+        return Caller(
+            name, key, self._quotas, owner=owner, asks=self._daemon.sharing.needs_key(request)
+        )
+
+    def _find_key(self, request: Request) -> ApiKey | None:
+        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+        credentials = credentials.strip()
+        if scheme.lower() == "basic":
+            # For clients that know only a name and a password. The password is the key.
+            with suppress(ValueError):
+                credentials = base64.b64decode(credentials).decode().partition(":")[2]
+        elif scheme.lower() != "bearer":
+            credentials = ""
+        for secret in (credentials, request.headers.get("x-api-key", "")):
+            key = self._daemon.api_keys.find(secret) if secret else None
+            if key:
+                return key
+        return None

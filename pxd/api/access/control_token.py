@@ -1,0 +1,56 @@
+"""Lets a program control the daemon only if it can read the daemon's data directory.
+
+The program must send the token of `daemon.json`, which only the daemon's user can read and which
+changes with every start. A web page in a browser on this machine does not know the token, and may
+send the header only from an origin in `--cors`. The Host header gives away a page that points its
+own name at this machine (DNS rebinding).
+"""
+
+import hmac
+
+from starlette.requests import Request
+
+from pxd.api.access.known_hosts import host_address, host_name
+from pxd.api.access.proxies import is_forwarded
+from pxd.api.errors import forbidden
+
+CONTROL_HEADER = "X-Pxd-Control"
+
+
+def is_here(request: Request, host: str) -> bool:
+    """Whether an IP address is loopback, or the address on which the request came in."""
+    server = request.scope.get("server")
+    address = host_address(host)
+    listening = host_address(str(server[0])) if server else None
+    return address is not None and (address.is_loopback or address == listening)
+
+
+def comes_from_here(request: Request) -> bool:
+    """Whether the connection comes from this machine. Its other end may still be a proxy."""
+    return is_here(request, request.client.host if request.client else "")
+
+
+def is_called_as_here(request: Request) -> bool:
+    """Whether the request's Host header names this machine."""
+    name = host_name(request)
+    return name == "localhost" or is_here(request, name)
+
+
+def require_here(request: Request) -> None:
+    """Raises `ApiError` 403 unless the request is from a program on the daemon's machine."""
+    if is_forwarded(request) or not comes_from_here(request):
+        raise forbidden("only programs on the node's own machine may do this")
+    if not is_called_as_here(request):
+        raise forbidden(
+            "the Host header names neither this machine's loopback nor the listening address"
+        )
+
+
+def require_control(request: Request, token: str) -> None:
+    """Raises `ApiError` 403 unless the request may control the daemon with that token."""
+    require_here(request)
+    if not hmac.compare_digest(request.headers.get(CONTROL_HEADER, "").encode(), token.encode()):
+        raise forbidden(
+            f"the header `{CONTROL_HEADER}` does not hold the token of daemon.json in the node's "
+            "data directory; use the pxd command, as the user that runs the node"
+        )

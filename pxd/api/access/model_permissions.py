@@ -1,0 +1,64 @@
+"""Restricts an API key to the models that it was created for."""
+
+from collections.abc import Iterable
+
+from starlette.requests import Request
+
+from pxd.api.access.callers import caller_of
+from pxd.api.daemon import Daemon
+from pxd.api.errors import ApiError
+from pxd.models.catalog import asked_for
+from pxd.views.status_types import ClusterStatus
+
+
+def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:
+    """Resolve the requested model name or alias, and check that the caller's key may use it.
+
+    If no model is requested, a restricted key gets the first of its models that the cluster has.
+    Raises `ApiError` (403) if the key is for other models.
+    """
+    if asked:
+        asked = daemon.model_settings.resolve(asked)
+    key = caller_of(request).key
+    if key is None or not key.models:
+        return asked
+    sources = _sources(daemon.status())
+    allowed = _match_models(key.models, sources)
+    matches = _match_models([asked], sources) if asked else allowed
+    model = matches[0] if matches else None
+    if model is None and asked in key.models:
+        # The ingress says why the model is not served, and when to ask again.
+        return asked
+    if model not in allowed:
+        raise ApiError(
+            403,
+            f"The API key {key.name} is for {', '.join(key.models)} only",
+            type="permission_error",
+            param="model",
+            code="model_not_allowed",
+        )
+    return model
+
+
+def usable_models(request: Request, status: ClusterStatus) -> set[str]:
+    """Return the models, loaded or on disk, that the request's caller can use."""
+    caller = caller_of(request)
+    sources = _sources(status)
+    names = {model.name for model in status.models if model.state != "stopping"}
+    if caller.may_load:
+        names |= {model.name for model in status.stored if model.complete}
+    if caller.key is not None and caller.key.models:
+        names &= {asked_for(name, sources) for name in caller.key.models}
+    return names
+
+
+def _match_models(names: Iterable[str], sources: dict[str, str]) -> list[str]:
+    """Return the cluster's model for each of the `names` that matches one."""
+    matches = (asked_for(name, sources) for name in names)
+    return [model for model in matches if model]
+
+
+def _sources(status: ClusterStatus) -> dict[str, str]:
+    """Map the name of each stored or loaded model to its source."""
+    stored = {model.name: model.source for model in status.stored}
+    return stored | {model.name: model.source for model in status.models}

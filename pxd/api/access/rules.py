@@ -1,0 +1,114 @@
+"""Gives every route a rule: who may use it, how large a body may be, and how long it may take."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Literal
+
+import msgspec
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import Message, Receive, Scope, Send
+
+from pxd.api.access.callers import caller_of
+from pxd.api.access.cors import is_from_foreign_page
+from pxd.api.errors import SERVER, ApiError, forbidden
+from pxd.api.http.request_body import MAX_BODY
+from pxd.serving.requests.generation import Overloaded
+from pxd.wire import MAX_TIMEOUT_S
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+ASKS_FOR_KEY = {"www-authenticate": "Bearer"}
+
+
+class Rule(msgspec.Struct, frozen=True, kw_only=True):
+    who: Literal["anybody", "clients", "owner"]
+    """Clients need a key if the node asks for one."""
+    max_body: int
+    """In bytes."""
+    timeout_s: float
+    costly: bool = False
+    """Whether a caller's requests run one at a time, and are charged the time that they take."""
+    counted: bool = False
+    """Whether requests to the route count toward their key's total in `pxd key list`."""
+
+
+PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
+READ = Rule(who="clients", max_body=64 << 10, timeout_s=60)
+RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, costly=True)
+# The request's own timeout comes first, and says why the time did not suffice.
+GENERATE = Rule(who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120, counted=True)
+PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S, counted=True)
+CONTROL = Rule(who="owner", max_body=64 << 10, timeout_s=3600)
+CONFIGURE = Rule(who="owner", max_body=2 << 20, timeout_s=3600)
+
+
+class RuledRoute(Route):
+    """A route that enforces its rule. Its app must have `daemon` and `sign_in` in its state."""
+
+    def __init__(self, path: str, endpoint: Endpoint, rule: Rule, method: str = "GET") -> None:
+        super().__init__(path, endpoint, methods=[method])
+        self.rule = rule
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = Request(scope)
+        response_started = False
+        self._check_access(request)
+        request.state.max_body = self.rule.max_body
+
+        async def tracked_send(message: Message) -> None:
+            nonlocal response_started
+            response_started = True
+            await send(message)
+
+        with trio.move_on_after(self.rule.timeout_s) as timeout:
+            async with AsyncExitStack() as stack:
+                caller = caller_of(request)
+                if self.rule.counted and caller.key is not None and request.method == "POST":
+                    request.app.state.daemon.api_keys.count_request(caller.key)
+                if self.rule.costly:
+                    await stack.enter_async_context(caller.exclusive())
+                await super().handle(scope, receive, tracked_send)
+        if timeout.cancelled_caught and not response_started:
+            message = f"The request did not finish within {self.rule.timeout_s:g} s"
+            raise ApiError(504, message, type=SERVER, code="deadline_exceeded")
+
+    def knows_caller(self, request: Request) -> bool:
+        """Whether the request has a key, or needs none."""
+        # The browser itself asks for the page, without the page's header.
+        is_page = request.method == "GET" and (self.path == "/" or self.path.startswith("/page/"))
+        sign_in = request.app.state.sign_in
+        return caller_of(request).is_client or (is_page and sign_in.is_signed_in(request))
+
+    def _check_access(self, request: Request) -> None:
+        """Enforce who may use the route. Raises `ApiError` (401, 403) or `Overloaded`."""
+        caller = caller_of(request)
+        sign_in = request.app.state.sign_in
+        if self.rule.who == "anybody":
+            return
+        if not self.knows_caller(request):
+            raise _needs_key()
+        cors = request.app.state.daemon.settings.cors
+        if caller.key is None and is_from_foreign_page(request, cors):
+            raise forbidden(
+                "a web page on another site sent this request; `pxd start --cors ORIGIN` "
+                "allows that"
+            )
+        if self.rule.who == "owner" and request.method in (self.methods or ()):
+            sign_in.require(request)
+        if caller.is_client and not caller.is_admitted:
+            raise Overloaded(
+                "you are using your full share of this node's connections; send fewer requests "
+                "at once. In Open WebUI, raise the embedding batch size"
+            )
+
+
+def _needs_key() -> ApiError:
+    return ApiError(
+        401,
+        "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`; `pxd key "
+        "create NAME` creates one on any machine of the cluster",
+        code="invalid_api_key",
+        headers=ASKS_FOR_KEY,
+    )

@@ -1,0 +1,172 @@
+"""Opens the API to other machines while the node runs, and keeps it so after restarts.
+
+While it is shared, every client needs a key, also on this machine: the clients of a proxy here can
+look exactly like local programs.
+"""
+
+import logging
+from contextlib import suppress
+from typing import Annotated
+from urllib.parse import urlsplit
+
+import msgspec
+import trio
+from starlette.requests import Request
+
+from pxd.api.access.known_hosts import given_names, host_address, host_name
+from pxd.api.access.proxies import is_forwarded
+from pxd.api.errors import SERVER, ApiError
+from pxd.api.http.server import NetworkListener
+from pxd.identity import write_private
+from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
+from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
+from pxd.views.operation_types import SharingStatus, nothing_changed
+from pxd.wire import DECODE_ERRORS
+
+log = logging.getLogger("pxd.api")
+
+BaseUrl = Annotated[str, msgspec.Meta(max_length=256)]
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    network: bool = False
+    url: BaseUrl = ""
+    """Where others reach the API through a proxy or a forwarded port."""
+
+
+class Sharing:
+    """Decides whether other machines reach the API, and which requests need a key.
+
+    The constructor raises `StartupError` if the saved state cannot be read, because falling back to
+    the default might let clients in without a key.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.listener = NetworkListener()
+        """To be passed to `serve`."""
+        self._settings = settings
+        self._lock = trio.Lock()
+        self._path = settings.files.sharing
+        host, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
+        self._is_fixed = not is_loopback(host)
+        """Whether `--http` exposes the API already, so that `pxd share` cannot open or close it."""
+        self._saved = _Saved()
+        try:
+            with suppress(FileNotFoundError):
+                self._saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
+        except (OSError, *DECODE_ERRORS) as error:
+            raise StartupError(
+                f"cannot read {self._path} ({error}); delete it, and run `pxd share` again"
+            ) from error
+
+    def needs_key(self, request: Request) -> bool:
+        """Whether a request needs an API key.
+
+        Even on an unshared loopback API, a request that a proxy has marked as forwarded needs one,
+        unless the node is open or the request's host is in `--known-hosts`.
+        """
+        if self._all_need_key or self._is_fixed:
+            return self._all_need_key
+        endpoint = request.scope.get("server")
+        server = host_address(str(endpoint[0])) if endpoint else None
+        if server is not None and not server.is_loopback:
+            return True  # This connection was opened while the API was shared.
+        exempt = self._settings.open or host_name(request) in given_names(self._settings)
+        return is_forwarded(request) and not exempt
+
+    @property
+    def has_proxy(self) -> bool:
+        """Whether the owner has said that clients come through a proxy or a forwarded port."""
+        return bool(self._saved.url)
+
+    @property
+    def _all_need_key(self) -> bool:
+        if self._is_fixed:
+            return not self._settings.open
+        return self._saved.network or self.has_proxy
+
+    def status(self) -> SharingStatus:
+        network = self._is_fixed or self.listener.is_open
+        urls = [self._saved.url] if self._saved.url else []
+        if network or not urls:
+            urls += self._own_urls()
+        return SharingStatus(
+            shared=network or bool(self._saved.url),
+            network=network,
+            needs_key=self._all_need_key,
+            urls=urls,
+            http=(self._settings.http or "") if self._is_fixed else "",
+        )
+
+    async def restore(self) -> None:
+        """Open the API if it was shared before. Call it once the server runs."""
+        if self._saved.network:
+            try:
+                await self._change(self._saved)
+            except ApiError as error:
+                log.error("%s; `pxd share` tries again", error.message)
+
+    async def share(self, url: str = "") -> SharingStatus:
+        """Listen for other machines, or record the `url` of a proxy. Raises `ApiError`."""
+        if url:
+            await self._change(_Saved(self._saved.network, _base_url(url)))
+        elif not self._is_fixed:
+            await self._change(_Saved(network=True, url=self._saved.url))
+        return self.status()
+
+    async def stop(self) -> SharingStatus:
+        """Stop sharing, and let running responses finish. Raises `ApiError`."""
+        await self._change(_Saved())
+        return self.status()
+
+    async def _change(self, wanted: _Saved) -> None:
+        """Apply and save a new state, and roll back if either step fails."""
+        async with self._lock:
+            before = self._saved
+            # A client that hangs up must not leave the change half done.
+            with trio.CancelScope(shield=True):
+                try:
+                    await self._apply(wanted)
+                except OSError as error:
+                    message = f"the API cannot listen for other machines: {error.strerror or error}"
+                    self._saved = before
+                    raise ApiError(409, message, code="in_use") from error
+                try:
+                    if wanted != before:
+                        content = msgspec.json.encode(wanted)
+                        await trio.to_thread.run_sync(write_private, self._path, content)
+                except OSError as error:
+                    await self._apply(before)
+                    raise ApiError(500, nothing_changed(error), type=SERVER) from error
+
+    async def _apply(self, wanted: _Saved) -> None:
+        """Open or close the port, in such an order that it is never open without needing keys."""
+        if not wanted.network:
+            await self.listener.close()
+        self._saved = wanted
+        if wanted.network and not self._is_fixed:
+            await self.listener.open()
+
+    def _own_urls(self) -> list[str]:
+        """Return the URLs at which other machines would reach this node, the likeliest first."""
+        scheme = "https" if self._settings.tls_cert else "http"
+        listening = self.listener.hosts if self._is_fixed else ["0.0.0.0"]
+        urls = []
+        for host in reachable_hosts(listening, local_addresses()):
+            # A link-local address needs a zone, which browsers do not accept.
+            if is_loopback(host) or host.startswith("fe80:"):
+                continue
+            url_host = f"[{host}]" if ":" in host else host
+            urls.append(f"{scheme}://{url_host}:{self.listener.port}")
+        return urls
+
+
+def _base_url(text: str) -> str:
+    """Validate a URL, and strip a trailing slash or `/v1`. Raises `ApiError` (400)."""
+    with suppress(ValueError):
+        parts = urlsplit(text)
+        is_plain = text.isascii() and text.isprintable() and not set(text) & set(" ?#@")
+        if is_plain and parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
+            return text.rstrip("/").removesuffix("/v1")
+    message = f"{text!r} is not a URL such as https://anna.example or https://example.org/pxd"
+    raise ApiError(400, message, param="url", code="bad_request")

@@ -1,0 +1,2 @@
+"""The HTTP server below the routes: connections, limits on request bodies, and client
+disconnects."""

@@ -1,0 +1,211 @@
+"""Serves the API on hypercorn's trio worker, as a task of the daemon."""
+
+import ipaddress
+import logging
+import socket
+import ssl
+import sys
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+
+import trio
+from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.config import Config
+from hypercorn.trio.worker_context import WorkerContext
+from starlette.types import ASGIApp
+
+from pxd.api.http.http_connection import MAX_CONNECTIONS, HttpConnection
+from pxd.p2p.transport.tcp import COMMON, limit_segments
+from pxd.process.open_files import connections_allowed
+
+log = logging.getLogger("pxd.api")
+
+KEYLESS_WEIGHT = 8
+"""When one must be evicted, a connection without a key counts as this many with a key."""
+BACKLOG = MAX_CONNECTIONS
+IDLE_TIMEOUT_S = 30.0
+GRACE_S = 3.0
+
+
+class BindError(OSError):
+    """The API cannot listen on its address; the message says what to do."""
+
+
+async def _bind(host: str, port: int) -> list[trio.SocketListener]:
+    try:
+        listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    except OSError as error:
+        endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        raise BindError(
+            f"the API cannot listen on {endpoint} ({error.strerror or error}); "
+            "choose another address with --http HOST:PORT"
+        ) from error
+    limit_segments((listener.socket for listener in listeners), COMMON)
+    if port != 0:
+        return list(listeners)
+    # A name with several addresses got a different free port on each, but the daemon has one URL.
+    for surplus in listeners[1:]:
+        surplus.socket.close()
+    return [listeners[0]]
+
+
+def _url(listener: trio.SocketListener, scheme: str) -> str:
+    """Return the URL at which this machine reaches a listener."""
+    host, port = listener.socket.getsockname()[:2]
+    address = ipaddress.ip_address(host.partition("%")[0])
+    if address.is_unspecified:
+        host = "127.0.0.1" if address.version == 4 else "::1"
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+
+
+def _config() -> Config:
+    config = Config()
+    config.accesslog = None
+    config.errorlog = log
+    config.include_server_header = False
+    config.h11_max_incomplete_size = 32 << 10
+    # With `RECEIVE_BYTES`, this bounds what a connection holds before its caller is charged.
+    config.max_app_queue_size = 2
+    config.keep_alive_timeout = IDLE_TIMEOUT_S
+    return config
+
+
+class _Server:
+    def __init__(self, app: ASGIApp, tls: ssl.SSLContext | None) -> None:
+        self._tls = tls
+        self._app = ASGIWrapper(app)  # type: ignore[arg-type]
+        self._config = _config()
+        self._connections: set[HttpConnection] = set()
+
+    async def handle(self, context: WorkerContext, stream: trio.SocketStream) -> None:
+        """Serve one connection. Its errors must not reach the others or the daemon."""
+        connection = HttpConnection(self._app, self._config, context, stream, self._tls)
+        self._connections.add(connection)
+        if len(self._connections) > connections_allowed(MAX_CONNECTIONS):
+            victim = _choose_victim(self._connections)
+            self._connections.discard(victim)
+            victim.cancel_scope.cancel()
+        try:
+            with connection.cancel_scope:
+                await connection.run()
+        except* Exception:
+            log.exception("a connection failed; this is a bug in pxd or hypercorn")
+        finally:
+            self._connections.discard(connection)
+
+
+def _choose_victim(connections: Iterable[HttpConnection]) -> HttpConnection:
+    """Choose the connection to evict when there are too many. At least one must be evictable.
+
+    Connections without a key go first. But every connection begins as one of them, so the last few
+    are spared while a key has many idle ones.
+    """
+    by_key = defaultdict(list)
+    for connection in connections:
+        if connection.is_evictable:
+            by_key[connection.usage.key].append(connection)
+    key = max(by_key, key=lambda key: len(by_key[key]) * (1 if key else KEYLESS_WEIGHT))
+    # An honest client sends its request at once, and reconnects when it has another.
+    return min(by_key[key], key=lambda connection: connection.waits_since)
+
+
+Accept = Callable[[list[trio.SocketListener], WorkerContext], Awaitable[None]]
+
+
+class NetworkListener:
+    """Lets a server on loopback also listen on all IPv4 addresses, at the same port.
+
+    The server's own sockets stay open, so local clients notice nothing. `open` and `close` work
+    while `serve` runs, and must not overlap.
+    """
+
+    def __init__(self) -> None:
+        self.hosts: list[str] = []
+        """The IP addresses of the server's own sockets."""
+        self.port = 0
+        self._scope: trio.CancelScope | None = None
+        self._closed = trio.Event()
+
+    @property
+    def is_open(self) -> bool:
+        return self._scope is not None
+
+    def attach(
+        self, listeners: list[trio.SocketListener], accept: Accept, nursery: trio.Nursery
+    ) -> None:
+        """Connect this object to the running server. Called by `serve`."""
+        self._listeners = listeners
+        self._accept = accept
+        self._nursery = nursery
+        self.hosts = [listener.socket.getsockname()[0] for listener in listeners]
+        self.port = listeners[0].socket.getsockname()[1]
+
+    async def open(self) -> None:
+        """Start listening on all IPv4 addresses. Raises `OSError` if the port is unavailable."""
+        if not self.is_open:
+            await self._nursery.start(self._listen)
+
+    async def close(self) -> None:
+        """Close the port, and each of its connections once it has no running request."""
+        if self._scope is not None:
+            self._scope.cancel()
+            await self._closed.wait()
+
+    async def _listen(self, *, task_status: "trio.TaskStatus[None]") -> None:
+        context = WorkerContext(None)
+        with trio.socket.socket() as wildcard:
+            wildcard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if sys.platform == "linux":
+                # Linux needs this for the addresses to overlap. Other users cannot take the port.
+                for sock in (wildcard, *(listener.socket for listener in self._listeners)):
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            await wildcard.bind(("0.0.0.0", self.port))
+            wildcard.listen(BACKLOG)
+            limit_segments([wildcard], COMMON)
+            self._closed = trio.Event()
+            try:
+                with trio.CancelScope() as self._scope:
+                    task_status.started()
+                    await self._accept([trio.SocketListener(wildcard)], context)
+            finally:
+                await context.terminated.set()
+                self._scope = None
+                self._closed.set()
+
+
+async def serve(
+    app: ASGIApp,
+    host: str,
+    port: int,
+    *,
+    shutdown: trio.Event | None = None,
+    grace: float = GRACE_S,
+    tls: ssl.SSLContext | None = None,
+    network: NetworkListener | None = None,
+    task_status: "trio.TaskStatus[str]" = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Serve until `shutdown`, then let running requests end for up to `grace` seconds.
+
+    Port 0 takes any free port. `task_status` gets the API's local URL once it accepts connections.
+    Raises `BindError` before that. Cancelling it closes everything at once.
+    """
+    listeners = await _bind(host, port)
+    shutdown = trio.Event() if shutdown is None else shutdown
+    server = _Server(app, tls)
+    main_context = WorkerContext(None)
+    async with trio.open_nursery() as connections:
+
+        async def accept(sockets: list[trio.SocketListener], context: WorkerContext) -> None:
+            handle = partial(server.handle, context)
+            await trio.serve_listeners(handle, sockets, handler_nursery=connections)
+
+        async with trio.open_nursery() as accepting:
+            accepting.start_soon(accept, listeners, main_context)
+            if network is not None:
+                network.attach(listeners, accept, accepting)
+            task_status.started(_url(listeners[0], "https" if tls else "http"))
+            await shutdown.wait()
+            accepting.cancel_scope.cancel()
+        await main_context.terminated.set()
+        connections.cancel_scope.deadline = trio.current_time() + grace

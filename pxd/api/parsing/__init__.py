@@ -1,0 +1,1 @@
+"""Parses and validates the request fields that several dialects share."""

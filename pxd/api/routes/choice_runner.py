@@ -1,0 +1,207 @@
+"""Generates all choices of one request (prompts times `n`) within its caller's quotas."""
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import msgspec
+import trio
+
+from pxd.api.access.callers import REQUEST_S, Caller
+from pxd.api.daemon import Daemon
+from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter
+from pxd.serving.requests.generation import (
+    ContextExceeded,
+    DeadlineExceeded,
+    Delta,
+    Generation,
+    GenerationFailed,
+    RequestError,
+)
+from pxd.serving.requests.inputs.embedding import task_asked
+from pxd.serving.requests.model_loader import ModelLease
+from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.recovery import RequestStream
+
+REQUEST_ID = "x-request-id"
+"""The response header with the id of the first choice in the daemon's log."""
+# The memory that a log probability, and an embedding element or token id, hold until they are sent.
+LOGPROB_BYTES = 160
+ELEMENT_BYTES = 4
+
+
+class ChoiceRunner:
+    """Generates the choices of one request, within its caller's quotas."""
+
+    def __init__(
+        self,
+        daemon: Daemon,
+        caller: Caller,
+        parsed: ApiRequest,
+        formatter: ResponseFormatter,
+        client: str,
+    ) -> None:
+        self.formatter = formatter
+        self.clients = daemon.clients
+        self.choices = [
+            Choice(index, parsed.model or "") for index in range(len(parsed.prompts) * parsed.n)
+        ]
+        self.request_id = ""
+        """The first choice's id in the daemon's log."""
+        self.ids_are_sent = False
+        """Whether the choices' ids were sent to the client, and so must no longer change."""
+        self.notice = WaitNotice()
+        self._daemon = daemon
+        self._caller = caller
+        self._parsed = parsed
+        self._client = client
+        self._slots = caller.sequences()
+        self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
+        self._lease = ModelLease(parsed.model or "")
+        self._accepted = trio.Event()
+        self._failure: RequestError | None = None
+
+    async def run(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+        """Run all choices to completion. Raises the first `RequestError` of any.
+
+        `on_delta` is not called until all choices that may run at once are accepted, so that a bad
+        prompt among them is still an HTTP error.
+        """
+        parsed = self._parsed
+        loader = self._daemon.loader
+        tasks = (task_asked(prompt, parsed.generation) or "completion" for prompt in parsed.prompts)
+        capability = next(tasks, "")
+        may_load = self._caller.may_load
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self._daemon.api_keys.until_revoked(self._caller.key))
+            name = await loader.find(
+                parsed.model, capability, may_load=may_load, deadline=self._deadline
+            )
+            # A stream may begin while the model is being loaded, and names it only once.
+            for choice in self.choices:
+                choice.model = name
+            model_use = loader.use(
+                name,
+                self.notice,
+                capability=capability,
+                keep_alive=parsed.keep_alive,
+                may_load=may_load,
+                deadline=self._deadline,
+            )
+            async with self._acquired(self._caller.load_waiters(parsed.model)):
+                self._lease = await stack.enter_async_context(model_use)
+            await self._run_all(on_delta)
+
+    async def _run_all(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                for choice in self.choices:
+                    has_free_slot = all(slots.value for slots in self._slots)
+                    if choice.index > 0 and not has_free_slot:
+                        # Earlier choices have to finish before this one can start.
+                        self._accepted.set()
+                    await nursery.start(self._run_choice, choice, on_delta, nursery.cancel_scope)
+                self._accepted.set()
+        finally:
+            if self._caller.key is not None:
+                tokens = sum(choice.prompt_tokens + choice.tokens for choice in self.choices)
+                self._daemon.api_keys.spend(self._caller.key, tokens)
+        if self._failure is not None:
+            raise self._failure
+
+    async def _run_choice(
+        self,
+        choice: Choice,
+        on_delta: Callable[[Choice, Delta], Awaitable[None]],
+        all_choices: trio.CancelScope,
+        *,
+        task_status: "trio.TaskStatus[None]",
+    ) -> None:
+        try:
+            async with self._acquired(*self._slots), await self._start(choice) as stream:
+                self._record_start(choice, stream)
+                task_status.started()
+                await self._accepted.wait()
+                async for delta in stream:
+                    self._record_delta(choice, delta, stream)
+                    await on_delta(choice, delta)
+            if not choice.finish:
+                raise GenerationFailed("the output ended unexpectedly")
+        except RequestError as error:
+            if isinstance(error, ContextExceeded) and len(self._parsed.prompts) > 1:
+                error = error.at_index(choice.index // self._parsed.n)
+            self._failure = self._failure or error
+            all_choices.cancel()
+            await trio.lowlevel.checkpoint()
+
+    @asynccontextmanager
+    async def _acquired(self, *semaphores: trio.Semaphore) -> AsyncIterator[None]:
+        """Hold all `semaphores`. Raises `DeadlineExceeded` if the request times out first."""
+        async with AsyncExitStack() as held:
+            with trio.move_on_at(self._deadline) as waiting:
+                for semaphore in semaphores:
+                    await held.enter_async_context(semaphore)
+            if waiting.cancelled_caught:
+                raise DeadlineExceeded(
+                    "the request timed out while queued behind your other requests"
+                )
+            yield
+
+    async def _start(self, choice: Choice) -> RequestStream:
+        await self._caller.compute(REQUEST_S if choice.index else 0)
+        parsed = self._parsed
+        prompt_index, sample_index = divmod(choice.index, parsed.n)
+        generation = _with_choice_seed(parsed.generation, sample_index)
+        remaining_s = self._deadline - trio.current_time()
+        if generation.timeout is not None and remaining_s > 0:
+            generation = msgspec.structs.replace(
+                generation, timeout=min(generation.timeout, math.ceil(remaining_s))
+            )
+        tenant = self._caller.tenant(generation.cache_salt)
+        return await self._daemon.ingress.generate(
+            self._lease.model,
+            parsed.prompts[prompt_index],
+            generation,
+            self._client,
+            parsed.session,
+            tenant,
+            self.notice,
+        )
+
+    def _record_start(self, choice: Choice, stream: RequestStream) -> None:
+        self.request_id = self.request_id or stream.id
+        if not self.ids_are_sent:
+            choice.id = stream.id
+        choice.model = stream.model
+        choice.prompt_tokens = stream.prompt_tokens
+        choice.may_reason = stream.may_reason
+        choice.load_s = self._lease.waited
+        if self.formatter.echoes:
+            choice.prompt = stream.prompt
+            self._caller.hold(len(choice.prompt))
+        if self.formatter.returns_ids:
+            choice.prompt_ids = stream.prompt_ids
+            self._caller.hold(ELEMENT_BYTES * choice.prompt_tokens)
+        if self._parsed.generation.score_prompt:
+            self._hold_logprobs(choice.prompt_tokens)
+
+    def _record_delta(self, choice: Choice, delta: Delta, stream: RequestStream) -> None:
+        self._caller.hold(ELEMENT_BYTES * (len(stream.embedding) - len(choice.embedding)))
+        choice.add(delta, stream)
+        if self.formatter.returns_ids and not self._parsed.stream:
+            self._caller.hold(ELEMENT_BYTES * delta.tokens)
+            choice.token_ids += delta.token_ids
+        if delta.logprobs and (self.formatter.keeps_logprobs or not self._parsed.stream):
+            self._hold_logprobs(len(delta.logprobs))
+            choice.logprobs += delta.logprobs
+
+    def _hold_logprobs(self, num_tokens: int) -> None:
+        logprobs_per_token = 1 + (self._parsed.generation.logprobs or 0)
+        self._caller.hold(num_tokens * logprobs_per_token * LOGPROB_BYTES)
+
+
+def _with_choice_seed(generation: Generation, sample_index: int) -> Generation:
+    """Give each choice of a prompt its own seed, so that they differ."""
+    if generation.seed is None or sample_index == 0:
+        return generation
+    return msgspec.structs.replace(generation, seed=(generation.seed + sample_index) % (1 << 63))

@@ -1,0 +1,162 @@
+"""Handles an inference request in any dialect: parses it, runs it and sends the response."""
+
+import hashlib
+from functools import partial
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from pxd.api.access.callers import BYTE_S, Caller, caller_of
+from pxd.api.access.model_permissions import permitted, usable_models
+from pxd.api.daemon import Daemon
+from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Parsed, ResponseFormatter
+from pxd.api.errors import json_response
+from pxd.api.http.client_disconnect import while_connected
+from pxd.api.http.request_body import read_json_body
+from pxd.api.parsing.attachments import load_images, omit_refused
+from pxd.api.parsing.image_urls import ImageFetcher
+from pxd.api.routes.choice_runner import REQUEST_ID, ChoiceRunner
+from pxd.api.routes.streaming import EventStreamResponse
+from pxd.api.routes.vision_advice import vision_advice
+from pxd.serving.requests.generation import (
+    InvalidRequest,
+    LoadForbidden,
+    as_chat,
+)
+from pxd.serving.requests.inputs.omitted_images import Chat, images_of, new_images, omit_all
+from pxd.serving.requests.notice import WaitNotice
+
+CHOICE_BYTES = 512
+"""Bytes that an empty choice holds until it is sent."""
+MAX_KEY_KEEP_ALIVE_S = 3600.0
+"""The longest `keep_alive` of a request with an API key, unless `--keep-alive` is longer."""
+_SESSION_HEADERS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
+
+
+class BufferedResponse(Response):
+    """A non-streaming response, sent once all choices are complete."""
+
+    def __init__(self, runner: ChoiceRunner) -> None:
+        super().__init__()
+        self._runner = runner
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def ignore_delta(*_: object) -> None:
+            pass
+
+        runner = self._runner
+        # Send only afterwards: the server reports the end of a response as a disconnect too.
+        if await while_connected(runner.clients, receive, partial(runner.run, ignore_delta)):
+            response = json_response(
+                runner.formatter.whole(runner.choices), headers={REQUEST_ID: runner.request_id}
+            )
+            # While the client reads, the encoded bytes take far less memory than the choices.
+            runner.choices.clear()
+            await response(scope, receive, send)
+
+
+class InferenceEndpoint:
+    """The endpoint of one route of a dialect."""
+
+    def __init__(self, daemon: Daemon, dialect: ApiDialect, path: str, salt: bytes) -> None:
+        self._daemon = daemon
+        self._dialect = dialect
+        self._path = path
+        self._salt = salt
+
+    async def __call__(self, request: Request) -> Response:
+        caller = caller_of(request)
+        body = await read_json_body(request)
+        parsed, formatter = self._parse(body, caller)
+        del body  # Frees up to 64 MiB before the request waits.
+        caller.hold(parsed.referenced_bytes)
+        await caller.compute(parsed.referenced_bytes * BYTE_S)
+        model = permitted(request, self._daemon, parsed.model)
+        chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
+        if images_of(chat):
+            chat = await self._with_images(request, model, chat)
+            parsed = msgspec.structs.replace(parsed, prompts=(chat,))
+        if not isinstance(formatter, ResponseFormatter):
+            # This route only counts the prompt's tokens.
+            num_tokens = await self._count_tokens(model, parsed, caller)
+            return json_response(formatter(num_tokens))
+        asks_to_unload = not parsed.prompts and parsed.keep_alive == 0
+        if asks_to_unload:
+            if caller.is_restricted:
+                raise LoadForbidden("this API key may not unload models")
+            await self._daemon.loader.unload(model)
+            return json_response(formatter.whole(()))
+        return self._generate(request, model, parsed, formatter)
+
+    def _generate(
+        self, request: Request, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
+    ) -> Response:
+        """Return a response that generates the request's choices once the server sends it."""
+        caller = caller_of(request)
+        num_choices = len(parsed.prompts) * parsed.n
+        if num_choices > MAX_CHOICES:
+            what = "embeddings" if parsed.generation.embeds else "choices"
+            raise InvalidRequest(
+                f"A request can have at most {MAX_CHOICES} {what}; send several requests"
+            )
+        caller.hold(num_choices * CHOICE_BYTES)
+        headers = (request.headers.get(name, "") for name in _SESSION_HEADERS)
+        session = next(filter(None, headers), "") or parsed.session or parsed.user
+        parsed = msgspec.structs.replace(
+            parsed,
+            model=model,
+            session=session,
+            keep_alive=self._limit_keep_alive(caller, parsed.keep_alive),
+        )
+        runner = ChoiceRunner(
+            self._daemon, caller, parsed, formatter, self._client_id(request, parsed.user)
+        )
+        return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
+
+    def _limit_keep_alive(self, caller: Caller, seconds: float | None) -> float | None:
+        """Cap the `keep_alive` of a request with an API key. None stands for the default."""
+        if caller.is_restricted or seconds is None:
+            return None
+        if caller.is_owner or caller.key is None:
+            return seconds
+        limit = max(MAX_KEY_KEEP_ALIVE_S, self._daemon.settings.keep_alive_s)
+        return min(seconds, limit)
+
+    async def _with_images(self, request: Request, model: str | None, chat: Chat) -> Chat:
+        """Replace each attachment by its image, or by a note that it was omitted.
+
+        This runs once for all choices, and before a model without image support is loaded in vain.
+        Raises `InvalidRequest`.
+        """
+        daemon = self._daemon
+        caller = caller_of(request)
+        chat = omit_refused(chat)
+        if refusal := daemon.ingress.image_refusal(model, may_load=caller.may_load):
+            if new_images(chat):
+                status = daemon.status()
+                refusal += f". {vision_advice(status, usable_models(request, status))}"
+            return omit_all(chat, refusal)
+        fetcher = ImageFetcher(caller.hold, allowed=daemon.settings.fetch_images)
+        return await load_images(chat, fetcher.fetch)
+
+    async def _count_tokens(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:
+        [prompt] = parsed.prompts
+        daemon = self._daemon
+        async with daemon.loader.use(model, WaitNotice(), may_load=caller.may_load) as lease:
+            return await daemon.ingress.count(
+                lease.model, prompt, parsed.generation, caller.tenant()
+            )
+
+    def _parse(self, body: bytes, caller: Caller) -> Parsed:
+        if parse := self._dialect.private_routes.get(self._path):
+            return parse(body, caller.tenant().id)
+        return self._dialect.routes[self._path](body)
+
+    def _client_id(self, request: Request, user: str) -> str:
+        """Return an opaque id for fair scheduling, which tells other nodes nothing else."""
+        address = request.client.host if request.client else ""
+        key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
+        identity = "\0".join((address, key, user))
+        return hashlib.blake2b(identity.encode(), digest_size=8, key=self._salt).hexdigest()

@@ -1,0 +1,185 @@
+"""Handles POST /api/pull and DELETE /api/delete, with which Ollama clients add and remove models.
+
+Only programs on this machine may use them, as with the `pxd` command. Without the control token,
+they cannot choose files on this machine.
+"""
+
+import hashlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+
+import msgspec
+import trio
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
+from starlette.types import Send
+
+from pxd.api.access.callers import caller_of
+from pxd.api.access.control_token import require_here
+from pxd.api.access.model_permissions import permitted
+from pxd.api.daemon import Daemon
+from pxd.api.errors import SERVER, ApiError, forbidden, json_response
+from pxd.api.http.request_body import read_json_body
+from pxd.api.parsing.fields import decode_body
+from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_names import without_affixes
+from pxd.models.catalog import asked_for, repositories_of, unknown_model_advice
+from pxd.models.hub.hugging_face import DEMO, is_hub_id
+from pxd.views.status_types import ClusterStatus
+from pxd.views.stored import listed_models, removal_sentences
+from pxd.wire import Name
+
+POLL_S = 0.5
+"""How often to send the progress."""
+
+Line = dict[str, object]
+
+
+class PullRequest(msgspec.Struct):
+    model: Name = ""
+    name: Name = ""
+    stream: bool | None = None
+
+
+class PullAndDelete:
+    def __init__(self, daemon: Daemon) -> None:
+        self._daemon = daemon
+
+    async def pull(self, request: Request) -> Response:
+        body = await self._authorize_and_parse(request)
+        name = without_affixes(self._daemon.model_settings.resolve(body.model or body.name))
+        permitted(request, self._daemon, name)
+        hub_only = not caller_of(request).is_owner
+        if hub_only:
+            name = self._resolve_public_name(name)
+        pull = _Pull(self._daemon, name, hub_only=hub_only)
+        if body.stream is False:
+            await pull.run()
+            return json_response({"status": "success"})
+        return _JsonLinesResponse(partial(_stream, pull))
+
+    async def delete(self, request: Request) -> Response:
+        body = await self._authorize_and_parse(request)
+        key = caller_of(request).key
+        if key is not None and key.models:
+            raise forbidden(f"the API key {key.name} is restricted, so it may not delete models")
+        removed = await self._daemon.operations.remover.remove(body.model or body.name)
+        if any(copy.error for copy in removed.copies):
+            raise ApiError(500, " ".join(removal_sentences(removed)), type=SERVER)
+        return json_response({"status": "success"})
+
+    async def _authorize_and_parse(self, request: Request) -> PullRequest:
+        """Read the body. Raises `ApiError` (403) if the caller may not add or remove models."""
+        caller = caller_of(request)
+        require_here(request)
+        if "origin" in request.headers:
+            raise forbidden("a web page may not pull or remove models")
+        if self._daemon.sharing.has_proxy and not caller.is_owner:
+            raise forbidden(
+                "clients of this node's proxy look like local programs, so no key may pull or "
+                "remove models; use `pxd pull` or `pxd rm`"
+            )
+        if not caller.may_load:
+            raise forbidden("this API key may not load models, so it may not pull or remove any")
+        return decode_body(await read_json_body(request), PullRequest)
+
+    def _resolve_public_name(self, name: str) -> str:
+        """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
+        if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repositories_of(name)[0])):
+            return name
+        status = self._daemon.status()
+        names = [model.name for model in listed_models(status)]
+        if match := asked_for(name, {listed: listed for listed in names}):
+            return match
+        if re.fullmatch(r"\w[\w.:-]*", name):
+            message = f"there is no model {name!r}; {unknown_model_advice(name, names)}"
+            raise ApiError(404, message, code="model_not_found")
+        raise forbidden(
+            "without the control token, pull accepts only Hugging Face models, as OWNER/NAME or "
+            "OWNER/NAME:QUANTIZATION; for local files, use `pxd pull`"
+        )
+
+
+class _Pull:
+    """One download, with its progress in Ollama's format."""
+
+    def __init__(self, daemon: Daemon, asked: str, *, hub_only: bool) -> None:
+        self._daemon = daemon
+        self._asked = asked
+        self._hub_only = hub_only
+        self._name = ""
+        """The model's name; empty until it is described, which may take its whole download."""
+        self.total = 0
+
+    async def run(self) -> None:
+        """Return when all files are here. Raises `ChoiceError`."""
+        downloads = self._daemon.downloads
+        self._name = (await downloads.add(self._asked, hub_only=self._hub_only)).name
+        await downloads.completed(self._name)
+
+    def progress(self, status: ClusterStatus) -> Line:
+        repositories = {repository.lower() for repository in repositories_of(self._asked)}
+        repositories |= {repository.partition(":")[0] for repository in repositories}
+        for download in status.downloads:
+            if download.node != status.self_id:
+                continue
+            if download.model == self._name or download.repository.lower() in repositories:
+                return self.transferred(download.done, download.total)
+        added = next((entry for entry in status.added if entry.name == self._name), None)
+        model = next((entry for entry in status.stored if entry.name == self._name), None)
+        if added and added.progress and model and model.size:
+            # A download from the hub has sizes of its own, which may come a moment later.
+            is_on_peers = any(copy.node != status.self_id for copy in model.copies)
+            if is_on_peers:
+                return self.transferred(round(added.progress * model.size), model.size)
+        return {"status": "checking the model" if self.total else "pulling manifest"}
+
+    def transferred(self, done: int, total: int) -> Line:
+        """Return a progress line for `done` of `total` bytes, and remember the total."""
+        # Clients draw one bar for each digest, and none without.
+        digest = hashlib.sha256(self._asked.encode()).hexdigest()
+        self.total = total
+        sizes = {"total": total, "completed": done}
+        return {"status": f"pulling {digest[:12]}", "digest": f"sha256:{digest}", **sizes}
+
+    async def report(self, send: Callable[[Line], Awaitable[None]]) -> None:
+        while True:
+            await trio.sleep(POLL_S)
+            await send(self.progress(self._daemon.status()))
+
+
+async def _stream(pull: _Pull, send: Callable[[Line], Awaitable[None]]) -> None:
+    await send({"status": "pulling manifest"})
+    last: Line = {"status": "success"}
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pull.report, send)
+        try:
+            await pull.run()
+        except ChoiceError as error:
+            last = {"error": str(error)}
+        nursery.cancel_scope.cancel()
+    if pull.total and "error" not in last:
+        await send(pull.transferred(pull.total, pull.total))
+    await send(last)
+
+
+class _JsonLinesResponse(StreamingResponse):
+    """Streams the lines of JSON that `produce` sends. Unlike a generator, that may run tasks."""
+
+    def __init__(
+        self, produce: Callable[[Callable[[Line], Awaitable[None]]], Awaitable[None]]
+    ) -> None:
+        self._produce = produce
+        self._sender, receiver = trio.open_memory_channel[Line](0)
+        super().__init__(_encoded(receiver), media_type="application/x-ndjson")
+
+    async def stream_response(self, send: Send) -> None:
+        async with trio.open_nursery() as nursery, self._sender:
+            nursery.start_soon(super().stream_response, send)
+            await self._produce(self._sender.send)
+
+
+async def _encoded(lines: trio.MemoryReceiveChannel[Line]) -> AsyncIterator[bytes]:
+    async for line in lines:
+        yield msgspec.json.encode(line) + b"\n"

@@ -1,0 +1,141 @@
+"""Caches the layouts of images, so that a worker checks and lays out each image only once.
+
+Agents send all their screenshots again in every turn, which then costs only their hashing.
+
+A cache belongs to one `TokenizerProcess`, and so to one set of the processor's settings.
+"""
+
+import hashlib
+from collections import OrderedDict, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+import trio
+
+from pxd.chat.conversation import MessageImage
+from pxd.chat.images.image_limits import MAX_FILE_BYTES
+from pxd.chat.images.image_tokens import ImageLayout, PromptImages
+from pxd.chat.tokenization.chat_worker import Counted, JobResult, LaidOut, ReadImage
+from pxd.chat.tokenization.tokenizer import PromptTooLong
+from pxd.models.errors import ModelError
+from pxd.wire import MAX_IMAGES
+
+MAX_KEPT = 4096
+"""The cache's capacity in layouts and refusals, which take a few hundred bytes each."""
+
+
+class ImagesRefused(ModelError):
+    """Images of a chat cannot be used. `reasons` says why, by their `MessageImage.field`.
+
+    The ingress replaces refused old images with notes and retries, so list all known refusals.
+    """
+
+    def __init__(self, reasons: Mapping[str, str]) -> None:
+        super().__init__(next(f"{name}: {reason}" for name, reason in reasons.items()))
+        self.reasons = reasons
+
+
+class UnusableImage(ModelError):
+    """A worker has refused an image, and always will."""
+
+
+class DecoderStopped(ModelError):
+    """A worker exceeded its limits or crashed over an image. That may not happen again."""
+
+
+class ImageLayoutCache:
+    def __init__(self, read: Callable[[ReadImage, str], Awaitable[JobResult]]) -> None:
+        """`read` runs a tenant's job, and raises `UnusableImage` or `DecoderStopped`."""
+        self._read = read
+        # By tenant, so that none can tell from the time which images others have sent.
+        self._known: OrderedDict[tuple[str, bytes], ImageLayout | str] = OrderedDict()
+        self._tenant_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+
+    async def lay_out(
+        self, images: Sequence[MessageImage], max_tokens: int, tenant: str
+    ) -> PromptImages:
+        """Return the digest and layout of each image, in order.
+
+        Raises:
+            ImagesRefused: Some images cannot be used.
+            PromptTooLong: By an estimate, the images alone exceed `max_tokens`.
+        """
+        _check_limits(images)
+        digests = await trio.to_thread.run_sync(_hash_images, images)
+        files = {digest: image.file for digest, image in zip(digests, images, strict=True)}
+        num_uncached = sum(1 for digest in files if (tenant, digest) not in self._known)
+        if num_uncached > 1:
+            # Refuse a prompt that is too long before decoding any image.
+            estimates = {
+                digest: await self._estimate(digest, file, tenant) for digest, file in files.items()
+            }
+            num_tokens = sum(estimates[digest] for digest in digests)
+            if num_tokens > max_tokens:
+                raise PromptTooLong(num_tokens)
+        results = {
+            digest: await self._lay_out(digest, file, tenant) for digest, file in files.items()
+        }
+        layouts = []
+        reasons = {}
+        for index, (digest, image) in enumerate(zip(digests, images, strict=True)):
+            layout = results[digest]
+            if isinstance(layout, str):
+                reasons[_field_name(index, image)] = layout
+            else:
+                layouts.append((digest, layout))
+        if reasons:
+            raise ImagesRefused(reasons)
+        return layouts
+
+    async def _estimate(self, digest: bytes, file: bytes, tenant: str) -> int:
+        if (known := self._known.get((tenant, digest))) is not None:
+            return 0 if isinstance(known, str) else known.count
+        try:
+            reply = await self._read(ReadImage("estimate", file), tenant)
+        except (UnusableImage, DecoderStopped):
+            return 0  # Laying it out will say why.
+        assert isinstance(reply, Counted)
+        return reply.tokens
+
+    async def _lay_out(self, digest: bytes, file: bytes, tenant: str) -> ImageLayout | str:
+        """Return an image's layout, or the reason why the image cannot be used."""
+        key = tenant, digest
+        if key not in self._known:
+            # The choices of a request come at the same time, with the same images.
+            async with self._tenant_locks[tenant]:
+                try:
+                    if key not in self._known:
+                        reply = await self._read(ReadImage("lay_out", file), tenant)
+                        assert isinstance(reply, LaidOut)
+                        self._known[key] = reply.layout
+                except UnusableImage as error:
+                    self._known[key] = str(error)
+                except DecoderStopped as error:
+                    return str(error)
+        self._known.move_to_end(key)
+        if len(self._known) > MAX_KEPT:
+            self._known.popitem(last=False)
+        return self._known[key]
+
+
+def _check_limits(images: Sequence[MessageImage]) -> None:
+    reasons = {}
+    for index, image in enumerate(images):
+        if index < len(images) - MAX_IMAGES:
+            reasons[_field_name(index, image)] = (
+                f"a request may have {MAX_IMAGES} images, not {len(images)}; leave out old ones"
+            )
+        elif len(image.file) > MAX_FILE_BYTES:
+            reasons[_field_name(index, image)] = (
+                f"the image has more than {MAX_FILE_BYTES >> 20} MiB; scale it down, or save it "
+                "as a JPEG"
+            )
+    if reasons:
+        raise ImagesRefused(reasons)
+
+
+def _hash_images(images: Sequence[MessageImage]) -> list[bytes]:
+    return [hashlib.sha256(image.file).digest() for image in images]
+
+
+def _field_name(index: int, image: MessageImage) -> str:
+    return image.field or f"image {index + 1}"

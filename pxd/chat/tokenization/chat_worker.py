@@ -1,0 +1,325 @@
+"""Runs a model's tokenizer and chat template: the process `python -m
+pxd.chat.tokenization.chat_worker FD`.
+
+It loads the tokenizer, and is a fork server from then on, for exactly as long as the daemon holds
+the other end of the socket FD. Each of its workers answers each job with one reply, in order.
+"""
+
+import logging
+import signal
+import socket
+import sys
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+from llguidance import LLTokenizer
+
+from pxd.chat.conversation import Constraint, Message, TextPair, Tool
+from pxd.chat.embedding_inputs import InputTokens
+from pxd.chat.grammars import ToolConstraint, trial_table, try_grammar, write_grammar
+from pxd.chat.images.image_tokens import ImageLayout, PromptImages
+from pxd.chat.probes import ProbePrompts
+from pxd.chat.schemas import violation
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
+from pxd.models.config import ModelConfig
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MMPROJ
+from pxd.models.image_inputs import ImageInputs
+from pxd.models.store.containment import model_paths
+from pxd.patches import index_transformers, without_torch
+from pxd.process import memory
+from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.lean_imports import import_quickly
+from pxd.process.sandbox import confine
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
+from pxd.wire import ImageSpans, Limits
+
+if TYPE_CHECKING:
+    from pxd.chat.images.gguf_images import GgufImageProcessor
+    from pxd.chat.images.image_processor import ModelImageProcessor
+
+log = logging.getLogger("pxd.chat.chat_worker")
+
+LIMITS = Limits(header=128 << 20, body=0)
+"""A request of 16 MiB can grow to a few times that size here, and large vocabularies take several
+MiB."""
+
+REASON_CHARACTERS = 2000
+
+
+# Limits on CPU time, for loading the tokenizer and for encoding a chat.
+LOAD_S = 60
+CHAT_S = 10
+
+
+class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
+    """See `ChatTokenizer.load`."""
+
+    path: str
+    run_code: bool = False
+
+
+class Encode(msgspec.Struct, frozen=True, tag="encode"):
+    """Asks for `ChatTokenizer.encode_chat`, or for `encode_text` if `prompt` is a string.
+
+    With `count`, the reply is only the number of tokens. Images come without their files.
+    """
+
+    prompt: tuple[Message, ...] | str
+    options: dict[str, Any]
+    max_tokens: int
+    tools: tuple[Tool, ...] = ()
+    count: bool = False
+    images: PromptImages = ()
+
+
+class ReadImage(msgspec.Struct, frozen=True, tag="read-image"):
+    """See the method of `ModelImageProcessor` that `task` names."""
+
+    task: Literal["estimate", "lay_out", "preprocess"]
+    file: bytes
+
+
+class EncodeInput(msgspec.Struct, frozen=True, tag="encode-input"):
+    """See `ChatTokenizer.encode_input`."""
+
+    text: str | TextPair
+    max_tokens: int
+    truncate: bool
+
+
+class EncodeInfill(msgspec.Struct, frozen=True, tag="encode-infill"):
+    """See `ChatTokenizer.encode_infill`."""
+
+    prefix: str
+    suffix: str
+    max_tokens: int
+
+
+class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
+    """See `pxd.chat.grammars.write_grammar`."""
+
+    constraint: Constraint | None
+    calls: ToolConstraint | None
+    thinks: bool
+    chat: bool
+
+
+class Validate(msgspec.Struct, frozen=True, tag="validate"):
+    """See `pxd.chat.schemas.violation`."""
+
+    schema: str
+    text: str
+
+
+class ReadProbes(msgspec.Struct, frozen=True, tag="read-probes"):
+    pass
+
+
+class TokenizerLoaded(msgspec.Struct, frozen=True, tag="loaded"):
+    vocabulary: Vocabulary
+
+
+class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
+    tokens: list[int]
+    images: ImageSpans = ()
+
+
+class LaidOut(msgspec.Struct, frozen=True, tag="laid-out"):
+    layout: ImageLayout
+
+
+class Preprocessed(msgspec.Struct, frozen=True, tag="preprocessed"):
+    inputs: ImageInputs
+
+
+class CompiledGrammar(msgspec.Struct, frozen=True, tag="written"):
+    grammar: bytes
+    seconds: float
+    """The CPU time that building the grammar's matcher took."""
+
+
+class Counted(msgspec.Struct, frozen=True, tag="counted"):
+    tokens: int
+
+
+class Valid(msgspec.Struct, frozen=True, tag="valid"):
+    pass
+
+
+class Probed(msgspec.Struct, frozen=True, tag="probed"):
+    probes: ProbePrompts
+
+
+class TooLong(msgspec.Struct, frozen=True, tag="too-long"):
+    tokens: int
+
+
+class JobRefused(msgspec.Struct, frozen=True, tag="refused"):
+    reason: str
+    options: bool = False
+    """Whether the request's template options are at fault."""
+
+
+Command = Encode | EncodeInput | EncodeInfill | WriteGrammar | Validate | ReadProbes | ReadImage
+JobResult = (
+    TokenizerLoaded
+    | Encoded
+    | InputTokens
+    | Counted
+    | LaidOut
+    | Preprocessed
+    | CompiledGrammar
+    | Valid
+    | Probed
+    | TooLong
+    | JobRefused
+)
+
+
+class Job(msgspec.Struct, frozen=True):
+    command: Command
+    seconds: float
+    """The limit on processor time. The daemon enforces it, and the worker itself a little later."""
+
+
+reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobResult)
+
+
+def _error_reply(error: Exception) -> JobResult:
+    if isinstance(error, PromptTooLong):
+        return TooLong(error.tokens)
+    reason = str(error)[:REASON_CHARACTERS].encode(errors="replace").decode()
+    if isinstance(error, ModelError):
+        return JobRefused(reason, isinstance(error, OptionRefused))
+    log.error("a job failed", exc_info=error)
+    return JobRefused(f"{type(error).__name__}: {reason}")
+
+
+class TokenizerWorker:
+    """Loads a tokenizer in the fork server. Each forked worker then runs `work`."""
+
+    def __init__(self, load: LoadTokenizer) -> None:
+        limit_time(LOAD_S)
+        if not load.run_code:
+            confine(model_paths(Path(load.path)))
+        self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
+        self._path = Path(load.path)
+        if "vision_config" in ModelConfig.read(self._path).raw or (self._path / MMPROJ).exists():
+            # Import the processor once for all workers. Each image will get its own refusal.
+            with suppress(Exception):
+                _ = self._image_processor
+        # Compile the template once for all workers. Each chat will get its own refusal.
+        limit_time(CHAT_S)
+        _ = self.tokenizer.vocabulary
+
+    def work(self, connection: socket.socket) -> None:
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
+        while True:
+            job, _ = frames.receive()
+            kill_after(job.seconds + 2)
+            try:
+                reply = self._execute(job.command)
+            except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
+                reply = _error_reply(error)
+            frames.send(reply)
+
+    @cached_property
+    def _image_processor(self) -> "ModelImageProcessor | GgufImageProcessor":
+        return self.tokenizer.image_processor(self._path)
+
+    def _read_image(self, command: ReadImage) -> JobResult:
+        if command.task == "estimate":
+            return Counted(self._image_processor.estimate(command.file))
+        if command.task == "lay_out":
+            return LaidOut(self._image_processor.lay_out(command.file))
+        return Preprocessed(self._image_processor.preprocess(command.file))
+
+    @cached_property
+    def _table(self) -> LLTokenizer:
+        return trial_table(self.tokenizer.vocabulary)
+
+    def _execute(self, command: Command) -> JobResult:
+        if isinstance(command, ReadImage):
+            return self._read_image(command)
+        if isinstance(command, ReadProbes):
+            return Probed(self.tokenizer.probes())
+        if isinstance(command, EncodeInput):
+            return self.tokenizer.encode_input(
+                command.text, command.max_tokens, truncate=command.truncate
+            )
+        if isinstance(command, Validate):
+            reason = violation(command.schema, command.text)
+            return JobRefused(reason[:REASON_CHARACTERS]) if reason else Valid()
+        if isinstance(command, EncodeInfill):
+            tokens = self.tokenizer.encode_infill(
+                command.prefix, command.suffix, command.max_tokens
+            )
+            return Encoded(tokens)
+        if isinstance(command, WriteGrammar):
+            return self._write_grammar(command)
+        return self._encode_prompt(command)
+
+    def _write_grammar(self, command: WriteGrammar) -> CompiledGrammar:
+        vocabulary = self.tokenizer.vocabulary
+        if not command.chat:
+            vocabulary = vocabulary.without_chat()
+        grammar = write_grammar(
+            vocabulary, command.constraint, command.calls, thinks=command.thinks
+        )
+        return CompiledGrammar(grammar, try_grammar(self._table, grammar))
+
+    def _encode_prompt(self, command: Encode) -> Counted | Encoded:
+        prompt = command.prompt
+        max_tokens = command.max_tokens
+        spans: ImageSpans = ()
+        if isinstance(prompt, str):
+            tokens = self.tokenizer.encode_text(prompt, max_tokens)
+        elif command.images:
+            tokens, spans = self.tokenizer.encode_with_images(
+                prompt, command.images, command.options, max_tokens, command.tools
+            )
+        else:
+            tokens = self.tokenizer.encode_chat(prompt, command.options, max_tokens, command.tools)
+        return Counted(len(tokens)) if command.count else Encoded(tokens, spans)
+
+
+def _import_tokenizers() -> None:
+    """Import the slow libraries while waiting for the daemon to name a model."""
+    for module in (
+        "pxd.chat.tokenization.gguf_tokenizer",
+        "transformers.models.auto.tokenization_auto",
+    ):
+        import_quickly(module)
+    memory.release()
+
+
+def main(descriptor: int) -> None:
+    # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
+    without_torch()
+    index_transformers()
+    connection = socket.socket(fileno=descriptor)
+    exit_with_parent(connection)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)
+    with suppress(EOFError, ConnectionError):
+        if not frames.wait(0):
+            _import_tokenizers()
+        load, _ = frames.receive()
+        try:
+            worker = TokenizerWorker(load)
+        except Exception as error:  # noqa: BLE001 - whatever a model contains
+            frames.send(_error_reply(error))
+            return
+        frames.send(TokenizerLoaded(worker.tokenizer.vocabulary))
+        memory.release()
+        serve_forks(connection, worker.work)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

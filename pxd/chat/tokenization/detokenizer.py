@@ -1,0 +1,128 @@
+"""Turns output token ids into text, with a table made from the model's tokenizer.
+
+The daemon uses only this table: full tokenizers are untrusted and run in
+`pxd.chat.tokenization.chat_worker`.
+"""
+
+import codecs
+from collections.abc import Sequence
+
+import msgspec
+
+from pxd.chat.reasoning import THINK, ReasoningMarkers, ReasoningParser
+from pxd.chat.tools.tool_formats import GENERIC, ToolCallFormat
+from pxd.models.config import RequestDefaults
+from pxd.models.pooling import EmbeddingConfig
+
+_LAST_TOKENS = 64
+"""How many tokens at the end of a prompt can hold the longest reasoning marker."""
+
+
+class Vocabulary(msgspec.Struct, frozen=True):
+    """What the daemon needs to know of a model's tokenizer and chat template.
+
+    The sampling fields and `defaults` are the model's defaults for requests that set none.
+
+    Attributes:
+        pieces: The bytes that each token id adds to a text, or None for an unused id.
+        drops_space: Whether a leading space is removed from the output.
+        eos: The ids that end the output.
+        stops: The strings that end the output of a chat.
+        control: The ids that never stand for text, such as those around messages.
+    """
+
+    pieces: list[bytes | None]
+    drops_space: bool = False
+    markers: ReasoningMarkers | None = None
+    tool_format: ToolCallFormat = GENERIC
+    eos: tuple[int, ...] = ()
+    stops: tuple[str, ...] = ()
+    control: tuple[int, ...] = ()
+    temperature: float | None = None
+    top_p: float = 1.0
+    top_k: int = 0
+    min_p: float = 0.0
+    repetition_penalty: float = 1.0
+    penalty_window: int | None = None
+    embedding: EmbeddingConfig = EmbeddingConfig()
+    defaults: RequestDefaults = RequestDefaults()
+    infill_eos: tuple[int, ...] = ()
+    """The ids that end a fill-in-the-middle completion; empty if the model cannot fill in."""
+    has_chat_template: bool = True
+    knows_effort: bool = False
+    """Whether the chat template reads `reasoning_effort`."""
+    end_of_reasoning: tuple[int, ...] = ()
+    """The ids of the marker that ends reasoning."""
+    wrap_up: tuple[int, ...] = ()
+    """The ids of `WRAP_UP`, which may precede that marker."""
+
+    @property
+    def message_ends(self) -> tuple[int, ...]:
+        """The ids that close a prompt's messages: the EOS tokens, and gpt-oss's `<|end|>`."""
+        harmony = [token for token in self.control if self.piece(token) == b"<|end|>"]
+        return (*self.eos, *harmony)
+
+    def knows(self, token: int) -> bool:
+        """Whether an id is in use."""
+        return token < len(self.pieces) and self.pieces[token] is not None
+
+    def piece(self, token: int) -> bytes:
+        """Return the bytes that a token adds in the middle of a text; empty for an unknown id."""
+        if token >= len(self.pieces):
+            return b""
+        return self.pieces[token] or b""
+
+    def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
+        """Make a parser for the completion of `prompt`, which may end inside the reasoning."""
+        return ReasoningParser(self.markers, begun=self.thinks(prompt))
+
+    def thinks(self, prompt: Sequence[int]) -> bool:
+        """Whether a prompt ends inside the reasoning."""
+        if self.markers is None:
+            return False
+        # Only the very end counts, because clients may write markers into their messages.
+        end = b"".join(map(self.piece, prompt[-_LAST_TOKENS:])).decode(errors="replace").rstrip()
+        return end.endswith(self.markers.begin)
+
+    def detokenizer(self) -> "Detokenizer":
+        """Return a new detokenizer for one completion."""
+        return Detokenizer(self)
+
+    def with_think_tags(self) -> "Vocabulary":
+        """Return a copy that recognizes `<think>` if the model has no reasoning markers.
+
+        Grammars do not allow for that: any model could leave its schema that way.
+        """
+        return msgspec.structs.replace(self, markers=self.markers or THINK)
+
+    def without_chat(self) -> "Vocabulary":
+        """Return a copy for plain text completions, which keeps every character of the output."""
+        return msgspec.structs.replace(
+            self, drops_space=False, markers=None, stops=(), tool_format=GENERIC
+        )
+
+
+class Detokenizer:
+    """Detokenizes one sequence incrementally; returned text is final."""
+
+    def __init__(self, vocabulary: Vocabulary) -> None:
+        self._piece = vocabulary.piece
+        self._drops_space = vocabulary.drops_space
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+
+    @property
+    def is_in_character(self) -> bool:
+        """Whether the ids so far end with an unfinished character."""
+        return bool(self._decoder.getstate()[0])
+
+    def add(self, ids: Sequence[int]) -> str:
+        """Return the text that is now certain; empty while a character is unfinished."""
+        data = b"".join(map(self._piece, ids))
+        if data and self._drops_space:
+            data = data.removeprefix(b" ")
+            self._drops_space = False
+        return self._decoder.decode(data)
+
+    def finish(self) -> str:
+        """Return the rest; no ids come after this."""
+        return self._decoder.decode(b"", final=True)

@@ -1,0 +1,476 @@
+"""Converts chats to token ids and back to text, with the model's tokenizer and chat template."""
+
+import inspect
+import logging
+import os
+from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from pxd.chat.conversation import Message, TextPair, Tool
+from pxd.chat.embedding_inputs import (
+    CHARACTERS_PER_TOKEN,
+    CUT_MARGIN_TOKENS,
+    InputTokens,
+    encode_input,
+)
+from pxd.chat.images.image_marks import MARK, with_marks
+from pxd.chat.images.image_tokens import PromptImages, expand_images
+from pxd.chat.infill import InfillEncoder
+from pxd.chat.probes import ProbePrompts, probes_of
+from pxd.chat.reasoning import THINK, WRAP_UP, markers_of
+from pxd.chat.templates import (
+    PLAIN_STOPS,
+    ChatTemplate,
+    Render,
+    plain_template,
+    python_template,
+)
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.token_pieces import decode_each, pieces_of
+from pxd.chat.tokenization.tokenizer_settings import safe_options
+from pxd.models.config import ModelConfig, Modelfile, read_json
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import is_gguf
+from pxd.models.infill_templates import infill_template
+from pxd.models.pooling import EmbeddingConfig, read_embedding
+from pxd.models.store.manifest import TOKENIZERS
+from pxd.models.template_files import DEFAULT, read_templates
+from pxd.patches import accept_llama_cpp_templates, index_transformers
+from pxd.weights.safetensors import check_pointer
+from pxd.wire import ImageSpan
+
+if TYPE_CHECKING:
+    from pxd.chat.images.gguf_images import GgufImageProcessor
+    from pxd.chat.images.image_processor import ModelImageProcessor
+
+log = logging.getLogger("pxd.models")
+
+_COMPANION_FILES = ("*.json", "*.jinja", "merges.txt")
+
+MAX_TOKENS = 1 << 24
+
+
+def check_tokenizer(path: Path) -> None:
+    """Raises `ModelError` if a model directory has no tokenizer, or only pointers to one.
+
+    For some models, transformers would make up an empty one.
+    """
+    for pattern in (*TOKENIZERS, *_COMPANION_FILES):
+        for file in path.glob(pattern):
+            check_pointer(file)
+    if not is_gguf(path) and not any(any(path.glob(pattern)) for pattern in TOKENIZERS):
+        raise ModelError(
+            f"{path} has no tokenizer; copy tokenizer.json and tokenizer_config.json there from "
+            "the original model"
+        )
+
+
+def has_code(path: Path) -> bool:
+    """Whether a model has remote code for its tokenizer. Raises `ModelError`."""
+    config = path / "tokenizer_config.json"
+    auto_map = read_json(config).get("auto_map") if config.is_file() else None
+    return isinstance(auto_map, list) or (
+        isinstance(auto_map, dict) and "AutoTokenizer" in auto_map
+    )
+
+
+class OptionRefused(ModelError):
+    """A template option that requests may not set, or that the template cannot use."""
+
+
+class PromptTooLong(ModelError):
+    """The prompt has at least `tokens` tokens. A far too long prompt is only counted in part."""
+
+    def __init__(self, tokens: int) -> None:
+        super().__init__(f"the conversation has at least {tokens} tokens")
+        self.tokens = tokens
+
+
+class ChatTokenizer:
+    """A model's tokenizer and chat template; `render` replaces the tokenizer's own template.
+
+    Both are untrusted and may take any time and memory, so the daemon runs them in
+    `pxd.chat.tokenization.chat_worker`.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Any,
+        eos: tuple[int, ...] = (),
+        *,
+        config: ModelConfig | None = None,
+        embedding: EmbeddingConfig | None = None,
+        render: Render | None = None,
+        modelfile: Modelfile | None = None,
+        infill: str = "",
+        image_template: str = "",
+    ) -> None:
+        """Wrap a transformers tokenizer. Raises `ModelError`.
+
+        Args:
+            eos: The ids that end an output.
+            config: The source of the model's defaults for requests.
+            infill: The template for fill-in-the-middle, if the model has one.
+            image_template: The template for chats with images, if it is a different one.
+        """
+        self._image_source = image_template
+        self._tokenizer = tokenizer
+        self._modelfile = modelfile or Modelfile()
+        self._is_plain = render is None and not tokenizer.chat_template
+        self._render = plain_template if self._is_plain else render
+        pieces = pieces_of(tokenizer)
+        added = tokenizer.added_tokens_decoder
+        [decoded] = decode_each(tokenizer, [[_find_token_with_space(pieces)]])
+        vocabulary = Vocabulary(
+            pieces=pieces,
+            drops_space=self._is_plain or not decoded.startswith(" "),
+            markers=markers_of(tokenizer),
+            eos=eos,
+            stops=PLAIN_STOPS if self._is_plain else (),
+            control=tuple(token for token, entry in added.items() if entry.special),
+            embedding=embedding or EmbeddingConfig(),
+            has_chat_template=not self._is_plain or self._modelfile.has_template,
+            knows_effort=render is None and "reasoning_effort" in str(tokenizer.chat_template),
+            wrap_up=tuple(self._encode(WRAP_UP, MAX_TOKENS)),
+        )
+        if config is not None:
+            vocabulary = _with_request_defaults(vocabulary, config)
+        self._infill = InfillEncoder(tokenizer, infill, vocabulary.piece) if infill else None
+        if self._infill:
+            infill_eos = tuple(dict.fromkeys((*eos, *self._infill.ends)))
+            vocabulary = msgspec.structs.replace(vocabulary, infill_eos=infill_eos)
+        self.base_vocabulary = vocabulary
+
+    @cached_property
+    def vocabulary(self) -> Vocabulary:
+        """`base_vocabulary` with the formats of reasoning and calls. This runs the template."""
+        template = self._template
+        end = (template.markers or THINK).end
+        return msgspec.structs.replace(
+            self.base_vocabulary,
+            markers=template.markers,
+            tool_format=template.tool_format,
+            end_of_reasoning=tuple(self._encode(f"\n{end}", MAX_TOKENS)),
+        )
+
+    @classmethod
+    def load(cls, path: Path, *, run_code: bool = False) -> "ChatTokenizer":
+        """Load from a model directory, which may take seconds. Raises `ModelError`.
+
+        `run_code` is transformers' `trust_remote_code`: the model's code may then do anything.
+        """
+        config = ModelConfig.read(path)
+        tokenizer = _load_tokenizer(path, run_code=run_code)
+        if templates := read_templates(path):
+            tokenizer.chat_template = templates if len(templates) > 1 else templates[DEFAULT]
+        eos = list(config.eos)
+        if isinstance(tokenizer.eos_token_id, int):
+            eos.append(tokenizer.eos_token_id)
+        render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
+        embedding = read_embedding(path)
+        # Some tokenizers add FIM tokens for which their models have no embeddings.
+        added = tokenizer.added_tokens_decoder
+        vocab_size = config.vocabulary or MAX_TOKENS
+        usable = {entry.content for token, entry in added.items() if token < vocab_size}
+        infill = infill_template(usable, config.infill_template)
+        for_images = read_templates(path, for_images=True) if "vision_config" in config.raw else {}
+        chat_tokenizer = cls(
+            tokenizer,
+            tuple(dict.fromkeys(eos)),
+            config=config,
+            embedding=embedding,
+            render=render,
+            modelfile=config.modelfile,
+            infill=infill,
+            image_template="" if for_images == templates else for_images.get(DEFAULT, ""),
+        )
+        if not chat_tokenizer.base_vocabulary.has_chat_template and not embedding.encoder:
+            log.warning(
+                "%s has no chat template: chats are written as plain dialogues; if it is a chat "
+                "model, put its chat_template.jinja beside config.json",
+                path,
+            )
+        return chat_tokenizer
+
+    def probes(self) -> ProbePrompts:
+        """Return prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
+        if self.base_vocabulary.embedding.encoder:
+            return ProbePrompts((), ())
+        return probes_of(self._tokenizer, self._encode_chat)
+
+    def encode_input(self, text: str | TextPair, max_tokens: int, *, truncate: bool) -> InputTokens:
+        """Tokenize a text to embed, or a pair to rerank. Raises `ModelError`."""
+        lowercase = self.base_vocabulary.embedding.lowercases
+        encoded = encode_input(
+            self._tokenizer, text, max_tokens, truncate=truncate, lowercase=lowercase
+        )
+        if len(encoded.tokens) > max_tokens:
+            raise PromptTooLong(len(encoded.tokens))
+        return encoded
+
+    def encode_chat(
+        self,
+        messages: Sequence[Message],
+        options: Mapping[str, Any] | None = None,
+        max_tokens: int = MAX_TOKENS,
+        tools: Sequence[Tool] = (),
+    ) -> list[int]:
+        """Apply the chat template, and return the token ids up to the assistant's response.
+
+        If the last message is the assistant's, the model continues it.
+
+        Raises:
+            OptionRefused: One of `options`, the template's variables, is not allowed.
+            PromptTooLong: The prompt has more than `max_tokens` tokens.
+            ModelError: The template refuses the messages.
+        """
+        if self._is_plain and self._modelfile.has_template:
+            raise ModelError(
+                "this model's only chat template is the TEMPLATE of its Modelfile, which pxd does "
+                "not run; send a raw prompt, or pull a GGUF file that has a Jinja chat template"
+            )
+        return self._encode_chat(messages, options, max_tokens, tools)
+
+    def _encode_chat(
+        self,
+        messages: Sequence[Message],
+        options: Mapping[str, Any] | None = None,
+        max_tokens: int = MAX_TOKENS,
+        tools: Sequence[Tool] = (),
+    ) -> list[int]:
+        text = self._write(self._template, messages, options or {}, tools)
+        if self._is_plain:
+            return self.encode_text(text, max_tokens)
+        # Templates write special tokens at the beginning themselves.
+        return self._encode(text, max_tokens)
+
+    def encode_with_images(
+        self,
+        messages: Sequence[Message],
+        images: PromptImages,
+        options: Mapping[str, Any],
+        max_tokens: int = MAX_TOKENS,
+        tools: Sequence[Tool] = (),
+    ) -> tuple[list[int], tuple[ImageSpan, ...]]:
+        """Like `encode_chat`, for messages with at least one image; also returns the spans."""
+        if self._is_plain or self._render is not None:
+            raise ModelError(
+                "images need the Jinja chat template of the original model; put its "
+                "chat_template.jinja beside config.json, and use no other template"
+            )
+        template = self._image_template
+        _, first_layout = images[0]
+        template.placeholder = first_layout.placeholder
+        text = self._write(template, with_marks(messages), options, tools)
+        return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
+
+    def image_processor(self, path: Path) -> "ModelImageProcessor | GgufImageProcessor":
+        """Return the image processor of the model in `path`. Raises `ModelError`."""
+        # Not at the top: the daemon imports this module, and never decodes an image.
+        from pxd.chat.images.gguf_images import GgufImageProcessor
+        from pxd.chat.images.image_processor import ModelImageProcessor
+
+        if is_gguf(path):
+            return GgufImageProcessor(path, partial(self._encode, max_tokens=MAX_TOKENS))
+        return ModelImageProcessor(path, self._tokenizer)
+
+    def _write(
+        self,
+        template: ChatTemplate,
+        messages: Sequence[Message],
+        options: Mapping[str, Any],
+        tools: Sequence[Tool],
+    ) -> str:
+        """Render the prompt's text, and turn the template's exceptions into `ModelError`s."""
+        response_prefix = ""
+        self._check_options(options)
+        if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
+            *messages, last = messages
+            response_prefix = last.content
+            if MARK.search(response_prefix):
+                raise ModelError(
+                    "the model continues the last message, which is the assistant's, so that "
+                    "cannot have images; put them in a user message"
+                )
+            # Content that has begun comes after any reasoning.
+            options = {**options, "enable_thinking": False, "thinking": False}
+        from jinja2 import TemplateError
+
+        try:
+            text = template.write(_with_modelfile(self._modelfile, messages), options, tools)
+        except ModelError:
+            raise
+        except Exception as error:
+            if options and not isinstance(error, TemplateError):
+                # Templates expect values of certain types, but clients may send any.
+                raise OptionRefused(
+                    f"the model's chat template cannot use these options: {error}"
+                ) from error
+            raise ModelError(
+                f"the model's chat template rejects this conversation: {error}"
+            ) from error
+        return self._skip_reasoning(text) + response_prefix if response_prefix else text
+
+    def _skip_reasoning(self, text: str) -> str:
+        """Extend a prompt to where the content begins, after any reasoning."""
+        markers = self.vocabulary.markers
+        if markers is None:
+            return text
+        if text.rstrip().endswith(markers.begin):
+            # This template opens the reasoning whatever the options say.
+            return text + markers.end + (markers.after or "\n\n")
+        return text.removesuffix(markers.plain) + markers.plain
+
+    def encode_text(self, text: str, max_tokens: int = MAX_TOKENS) -> list[int]:
+        """Tokenize a raw prompt, with BOS if the model uses it. Raises `PromptTooLong`."""
+        ids = self._encode(text, max_tokens, special=True)
+        end = self._tokenizer.eos_token_id
+        # Some tokenizers append an end-of-text token.
+        appended = len(ids) > 1 and ids[-1] == end and not text.endswith(self._tokenizer.eos_token)
+        return ids[:-1] if appended else ids
+
+    def encode_infill(self, prefix: str, suffix: str, max_tokens: int = MAX_TOKENS) -> list[int]:
+        """Tokenize the prompt for the text between `prefix` and `suffix`. Raises
+        `PromptTooLong`, and `ModelError` if the model cannot fill in."""
+        if self._infill is None:
+            raise ModelError("the model has no tokens for fill-in-the-middle")
+        ids: list[int] = []
+        # The encoder's few tokens before a text do not count.
+        encode = partial(self._encode, max_tokens=max_tokens + CUT_MARGIN_TOKENS)
+        for run in self._infill.encode(prefix, suffix, encode):
+            ids += run
+            if len(ids) > max_tokens:
+                raise PromptTooLong(len(ids))
+        return ids
+
+    def _encode(self, text: str, max_tokens: int, *, special: bool = False) -> list[int]:
+        """Encode a long text's beginning first, so that one far too long is not read whole."""
+        end = CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS)
+        while True:
+            ids = list(self._tokenizer.encode(text[:end], add_special_tokens=special))
+            if end >= len(text):
+                break
+            # Only tokens near the cut differ from those of the whole text.
+            if len(ids) - CUT_MARGIN_TOKENS > max_tokens:
+                raise PromptTooLong(len(ids) - CUT_MARGIN_TOKENS)
+            end *= 4
+        if len(ids) > max_tokens:
+            raise PromptTooLong(len(ids))
+        return ids
+
+    @cached_property
+    def _template(self) -> ChatTemplate:
+        if self._render is not None:
+            return self._learn(self._render, "")
+        return self._load_jinja(None)
+
+    @cached_property
+    def _image_template(self) -> ChatTemplate:
+        return self._load_jinja(self._image_source) if self._image_source else self._template
+
+    def _load_jinja(self, source: str | None) -> ChatTemplate:
+        """Load the template `source`, or the tokenizer's own for None."""
+        render = partial(self._tokenizer.apply_chat_template, tokenize=False, chat_template=source)
+        accept_llama_cpp_templates()
+        text = source or self._tokenizer.chat_template
+        return self._learn(render, "".join(text.values()) if isinstance(text, dict) else text)
+
+    def _learn(self, render: Render, source: str) -> ChatTemplate:
+        base = self.base_vocabulary
+        eos = [base.piece(token).decode(errors="replace") for token in base.eos]
+        return ChatTemplate(
+            render,
+            source,
+            eos=list(filter(None, [*eos, self._tokenizer.eos_token])),
+            added_tokens={token.content for token in self._tokenizer.added_tokens_decoder.values()},
+            markers=base.markers,
+        )
+
+    def _check_options(self, options: Mapping[str, Any]) -> None:
+        # These include `chat_template`: clients must not choose which template runs here.
+        reserved = {*inspect.signature(self._tokenizer.apply_chat_template).parameters, "messages"}
+        for name in options:
+            if name in reserved or not name.isidentifier():
+                raise OptionRefused(f"{name[:64]!r} cannot be set by a request")
+
+
+def _with_request_defaults(vocabulary: Vocabulary, config: ModelConfig) -> Vocabulary:
+    temperature, top_p, top_k, min_p = config.sampling
+    repetition_penalty, penalty_window = config.penalties
+    return msgspec.structs.replace(
+        vocabulary,
+        temperature=temperature,
+        top_p=top_p,
+        top_k=top_k,
+        min_p=min_p,
+        repetition_penalty=repetition_penalty,
+        penalty_window=penalty_window,
+        defaults=config.defaults,
+    )
+
+
+def _find_token_with_space(pieces: list[bytes | None]) -> int:
+    """Return a token that begins with a space, or 0 if there is none."""
+    spaced = (token for token, piece in enumerate(pieces) if piece and piece[:1] == b" ")
+    return next(spaced, 0)
+
+
+def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
+    check_tokenizer(path)
+    if has_code(path) and not run_code and not (path / "tokenizer.json").is_file():
+        # For some models, transformers would make up another one.
+        raise ModelError(
+            f"the tokenizer in {path} is custom code, which is not allowed to run here"
+        )
+    # Without this, the import warns about frameworks that are not needed here.
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    if is_gguf(path):
+        return _load_from_gguf(path)
+    from huggingface_hub.errors import StrictDataclassError
+    from transformers import AutoTokenizer, PreTrainedConfig
+
+    safe = safe_options(path)
+
+    def load(**options: Any) -> Any:
+        return AutoTokenizer.from_pretrained(
+            str(path), trust_remote_code=run_code, local_files_only=True, **safe, **options
+        )
+
+    try:
+        try:
+            return load()
+        except StrictDataclassError:
+            # transformers rejects the model's configuration, but the tokenizer may still load.
+            return load(config=PreTrainedConfig.from_pretrained(str(path), local_files_only=True))
+    except Exception as error:
+        # Tokenizers from any maker run here, and a bad one must not end the daemon.
+        text = " ".join(str(error).split())
+        raise ModelError(
+            f"the tokenizer in {path} cannot be loaded; pull it again or copy the original "
+            f"model's tokenizer there: {text}"
+        ) from error
+
+
+def _load_from_gguf(path: Path) -> Any:
+    index_transformers()  # llama.cpp's executor has not done that.
+    from pxd.chat.tokenization.gguf_tokenizer import load_gguf_tokenizer
+
+    try:
+        return load_gguf_tokenizer(path)
+    except Exception as error:
+        reason = error if isinstance(error, ModelError) else f"it is damaged: {error!r:.300}"
+        raise ModelError(f"the tokenizer in its GGUF file cannot be loaded: {reason}") from error
+
+
+def _with_modelfile(modelfile: Modelfile, chat: Sequence[Message]) -> list[Message]:
+    """Put a Modelfile's messages before a chat, and its system message unless the chat has one."""
+    preset = [Message(message.role, message.content) for message in modelfile.messages]
+    if chat[0].role in ("system", "developer"):
+        return [chat[0], *preset, *chat[1:]]
+    if modelfile.system:
+        return [Message("system", modelfile.system), *preset, *chat]
+    return [*preset, *chat]

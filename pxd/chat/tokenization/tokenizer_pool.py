@@ -1,0 +1,207 @@
+"""Gives each tenant its own workers of a tokenizer's fork server, and limits what they use.
+
+A tenant has one queue for each kind of job, so a short chat waits neither for other tenants nor for
+long chats, grammars and images. A queue that uses more than its share of a processor runs at the
+lowest priority.
+"""
+
+import math
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from typing import Literal
+
+import psutil
+import trio
+
+from pxd.chat.tokenization.chat_worker import LIMITS, Job, JobResult, reply_decoder
+from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.process.worker_socket import socket_pair
+from pxd.wire import WireError, encode, read_frame
+
+Kind = Literal["short", "long", "grammar", "image"]
+Fork = Callable[[socket.socket], Awaitable[psutil.Process]]
+"""Starts a worker that reads from this socket."""
+
+CPU_SHARE = 0.05
+"""The share of one CPU that a queue may use at normal priority, beyond a burst of `CPU_BURST_S`."""
+CPU_BURST_S = 1.0
+LOWEST_PRIORITY = 19
+BYTES_PER_S = 16 << 20
+"""The throughput limit for a queue's jobs, which the event loop has to copy. One request may have
+many choices."""
+MAX_LARGE = 4
+"""How many long chats and grammars may run at once, over all tenants. Each may take much memory."""
+MAX_IMAGE_JOBS = 2
+"""How many image jobs may run at once. With their own slots, they never delay text."""
+IMAGE_BURST = 8
+"""A queue for images may use this many times more in a burst: one photo takes seconds."""
+MAX_KEPT = 64 << 20
+"""A worker that has grown by more bytes is ended after its job."""
+IDLE_S = 60.0
+TIMEOUT_S = 180.0
+"""The wall-clock timeout. The real limit is processor time, as machines may be busy."""
+POLL_S = 0.05
+
+
+class LimitExceeded(Exception):
+    """A worker was killed. The message is the limit, such as "10 s of processor time"."""
+
+
+class WorkerEnded(Exception):
+    """A worker ended by itself, for example with a stack overflow."""
+
+
+class _Worker:
+    def __init__(self, stream: trio.SocketStream, process: psutil.Process) -> None:
+        self.stream = stream
+        self.process = process
+        self.is_demoted = False
+        self.seconds = 0.0
+        """The worker's total CPU time at the last measurement."""
+        self.initial_rss = process.memory_info().rss
+
+    async def read_exactly(self, size: int) -> bytearray:
+        data = bytearray()
+        while len(data) < size:
+            chunk = await self.stream.receive_some(min(size - len(data), 1 << 20))
+            if not chunk:
+                raise EOFError
+            data += chunk
+        return data
+
+
+class _Queue:
+    """Runs one job at a time, in a worker that it keeps for the next."""
+
+    def __init__(self, kind: Kind) -> None:
+        self.lock = trio.Lock()
+        self.used_at = trio.current_time()
+        burst = IMAGE_BURST if kind == "image" else 1
+        self._burst_s = burst * CPU_BURST_S
+        self._cpu_budget = TokenBucket(CPU_SHARE, self._burst_s)
+        self._byte_budget = TokenBucket(BYTES_PER_S, burst * BYTES_PER_S)
+        self._worker: _Worker | None = None
+
+    def close(self) -> None:
+        worker = self._worker
+        self._worker = None
+        if worker is not None:
+            with suppress(psutil.NoSuchProcess):
+                worker.process.kill()
+            trio.lowlevel.notify_closing(worker.stream.socket)
+            worker.stream.socket.close()
+
+    async def run(self, fork: Fork, job: Job, memory: int) -> JobResult:
+        await trio.sleep_until(self._byte_budget.ready_at(0))
+        # Encode only now, so that waiting jobs hold no copies.
+        frame = encode(job, 0, LIMITS)
+        reply = None
+        self._byte_budget.charge(trio.current_time(), len(frame))
+        try:
+            worker = await self._ensure_worker(fork)
+            reply = await self._run_with_limits(worker, frame, job.seconds, memory)
+        except psutil.Error as error:
+            raise WorkerEnded from error
+        finally:
+            self.used_at = trio.current_time()
+            # Kill the worker on cancellation too: nobody waits for its result.
+            if reply is None:
+                self.close()
+        return reply
+
+    async def _ensure_worker(self, fork: Fork) -> _Worker:
+        if worker := self._worker:
+            # Only a new process gets the normal priority back.
+            now = trio.current_time()
+            recovered = worker.is_demoted and self._cpu_budget.has(now, self._burst_s / 2)
+            # An idle worker sends nothing, unless it has ended.
+            if not recovered and not worker.stream.socket.is_readable():
+                return worker
+            self.close()
+        ours, theirs = socket_pair()
+        with ours, theirs:
+            process = await fork(theirs)
+            stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup()))
+        self._worker = _Worker(stream, process)
+        return self._worker
+
+    def _measure(self, worker: _Worker) -> int:
+        """Charge the worker's CPU time, and demote it if over budget. Return its RSS growth."""
+        now = trio.current_time()
+        cpu_times = worker.process.cpu_times()
+        seconds = cpu_times.user + cpu_times.system
+        if not worker.is_demoted:
+            self._cpu_budget.charge(now, seconds - worker.seconds)
+            if not self._cpu_budget.has(now, 0):
+                worker.process.nice(LOWEST_PRIORITY)
+                worker.is_demoted = True
+        worker.seconds = seconds
+        return int(worker.process.memory_info().rss - worker.initial_rss)
+
+    async def _run_with_limits(
+        self, worker: _Worker, frame: bytes, seconds: float, memory: int
+    ) -> JobResult:
+        """Send a job, and await the reply within `seconds` of CPU and `memory` bytes of growth."""
+        exceeded = ""
+        reply = None
+        cpu_deadline = worker.seconds + seconds
+
+        async def watch() -> None:
+            nonlocal exceeded
+            with suppress(psutil.Error):
+                # Count polls instead of using the clock: a laptop's sleep is not the job's time.
+                for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
+                    await trio.sleep(POLL_S)
+                    if self._measure(worker) > memory:
+                        exceeded = f"{memory >> 20} MiB of memory"
+                        break
+                    if worker.seconds > cpu_deadline:
+                        exceeded = f"{seconds:.0f} s of CPU time"
+                        break
+                else:
+                    exceeded = f"{TIMEOUT_S:.0f} s"
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            with suppress(EOFError, trio.BrokenResourceError, trio.ClosedResourceError, WireError):
+                await worker.stream.send_all(frame)
+                reply, _ = await read_frame(worker.read_exactly, reply_decoder, LIMITS)
+            nursery.cancel_scope.cancel()
+        if reply is None:
+            raise LimitExceeded(exceeded) if exceeded else WorkerEnded()
+        if self._measure(worker) > MAX_KEPT:
+            self.close()
+        return reply
+
+
+class TokenizerPool:
+    """The workers of one model. Its owner must run `close_idle`."""
+
+    def __init__(self, fork: Fork) -> None:
+        self._fork = fork
+        self._queues: dict[tuple[str, Kind], _Queue] = {}
+        large = trio.Semaphore(MAX_LARGE)
+        self._slots = {"long": large, "grammar": large, "image": trio.Semaphore(MAX_IMAGE_JOBS)}
+
+    async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> JobResult:
+        """Have a worker do a job, for which it may grow by `memory` bytes.
+
+        Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.
+        """
+        queue = self._queues.setdefault((tenant, kind), _Queue(kind))
+        async with queue.lock, self._slots.get(kind, nullcontext()):
+            return await queue.run(self._fork, job, memory)
+
+    async def close_idle(self) -> None:
+        """End workers that are not used any more, and all when this is cancelled."""
+        try:
+            while True:
+                await trio.sleep(IDLE_S / 2)
+                for key, queue in list(self._queues.items()):
+                    if not queue.lock.locked() and queue.used_at < trio.current_time() - IDLE_S:
+                        self._queues.pop(key).close()
+        finally:
+            for queue in self._queues.values():
+                queue.close()

@@ -1,0 +1,430 @@
+"""Runs a model's tokenizer and chat template in processes with a deadline and a memory limit.
+
+Both are untrusted, like the chats and grammars of clients: any of them can compute for ever, or
+take all memory. One process loads the tokenizer and forks the workers of `tokenizer_pool`. A worker
+that exceeds its limits is killed, and only the job it was working on fails.
+"""
+
+import logging
+import math
+import signal
+import socket
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import psutil
+import trio
+from msgspec.structs import replace
+
+from pxd.chat.conversation import Constraint, Message, TextPair, Tool
+from pxd.chat.embedding_inputs import InputTokens
+from pxd.chat.grammars import TOO_COMPLEX, GrammarRefused, ToolConstraint
+from pxd.chat.images.image_cache import DecoderStopped, ImageLayoutCache, UnusableImage
+from pxd.chat.probes import ProbePrompts
+from pxd.chat.tokenization.chat_worker import (
+    CHAT_S,
+    LIMITS,
+    Command,
+    CompiledGrammar,
+    Counted,
+    Encode,
+    Encoded,
+    EncodeInfill,
+    EncodeInput,
+    Job,
+    JobRefused,
+    JobResult,
+    LoadTokenizer,
+    Preprocessed,
+    Probed,
+    ReadImage,
+    ReadProbes,
+    TokenizerLoaded,
+    TooLong,
+    Validate,
+    WriteGrammar,
+    reply_decoder,
+)
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenization.tokenizer_pool import (
+    POLL_S,
+    TIMEOUT_S,
+    Kind,
+    LimitExceeded,
+    TokenizerPool,
+    WorkerEnded,
+)
+from pxd.models.errors import ModelError
+from pxd.models.image_inputs import ImageInputs
+from pxd.process.child_process import ChildProcess, worker_environment
+from pxd.process.fork_server import PID
+from pxd.wire import ImageSpan, WireError, encode, read_frame
+
+log = logging.getLogger("pxd.models")
+
+MEMORY = 2 << 30
+GRAMMAR_S = 3.0
+GRAMMAR_MEMORY = 512 << 20
+IMAGE_S = 20.0
+CHARACTERS_PER_S = 250_000
+"""Long chats get another second of processor time for every this many characters."""
+MAX_SHORT = 64 << 10
+"""The size in bytes up to which a chat goes to the queue for short jobs."""
+
+
+class TokenizerStopped(ModelError):
+    """A tokenizer or template exceeded its limits, or its process ended by itself."""
+
+
+@dataclass(frozen=True)
+class EncodedPrompt:
+    tokens: list[int]
+    images: tuple[ImageSpan, ...] = ()
+    files: Mapping[bytes, bytes] = field(default_factory=dict)
+    """The files of `images` by digest."""
+
+
+class _ForkRequest:
+    """A request for a worker on `connection`. The caller may have been cancelled since."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.connection = connection
+        self.done = trio.Event()
+        self.outcome: psutil.Process | ModelError | None = None
+
+    def end(self, outcome: psutil.Process | ModelError) -> None:
+        self.outcome = outcome
+        self.done.set()
+
+
+async def start_process() -> ChildProcess:
+    """Start a process that imports its libraries and waits for a tokenizer. Raises `OSError`."""
+    # -P keeps the daemon's working directory out of the module search path.
+    command = [sys.executable, "-P", "-m", "pxd.chat.tokenization.chat_worker"]
+    return await ChildProcess.start(command, "tokenizer", worker_environment())
+
+
+class TokenizerProcess:
+    """Runs the processes of the model `name`, whose files are in `path`; `run` keeps them alive.
+
+    A `tenant` is the id of the key whose share a job uses.
+    """
+
+    vocabulary: Vocabulary
+
+    def __init__(
+        self,
+        name: str,
+        path: Path,
+        *,
+        run_code: bool = False,
+        start: Callable[[], Awaitable[ChildProcess]] = start_process,
+    ) -> None:
+        """`run_code` lets the tokenizer run remote code. `start` is like `start_process`."""
+        self._start = start
+        self._name = name
+        self._path = path
+        self._run_code = run_code
+        self._description = f"the tokenizer and chat template of {name}"
+        # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
+        self._send_forks, self._forks = trio.open_memory_channel[_ForkRequest](0)
+        self._pool = TokenizerPool(self._fork)
+        self._layouts = ImageLayoutCache(self._read_image)
+        self._scope = trio.CancelScope()
+
+    async def encode(
+        self,
+        prompt: tuple[Message, ...] | str,
+        options: Mapping[str, Any],
+        max_tokens: int,
+        tools: tuple[Tool, ...] = (),
+        *,
+        tenant: str = "",
+    ) -> EncodedPrompt:
+        """Tokenize a chat or a raw prompt in a worker.
+
+        Raises `TokenizerStopped`, `ImagesRefused`, and what `ChatTokenizer.encode_chat` raises.
+        """
+        command = Encode(prompt, dict(options), max_tokens, tools)
+        command, files = await self._without_files(command, tenant)
+        reply = await self._encode(command, tenant)
+        assert isinstance(reply, Encoded)
+        return EncodedPrompt(reply.tokens, reply.images, files)
+
+    async def _without_files(
+        self, command: Encode, tenant: str
+    ) -> tuple[Encode, dict[bytes, bytes]]:
+        """Return the command with layouts in place of its image files, and the files by digest."""
+        chat = () if isinstance(command.prompt, str) else command.prompt
+        images = [image for message in chat for image in message.images]
+        if not images:
+            return command, {}
+        layouts = await self._layouts.lay_out(images, command.max_tokens, tenant)
+        bare = tuple(
+            replace(message, images=tuple(replace(image, file=b"") for image in message.images))
+            for message in chat
+        )
+        files = {digest: image.file for (digest, _), image in zip(layouts, images, strict=True)}
+        return replace(command, prompt=bare, images=layouts), files
+
+    async def preprocess_image(self, file: bytes, *, tenant: str = "") -> ImageInputs:
+        """Return the vision encoder's inputs for an image file. Raises `ModelError`, which is a
+        `TokenizerStopped` only if the file is not to blame."""
+        reply = await self._read_image(ReadImage("preprocess", file), tenant)
+        assert isinstance(reply, Preprocessed)
+        return reply.inputs
+
+    async def _read_image(self, command: ReadImage, tenant: str) -> JobResult:
+        try:
+            reply = await self._pool.run(tenant, "image", Job(command, IMAGE_S), MEMORY)
+        except WireError as error:
+            raise UnusableImage("the image is too large; scale it down") from error
+        except (LimitExceeded, WorkerEnded) as error:
+            if self._scope.cancel_called:
+                raise self._stopped_error() from error
+            what = f"took more than {error}" if str(error) else "crashed the decoder"
+            raise DecoderStopped(f"the image {what}; scale it down, or save it again") from error
+        if isinstance(reply, JobRefused):
+            raise UnusableImage(reply.reason)
+        return reply
+
+    async def encode_input(
+        self, text: str | TextPair, max_tokens: int, *, truncate: bool, tenant: str = ""
+    ) -> InputTokens:
+        """Run `ChatTokenizer.encode_input` in a worker. May also raise `TokenizerStopped`."""
+        reply = await self._encode(EncodeInput(text, max_tokens, truncate), tenant)
+        assert isinstance(reply, InputTokens)
+        return reply
+
+    async def encode_infill(
+        self, prefix: str, suffix: str, max_tokens: int, *, tenant: str = ""
+    ) -> list[int]:
+        """Run `ChatTokenizer.encode_infill` in a worker. May also raise `TokenizerStopped`."""
+        reply = await self._encode(EncodeInfill(prefix, suffix, max_tokens), tenant)
+        assert isinstance(reply, Encoded)
+        return reply.tokens
+
+    async def count(
+        self,
+        prompt: tuple[Message, ...] | str,
+        options: Mapping[str, Any],
+        tools: tuple[Tool, ...] = (),
+        *,
+        tenant: str = "",
+    ) -> int:
+        """Return the number of tokens that `encode` would return."""
+        command = Encode(prompt, dict(options), MAX_TOKENS, tools, count=True)
+        command, _ = await self._without_files(command, tenant)
+        reply = await self._encode(command, tenant)
+        assert isinstance(reply, Counted)
+        return reply.tokens
+
+    async def _encode(self, command: Encode | EncodeInput | EncodeInfill, tenant: str) -> JobResult:
+        try:
+            size = len(encode(command, 0, LIMITS))
+        except (OverflowError, RecursionError, WireError) as error:
+            raise OptionRefused(f"an option or a tool is too large or too deep: {error}") from error
+        kind: Kind = "short" if size <= MAX_SHORT else "long"
+        return await self._run(tenant, kind, command, CHAT_S + size // CHARACTERS_PER_S)
+
+    async def write_grammar(
+        self,
+        constraint: Constraint | None,
+        calls: ToolConstraint | None,
+        prompt: Sequence[int],
+        *,
+        is_chat: bool,
+        tenant: str = "",
+    ) -> CompiledGrammar:
+        """Write and test a grammar in a worker (see `pxd.chat.grammars`). Raises `ModelError`."""
+        if self._run_code:
+            raise ModelError(
+                "structured output is not possible with this model, because the last stage "
+                "would have to run the code of its tokenizer"
+            )
+        thinks = is_chat and self.vocabulary.thinks(prompt)
+        command = WriteGrammar(constraint, calls, thinks=thinks, chat=is_chat)
+        reply = await self._run(tenant, "grammar", command, GRAMMAR_S)
+        assert isinstance(reply, CompiledGrammar)
+        return reply
+
+    async def validate(self, schema: str, text: str, *, tenant: str = "") -> None:
+        """Raises `ModelError` if the JSON `text` violates the schema, or cannot be checked."""
+        await self._run(tenant, "long", Validate(schema, text), CHAT_S)
+
+    async def probes(self) -> ProbePrompts:
+        """Run `ChatTokenizer.probes` in a worker."""
+        reply = await self._run("", "short", ReadProbes(), CHAT_S)
+        assert isinstance(reply, Probed)
+        return reply.probes
+
+    async def _run(self, tenant: str, kind: Kind, command: Command, seconds: float) -> JobResult:
+        """Have a worker carry out a command. Raises `ModelError` for a refusal."""
+        memory = GRAMMAR_MEMORY if kind == "grammar" else MEMORY
+        try:
+            reply = await self._pool.run(tenant, kind, Job(command, seconds), memory)
+        except (OverflowError, RecursionError, WireError) as error:
+            raise ModelError(f"it is too large or too deep: {error}") from error
+        except (LimitExceeded, WorkerEnded) as error:
+            if self._scope.cancel_called:
+                raise self._stopped_error() from error
+            if kind == "grammar":
+                raise GrammarRefused(TOO_COMPLEX) from error
+            stopped = self._limit_error(str(error))
+            log.error("%s", stopped)
+            raise stopped from error
+        match reply:
+            case TooLong(tokens):
+                raise PromptTooLong(tokens)
+            case JobRefused(reason, options):
+                raise OptionRefused(reason) if options else ModelError(reason)
+        return reply
+
+    def _limit_error(self, limit: str) -> TokenizerStopped:
+        if limit:
+            return TokenizerStopped(f"{self._description} took more than {limit} and were stopped")
+        return TokenizerStopped(f"the process of {self._description} ended")
+
+    async def _fork(self, connection: socket.socket) -> psutil.Process:
+        fork = _ForkRequest(connection)
+        try:
+            await self._send_forks.send(fork)
+        except trio.BrokenResourceError:
+            raise self._stopped_error() from None
+        await fork.done.wait()
+        if isinstance(fork.outcome, ModelError):
+            raise fork.outcome
+        assert fork.outcome is not None
+        return fork.outcome
+
+    def stop(self) -> None:
+        self._scope.cancel()
+
+    def _stopped_error(self) -> TokenizerStopped:
+        return TokenizerStopped(f"{self._name} is no longer served, or its files have changed")
+
+    async def run(
+        self, *, task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
+        fork = None
+        with self._scope, self._forks:
+            try:
+                fork = await self._serve(None, task_status)
+                while True:
+                    # Do not start a process again before the next chat.
+                    if fork is None:
+                        fork = await self._forks.receive()
+                    first = fork
+                    try:
+                        fork = await self._serve(first)
+                    except ModelError as error:
+                        first.end(error)
+                        fork = None
+            finally:
+                if fork is not None and not fork.done.is_set():
+                    fork.end(self._stopped_error())
+
+    async def _serve(
+        self,
+        first: _ForkRequest | None,
+        task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED,
+    ) -> _ForkRequest | None:
+        """Start a fork server, and pass it requests, beginning with `first`, until it dies.
+
+        Returns the request that found the server dead, so that the next server can take it.
+
+        Raises `ModelError` if the process cannot take chats.
+        """
+        async with self._process() as child:
+            self.vocabulary = await self._load(child)
+            task_status.started(self)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(child.read_output)
+                nursery.start_soon(self._pool.close_idle)
+                fork = first or await self._forks.receive()
+                try:
+                    while await _request_worker(fork, child):
+                        fork = await self._forks.receive()
+                except BaseException:
+                    if not fork.done.is_set():
+                        fork.end(self._stopped_error())
+                    raise
+                nursery.cancel_scope.cancel()
+        if fork is first:
+            raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
+        return fork
+
+    @asynccontextmanager
+    async def _process(self) -> AsyncIterator[ChildProcess]:
+        try:
+            child = await self._start()
+        except OSError as error:
+            raise TokenizerStopped(
+                f"cannot start the tokenizer of {self._name}: {error}"
+            ) from error
+        try:
+            yield child
+        finally:
+            with trio.CancelScope(shield=True):
+                await child.reap()
+
+    async def _load(self, child: ChildProcess) -> Vocabulary:
+        """Have a new process load the tokenizer. Raises `ModelError`."""
+        exceeded_limit = ""
+        reply = None
+
+        async def watch() -> None:
+            nonlocal exceeded_limit
+            # Count checks instead of using the clock: a laptop's sleep is not the model's time.
+            for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
+                await trio.sleep(POLL_S)
+                if child.resident > MEMORY:
+                    exceeded_limit = f"{MEMORY >> 20} MiB of memory"
+                    break
+            else:
+                exceeded_limit = f"{TIMEOUT_S:.0f} s"
+            child.kill()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            nursery.start_soon(child.read_output)
+            with suppress(EOFError, OSError, trio.BrokenResourceError, WireError):
+                load = LoadTokenizer(str(self._path), self._run_code)
+                await child.stream.send_all(encode(load, 0, LIMITS))
+                reply, _ = await read_frame(child.read_exactly, reply_decoder, LIMITS)
+            nursery.cancel_scope.cancel()
+        if isinstance(reply, TokenizerLoaded):
+            return reply.vocabulary
+        if isinstance(reply, JobRefused):
+            raise ModelError(reply.reason)
+        await child.reap()
+        if child.signal == signal.SIGXCPU:
+            exceeded_limit = "its share of CPU time"
+        if exceeded_limit:
+            raise self._limit_error(exceeded_limit)
+        raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
+
+
+async def _request_worker(fork: _ForkRequest, server: ChildProcess) -> bool:
+    """Ask the server to fork a worker. Return False if the server has died or hangs."""
+    if fork.connection.fileno() < 0:
+        # Its caller has gone.
+        return True
+    with trio.move_on_after(TIMEOUT_S), suppress(EOFError, OSError):
+        socket.send_fds(server.socket, [b"f"], [fork.connection.fileno()])
+        [pid] = PID.unpack(await server.read_exactly(PID.size))
+        fork.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
+        with suppress(psutil.Error):
+            # The server is not trusted to say which process may be killed.
+            worker = psutil.Process(pid)
+            if worker.ppid() == server.pid:
+                fork.outcome = worker
+        fork.done.set()
+        return True
+    return False

@@ -1,0 +1,248 @@
+"""Writes the grammar of one tool call in a model's own format.
+
+llguidance enforces schemas only on JSON. For the other notations, these rules enforce keys, types,
+enums, lengths, patterns and the bounds of numbers. Calls of strict tools are validated as well.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from llguidance import LLMatcher, regex_to_lark
+
+from pxd.chat.lark_rules import LarkRules, escaped, quoted
+from pxd.chat.tools.argument_types import Schema, flat_alternatives
+from pxd.chat.tools.tool_formats import JSON_TYPES, PLACEHOLDER, ToolCallFormat, json_type_of
+
+_TRACKED_KEYS = 64
+"""The parameter of an llguidance rule has this many bits."""
+_ANY_KEY = "/[A-Za-z0-9_$][A-Za-z0-9_.-]{0,63}/"
+_VARIABLES = {"{id}": "/[A-Za-z0-9_-]{1,40}/", "{number}": "/[0-9]{1,4}/"}
+_SINGLE_QUOTED = r"""/'([^'\\]|\\[\\'"nrt])*'/"""
+_DATE = r"\d{4}-(0[1-9]|1[0-2])-(0[1-9]|[12]\d|3[01])"
+_TIME = r"([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d+)?(Z|[+-]\d\d:\d\d)"
+_FORMATS = {
+    "date": f"^{_DATE}$",
+    "time": f"^{_TIME}$",
+    "date-time": f"^{_DATE}T{_TIME}$",
+    "email": r"^[\w.+-]+@[\w-]+(\.[\w-]+)+$",
+    "uri": r"^[A-Za-z][A-Za-z0-9+.-]*:[!#-;=?-~]+$",
+    "uuid": "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$",
+}
+_STRING_KEYWORDS = frozenset({"format", "maxLength", "minLength", "pattern"})
+
+
+def marker_rule(rules: LarkRules, marker: str, **expressions: str) -> str:
+    """Return the expression for a marker, with `expressions` for its placeholders."""
+    values = _VARIABLES | {f"{{{name}}}": value for name, value in expressions.items()}
+    return " ".join(values.get(part) or rules.literal(part) for part in PLACEHOLDER.split(marker))
+
+
+class CallGrammar:
+    """Builds the rules for the calls of one tool. Its methods return Lark expressions."""
+
+    def __init__(
+        self,
+        rules: LarkRules,
+        form: ToolCallFormat,
+        schema: Schema,
+        json_rule: Callable[[Schema], str],
+    ) -> None:
+        """`json_rule` returns the expression for JSON that matches a schema."""
+        self._rules = rules
+        self._form = form
+        self._root = schema
+        self._json_rule = json_rule
+        self._rule_names: dict[str, str] = {}
+
+    def body(self, name: str) -> str:
+        """Return the expression for a call's body, given the expression for the tool's `name`."""
+        form = self._form
+        if form.notation == "json":
+            return self._json_rule(self._root)
+        if form.notation == "object":
+            arguments = self._json_rule(self._root)
+            return marker_rule(self._rules, form.envelope, name=name, arguments=arguments)
+        if form.notation == "quoted":
+            return self._value(self._root)
+        objects = list(self._alternatives(self._root))
+        if form.notation == "python":
+            lists = (self._members(part, self._keyword, '"," " "?') for part in objects)
+            return f'{name} "(" {self._rules.choice(lists)} ")"'
+        # Some templates print an empty line in a call without arguments.
+        return self._rules.choice(map(self._children, objects)) + ' "\\n"?'
+
+    def _alternatives(self, schema: Any) -> Iterator[Schema]:
+        """Split a schema into alternatives with one `type` each, and perhaps a `const`."""
+        for part in flat_alternatives(schema, self._root):
+            types = part.get("type") or list(JSON_TYPES)
+            values = [part["const"]] if "const" in part else part.get("enum")
+            if values is None:
+                yield from (part | {"type": name} for name in JSON_TYPES if name in types)
+            else:
+                yield from ({"type": json_type_of(value), "const": value} for value in values)
+
+    def _recursive_rule(self, key: object, write: Callable[[], str]) -> str:
+        """Name a rule before it is written, because a schema may refer to itself."""
+        text = json.dumps(key)
+        if text not in self._rule_names:
+            name = self._rules.new_name()
+            self._rule_names[text] = name
+            self._rules.lines.append(f"{name}: {write()}")
+        return self._rule_names[text]
+
+    def _members(self, schema: Schema, member: Callable[[str, Any], str], separator: str) -> str:
+        """Match an object's members in any order: each at most once, and all that are required.
+
+        This writes two parametric rules that refer to each other: `one_more` matches a member, and
+        `rest` either ends or goes on after a separator. Required keys have the lowest bits.
+
+        Args:
+            member: Returns a member's expression, given its key's expression and value's schema.
+        """
+        required = dict.fromkeys(schema.get("required", ()), True)
+        properties = required | schema.get("properties", {})
+        additional = schema.get("additionalProperties", "properties" not in schema)
+        if patterns := schema.get("patternProperties"):
+            additional = {"anyOf": list(patterns.values())}
+        # The parameter of both rules has a bit for each key that was written.
+        one_more = self._rules.new_name()
+        rest = self._rules.new_name()
+        options = []
+        for bit, (key, value) in enumerate(properties.items()):
+            if not any(self._alternatives(value)):
+                continue
+            state = f"set_bit({bit}) %if bit_clear({bit})" if bit < _TRACKED_KEYS else "_"
+            options.append(f"{member(quoted(key), value)} {rest}::{state}")
+        if additional is not False:
+            options.append(f"{member(_ANY_KEY, additional)} {rest}::_")
+        if not options:
+            return '""'
+        if not properties:
+            return self._repeat({}, member(_ANY_KEY, additional), separator)
+        done = '""'
+        if required:
+            done += f" %if is_ones([0:{min(len(required), _TRACKED_KEYS)}])"
+        self._rules.lines.append(f"{one_more}::_ : {' | '.join(options)}")
+        more = f"{separator} {one_more}::_"
+        if additional is False and len(properties) <= _TRACKED_KEYS:
+            # A separator after the last key would be a dead end.
+            more += f" %if bit_count_lt(_, {len(options)})"
+        self._rules.lines.append(f"{rest}::_ : {done} | {more}")
+        return self._rules.rule(f"{one_more}::0x0" if required else f'"" | {one_more}::0x0')
+
+    def _repeat(self, schema: Schema, item: str, separator: str) -> str:
+        """Match as many separated items as the array's `schema` allows."""
+        min_items = schema.get("minItems", 0)
+        max_items = schema.get("maxItems")
+        if max_items == 0:
+            return '""'
+        min_repeats = max(min_items - 1, 0)
+        max_repeats = "" if max_items is None else max_items - 1
+        bounds = f"{min_repeats},{max_repeats}"
+        items = item if max_items == 1 else f"{item} ({separator} {item}){{{bounds}}}"
+        return self._rules.rule(items if min_items else f"({items})?")
+
+    def _json(self, schema: Schema) -> str:
+        """Match a JSON value. Python's constants are allowed too, as many templates print them."""
+        constants: Any = {"boolean": [True, False], "null": [None]}.get(schema["type"], [])
+        if "const" in schema:
+            constants = [schema["const"]]
+        if constants:
+            texts = [self._form.write_value(value) for value in constants]
+            if self._form.notation != "quoted":
+                texts += map(repr, constants)
+            return self._rules.choice(map(self._rules.literal, texts))
+        if '"$ref"' in json.dumps(schema):
+            # This part becomes a schema of its own, so its references need a copy of the root.
+            text = json.dumps(schema | {"$defs": {"root": self._root}})
+            schema = json.loads(text.replace('"$ref": "#', '"$ref": "#/$defs/root'))
+        return self._json_rule(schema)
+
+    def _text(self, schema: Schema, end: str) -> str:
+        """Match a string without escapes, and the marker that ends it."""
+        if "const" in schema:
+            return self._rules.literal(schema["const"] + end)
+        terms = []
+        if schema.keys() & {"minLength", "maxLength"}:
+            terms.append(f"/(?s:.){{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}/")
+        for pattern in (schema.get("pattern"), _FORMATS.get(schema.get("format", ""))):
+            if pattern and (terminal := _search_pattern(pattern)):
+                terms.append(terminal)
+        if not terms:
+            return self._rules.up_to(end.lstrip() or end)
+        terms.append(f"~/(?s:.*){escaped(end.strip() or end)}(?s:.*)/")
+        return self._rules.up_to(end, " & ".join(terms))
+
+    def _children(self, schema: Schema) -> str:
+        """Match the elements of an object or an array, in the `tags` notation."""
+        tags = self._form.tags
+        separator = self._rules.literal(tags.separator)
+
+        def write() -> str:
+            if schema["type"] != "array":
+                return self._members(schema, self._element, separator)
+            item = self._element(quoted(tags.item_key), _item_schema(schema))
+            return self._repeat(schema, item, separator)
+
+        return self._recursive_rule(schema, write)
+
+    def _element(self, key: str, schema: Any) -> str:
+        """Match one value with its opening and closing tags."""
+        tags = self._form.tags
+        end = tags.end if key == _ANY_KEY else tags.end.replace("{key}", json.loads(key))
+        literal_end = PLACEHOLDER.split(end)[0]
+        options = []
+        for part in self._alternatives(schema):
+            if part["type"] == "string":
+                value = self._text(part, literal_end)
+            elif tags.item_key and part["type"] in ("array", "object") and "const" not in part:
+                value = f"{self._children(part)} {self._rules.literal(literal_end)}"
+            else:
+                value = f"{self._json(part)} {self._rules.literal(literal_end)}"
+            begin = marker_rule(self._rules, tags.begin_for(part["type"]), key=key)
+            rest = marker_rule(self._rules, end.removeprefix(literal_end), key=key)
+            options.append(f"{begin} {value} {rest}")
+        return self._rules.choice(options)
+
+    def _keyword(self, key: str, schema: Any) -> str:
+        return f'{key} "=" {self._value(schema)}'
+
+    def _entry(self, key: str, schema: Any) -> str:
+        if self._form.notation == "python":
+            key = self._rules.choice(f"{quoted(mark)} {key} {quoted(mark)}" for mark in "'\"")
+        return f'{key} ":" " "? {self._value(schema)}'
+
+    def _value(self, schema: Any) -> str:
+        """Match a value in the `python` or `quoted` notation."""
+        options = map(self._typed_value, self._alternatives(schema))
+        return self._recursive_rule(schema, lambda: self._rules.choice(options))
+
+    def _typed_value(self, schema: Schema) -> str:
+        comma = '"," " "?'
+        if "const" in schema:
+            return self._json(schema)
+        if schema["type"] == "object":
+            return f'"{{" {self._members(schema, self._entry, comma)} "}}"'
+        if schema["type"] == "array":
+            return f'"[" {self._repeat(schema, self._value(_item_schema(schema)), comma)} "]"'
+        if schema["type"] == "string" and (quote := self._form.quote):
+            return f"{self._rules.literal(quote)} {self._text(schema, quote)}"
+        if schema["type"] == "string" and not schema.keys() & _STRING_KEYWORDS:
+            return self._rules.choice([self._json(schema), _SINGLE_QUOTED])
+        return self._json(schema)
+
+
+def _item_schema(array: Schema) -> Any:
+    items = array.get("prefixItems") or array.get("items", True)
+    return {"anyOf": items} if isinstance(items, list) else items
+
+
+def _search_pattern(pattern: str) -> str:
+    """Return a terminal for the texts in which `pattern` is found; empty if it is invalid."""
+    before = "" if pattern.startswith("^") else "(?s:.*)"
+    inner, num_anchors = re.subn(r"(?<!\\)\$$", "", pattern.removeprefix("^"))
+    after = "" if num_anchors else "(?s:.*)"
+    terminal = f"/{before}({regex_to_lark(inner, 'dw')}){after}/"
+    return "" if LLMatcher.validate_grammar(f"start: {terminal}") else terminal

@@ -1,0 +1,1 @@
+"""The subcommands of `pxd`, grouped by what they act on. `pxd.cli.main` registers them."""

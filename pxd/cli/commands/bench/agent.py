@@ -1,0 +1,115 @@
+"""Runs `pxd bench --agent`, and prints its results."""
+
+from collections.abc import Iterator, Sequence
+
+import trio
+from rich.text import Text
+
+from pxd.bench.agent_replay import (
+    TurnResult,
+    fit_session,
+    median_seconds,
+    replay_session,
+    server_context,
+)
+from pxd.bench.chat_stream import ChatServer, RequestFailed
+from pxd.cli import output, progress
+from pxd.cli.commands.bench.options import MAX_SESSION_CONTEXT, MIN_SESSION_CONTEXT, BenchOptions
+from pxd.cli.commands.bench.server import wait_until_warm
+from pxd.cli.options import CommandError, print_json
+from pxd.views.formats import plural, short_time
+from pxd.views.tables import AMBER, Column, table
+
+NAMES = {"first": "first prompt", "read": "reading", "tool": "tool call", "edit": "editing"}
+
+
+def print_session(server: ChatServer, options: BenchOptions) -> int:
+    """Replay a session, print its times, and return the exit code. Raises `CommandError`."""
+    results: list[TurnResult] = []
+
+    async def replay() -> None:
+        turns = await fit_session(warm, context, options.timeout)
+        show(f"turn 1 of {len(turns)}: {NAMES['first']}")
+        async for result in replay_session(warm, turns, options.timeout):
+            results.append(result)
+            num_done = len(results)
+            if num_done < len(turns):
+                show(f"turn {num_done + 1} of {len(turns)}: {NAMES[turns[num_done].kind]}")
+
+    with progress.shown() as show:
+        warm = wait_until_warm(server, options, show)
+        limit = trio.run(server_context, warm, options.timeout)
+        context = min(filter(None, (limit, options.context, MAX_SESSION_CONTEXT)))
+        if context < MIN_SESSION_CONTEXT:
+            raise CommandError(
+                f"the server's context ({context:,} tokens) is too small for --agent"
+            )
+        try:
+            trio.run(replay)
+        except RequestFailed as error:
+            remedy = f"--context makes the session smaller than {context:,} tokens"
+            raise CommandError(
+                f"{server.url}, turn {len(results) + 1}: {error}; {remedy}"
+            ) from error
+        except KeyboardInterrupt:
+            if results:
+                _print_results(
+                    server.url, warm.model, context, results, options, ["it was interrupted"]
+                )
+            raise
+    _print_results(server.url, warm.model, context, results, options, [])
+    return 0
+
+
+def _print_results(
+    url: str,
+    model: str,
+    context: int,
+    results: Sequence[TurnResult],
+    options: BenchOptions,
+    notes: list[str],
+) -> None:
+    medians = median_seconds(results)
+    total_s = sum(result.seconds for result in results)
+    notes += session_notes(results)
+    if options.as_json:
+        metadata = {"url": url, "model": model, "context": context, "notes": notes}
+        print_json(metadata | {"median_s": medians, "total_s": total_s, "turns": results})
+        return
+    output.show(
+        Text(f"{model or 'The model'} at {url}: an agent's session in a context of {context:,}"),
+        "",
+        table(
+            Column("turn", [*(NAMES[kind] for kind in medians), "total"]),
+            Column(
+                "time",
+                [short_time(seconds) for seconds in (*medians.values(), total_s)],
+                right=True,
+            ),
+            Column("", _describe_sizes(results, list(medians))),
+        ),
+        *(Text(note, AMBER) for note in notes),
+    )
+
+
+def _describe_sizes(results: Sequence[TurnResult], kinds: Sequence[str]) -> list[str]:
+    """Return a table cell for the first prompt, for each further kind, and for the total."""
+    first_tokens = results[0].prompt_tokens
+    cells = [f"{first_tokens:,} tokens" if first_tokens else ""]
+    for kind in kinds[1:]:
+        turns = [result for result in results if result.kind == kind]
+        cells.append(f"median of {len(turns)}, writing {turns[0].planned_output_tokens} tokens")
+    last_tokens = results[-1].prompt_tokens
+    cells.append(f"{last_tokens:,} tokens in the last prompt" if last_tokens else "")
+    return cells
+
+
+def session_notes(results: Sequence[TurnResult]) -> Iterator[str]:
+    """Yield the caveats that apply to a session's times."""
+    if num_short := sum(result.output_tokens < result.planned_output_tokens for result in results):
+        yield f"{plural(num_short, 'answer')} ended early; times are scaled to the full length"
+    if num_uncopied := sum(result.kind == "edit" and result.copied < 0.3 for result in results):
+        turns = plural(num_uncopied, "editing turn")
+        yield f"in {turns}, the model did not write out the function"
+    if num_cache_misses := sum(result.cached_tokens == 0 for result in results[1:]):
+        yield f"{plural(num_cache_misses, 'turn')} got nothing from the prefix cache"

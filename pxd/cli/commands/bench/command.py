@@ -1,0 +1,108 @@
+"""`pxd bench`: the options. `run.py` does the work, so that other commands start faster."""
+
+import math
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from pxd.cli.commands.bench.options import (
+    DURATION_S,
+    MIN_SESSION_CONTEXT,
+    OUTPUT_TOKENS,
+    PROMPT_TOKENS,
+    BenchOptions,
+)
+from pxd.cli.options import DataDir, Json, Node, with_examples
+from pxd.wire import MAX_CONTEXT
+
+HELP = with_examples(
+    "Measure throughput, time to first token (TTFT) and inter-token latency (ITL) of this "
+    "cluster or any OpenAI-compatible server. By default it runs one stream, several streams and "
+    "a long prompt, which takes about a minute. Ctrl-C prints the results so far. Exits with 1 "
+    "if a request fails.",
+    ("pxd bench", "the default workloads"),
+    ("pxd bench --streams 8", "8 concurrent requests"),
+    ("pxd bench --rate 0.5 --duration 120", "a request every 2 s on average"),
+    ("pxd bench --agent", "a coding agent's session; on a CPU, add --context 8192"),
+    ("pxd bench --conversations chats.jsonl --streams 4", "your own prompts"),
+    ("pxd bench --url http://127.0.0.1:8080/v1", "another server, such as llama.cpp's"),
+)
+
+
+def _positive(value: float | None) -> float | None:
+    if value is not None and not 0 < value < math.inf:
+        raise typer.BadParameter("must be greater than 0")
+    return value
+
+
+def _count(text: str, *aliases: str, maximum: int = MAX_CONTEXT) -> typer.models.OptionInfo:
+    option: typer.models.OptionInfo = typer.Option(
+        *aliases, metavar="N", min=1, max=maximum, help=text
+    )
+    return option
+
+
+def _number(metavar: str, text: str) -> typer.models.OptionInfo:
+    option: typer.models.OptionInfo = typer.Option(metavar=metavar, callback=_positive, help=text)
+    return option
+
+
+def bench(
+    streams: Annotated[int | None, _count("Concurrent requests. Default: 1.", maximum=1024)] = None,
+    rate: Annotated[
+        float | None, _number("R", "Requests per second (Poisson arrivals), instead of --streams.")
+    ] = None,
+    requests: Annotated[int | None, _count("Total number of requests.")] = None,
+    duration: Annotated[
+        float | None,
+        _number("S", f"Send requests for S seconds. Default: {DURATION_S:g}."),
+    ] = None,
+    prompt_tokens: Annotated[
+        int | None, _count(f"Tokens per prompt. Default: {PROMPT_TOKENS}.")
+    ] = None,
+    output_tokens: Annotated[
+        int | None, _count(f"Tokens per response. Default: {OUTPUT_TOKENS}.")
+    ] = None,
+    prefix_tokens: Annotated[
+        int | None, _count("Start all prompts with the same N tokens, to test the prefix cache.")
+    ] = None,
+    conversations: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help='Send each conversation in this file once: JSON lines of {"messages": [...]}, or '
+            "ShareGPT format.",
+        ),
+    ] = None,
+    agent: Annotated[
+        bool,
+        typer.Option("--agent", help="Replay a coding session that reads, calls tools and edits."),
+    ] = False,
+    context: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=MIN_SESSION_CONTEXT,
+            max=MAX_CONTEXT,
+            help="Context length for --agent. Default: the server's.",
+        ),
+    ] = None,
+    timeout: Annotated[float, _number("S", "Request timeout in seconds.")] = 600.0,
+    model: Annotated[str, typer.Option(metavar="MODEL", help="The model to benchmark.")] = "",
+    url: Annotated[
+        str | None,
+        typer.Option("--url", metavar="URL", help="The base URL of another server."),
+    ] = None,
+    api_key: Annotated[
+        str,
+        typer.Option(metavar="KEY", envvar="PXD_BENCH_API_KEY", help="The key for --url."),
+    ] = "",
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    options = BenchOptions(**locals())
+    from pxd.cli.commands.bench.run import run_bench
+
+    raise typer.Exit(run_bench(options))

@@ -1,0 +1,97 @@
+"""Sends the loads that the options of `pxd bench` ask for, and shows their progress."""
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from pxd.bench import wording
+from pxd.bench.conversations import replay
+from pxd.bench.load import LoadPattern, LoadRun, run_load
+from pxd.bench.metrics import LoadResult, summarize
+from pxd.bench.prompts import random_requests
+from pxd.bench.standard_loads import run_standard_loads
+from pxd.bench.timed_request import BenchRequest
+from pxd.bench.warm_up import WarmServer
+from pxd.cli import progress
+from pxd.cli.commands.bench.options import DURATION_S, OUTPUT_TOKENS, PROMPT_TOKENS, BenchOptions
+
+INTERRUPTED = 130
+
+
+def measure(
+    warm: WarmServer, options: BenchOptions, conversations: Sequence[BenchRequest]
+) -> Iterator[LoadResult]:
+    """Yield each load's result, while no progress is on the screen."""
+    # The lambdas look `show` up when they are called, since each load gets a new progress line.
+    show: progress.Show
+    if options.names_a_load:
+        loads = _run_custom_load(warm, options, conversations, lambda text: show(text))
+    else:
+        loads = run_standard_loads(warm, options.timeout, lambda run: show(_format_progress(run)))
+    while True:
+        with progress.shown() as show:
+            result = next(loads, None)
+        if result is None:
+            return
+        yield result
+
+
+def _run_custom_load(
+    warm: WarmServer,
+    options: BenchOptions,
+    conversations: Sequence[BenchRequest],
+    show: progress.Show,
+) -> Iterator[LoadResult]:
+    """Run the one load that the options describe, and yield its result."""
+    num_requests = options.requests
+    duration = options.duration
+    if not (num_requests or duration):
+        if conversations:
+            num_requests = len(conversations)
+        else:
+            duration = DURATION_S
+    pattern = LoadPattern(
+        streams=None if options.rate else (options.streams or 1),
+        rate=options.rate,
+        requests=num_requests,
+        duration_s=duration,
+        timeout_s=options.timeout,
+    )
+    if conversations:
+        run = run_load(
+            warm.server, replay(conversations), pattern, lambda run: show(_format_progress(run))
+        )
+        yield summarize(run)
+        return
+    prompt_tokens = options.prompt_tokens or PROMPT_TOKENS
+    requests = random_requests(
+        warm.sizer,
+        prompt_tokens,
+        options.output_tokens or OUTPUT_TOKENS,
+        prefix_tokens=options.prefix_tokens or 0,
+    )
+    if options.prefix_tokens:
+        # Two, because a server may keep a recurrent state only where it has seen prompts diverge.
+        short_requests = (msgspec.structs.replace(request, max_tokens=1) for request in requests)
+        priming = LoadPattern(streams=1, requests=2, timeout_s=options.timeout)
+        run = run_load(warm.server, short_requests, priming, lambda _: show("caching the prefix"))
+        if run.interrupted:
+            raise KeyboardInterrupt
+    run = run_load(warm.server, requests, pattern, lambda run: show(_format_progress(run)))
+    yield summarize(run, prompt_tokens=prompt_tokens, prefix_tokens=options.prefix_tokens or 0)
+
+
+def _format_progress(run: LoadRun) -> str:
+    pattern = run.pattern
+    states = Counter(timing.state for timing in run.timings)
+    elapsed_s = time.monotonic() - run.timings[0].sent if run.timings else 0.0
+    of_all = f" of {pattern.requests}" if pattern.requests else ""
+    failed = f", {states['failed']} failed" if states["failed"] else ""
+    is_sending = pattern.duration_s and elapsed_s < pattern.duration_s and pattern.requests != 1
+    of_duration = f" of {pattern.duration_s:g}" if is_sending else ""
+    return (
+        f"{wording.format_pattern(pattern.streams, pattern.rate)}: {states['completed']}{of_all} "
+        f"completed, {states['running']} running{failed}, {elapsed_s:.0f}{of_duration} s"
+    )

@@ -1,0 +1,87 @@
+"""Runs `pxd bench`: prints the results of its loads."""
+
+import sys
+from collections.abc import Iterator
+
+from rich.console import RenderableType
+from rich.padding import Padding
+from rich.text import Text
+
+from pxd.bench import wording
+from pxd.bench.chat_stream import ChatServer
+from pxd.bench.conversations import BadConversations, read_conversations
+from pxd.bench.metrics import LoadResult
+from pxd.bench.timed_request import BenchRequest
+from pxd.cli import output, progress
+from pxd.cli.commands.bench.agent import print_session
+from pxd.cli.commands.bench.loads import INTERRUPTED, measure
+from pxd.cli.commands.bench.options import CONVERSATION_OUTPUT_TOKENS, BenchOptions
+from pxd.cli.commands.bench.server import find_server, wait_until_warm
+from pxd.cli.options import UsageError, print_json
+from pxd.process import open_files
+from pxd.views.tables import AMBER, GREY, RED, Column, table
+
+
+def run_bench(options: BenchOptions) -> int:
+    """Run the benchmark, and return the exit code. Raises `CommandError`."""
+    open_files.raise_limit()
+    try:
+        conversations = _load_conversations(options)
+        server = find_server(options)
+        if options.agent:
+            return print_session(server, options)
+        return _print_loads(server, options, conversations)
+    except* KeyboardInterrupt:
+        print("pxd: interrupted", file=sys.stderr)
+    return INTERRUPTED
+
+
+def _print_loads(
+    server: ChatServer, options: BenchOptions, conversations: list[BenchRequest]
+) -> int:
+    with progress.shown() as show:
+        warm = wait_until_warm(server, options, show)
+    if not options.as_json:
+        output.show(Text(f"{warm.model or 'The model'} at {server.url}"))
+    results = []
+    try:
+        for result in measure(warm, options, conversations):
+            results.append(result)
+            if not options.as_json:
+                output.show("", *_render_result(result))
+    finally:
+        if options.as_json:
+            print_json({"url": server.url, "model": warm.model, "loads": results})
+        elif any(map(wording.latency_rows, results)):
+            output.show("", Text(wording.LEGEND, GREY))
+    if any(result.interrupted for result in results):
+        return INTERRUPTED
+    return 1 if any(result.failed for result in results) else 0
+
+
+def _load_conversations(options: BenchOptions) -> list[BenchRequest]:
+    if options.conversations is None:
+        return []
+    try:
+        return read_conversations(
+            options.conversations, options.output_tokens, CONVERSATION_OUTPUT_TOKENS
+        )
+    except BadConversations as error:
+        raise UsageError(str(error)) from error
+
+
+def _render_result(result: LoadResult) -> Iterator[RenderableType]:
+    yield Text(wording.title(result), "bold")
+    body: list[RenderableType] = [Text(line) for line in wording.summary(result)]
+    if rows := wording.latency_rows(result):
+        cells_by_column = zip(*rows, strict=True)
+        columns = (
+            Column(header, cells, right=bool(header))
+            for header, cells in zip(wording.HEADERS, cells_by_column, strict=True)
+        )
+        body.append(table(*columns))
+    body += [Text(note, AMBER) for note in result.notes]
+    if result.failed:
+        body.append(Text(f"✗ {wording.failures(result)}", RED))
+        body += [Text(f"{count} x {error}", RED) for error, count in result.errors.items()]
+    yield from (Padding.indent(part, 2) for part in body)

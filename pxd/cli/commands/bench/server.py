@@ -1,0 +1,85 @@
+"""Finds the server that `pxd bench` measures, and the credentials that are meant for it."""
+
+import math
+import re
+import ssl
+import sys
+import time
+from collections.abc import Callable
+
+import trio
+
+from pxd.bench.chat_stream import ChatServer, ErrorResponse, RequestFailed, ServerUnreachable
+from pxd.bench.warm_up import WarmServer, warm_up
+from pxd.cli.commands.bench.options import BenchOptions
+from pxd.cli.commands.chat.command import NOT_READY_TIMEOUT_S
+from pxd.cli.find_daemon import find_daemon, split_http_url
+from pxd.cli.http_client import credentials, tls_context
+from pxd.cli.options import CommandError, UsageError
+
+RETRY_S = 1.0
+_VISIBLE_ASCII = re.compile(r"[!-~]*")
+
+
+def find_server(options: BenchOptions) -> ChatServer:
+    """Return the server at `--url`, or else a pxd node. Raises `UsageError` and `NoDaemon`.
+
+    With `--url`, neither the node's token nor PXD_API_KEY is even read.
+    """
+    if options.url is None:
+        daemon = find_daemon(options.node, options.data_dir)
+        url = f"{daemon.url}/v1"
+        headers = credentials(daemon)
+        tls = tls_context(daemon) if url.startswith("https:") else None
+    else:
+        url = base_url(options.url)
+        headers = {"Authorization": f"Bearer {options.api_key}"} if options.api_key else {}
+        tls = ssl.create_default_context() if url.startswith("https:") else None
+    if not url.isascii():
+        raise UsageError("the URL must contain only ASCII characters")
+    if not all(
+        _VISIBLE_ASCII.fullmatch(value.removeprefix("Bearer ")) for value in headers.values()
+    ):
+        raise UsageError("the key has a space or a special character; copy it again")
+    return ChatServer(url, headers, options.model, tls=tls)
+
+
+def base_url(text: str) -> str:
+    """Accept HOST:PORT, a base URL, or the URL of the route. Raises `UsageError`."""
+    parts = split_http_url(text)
+    if parts is None or not _VISIBLE_ASCII.fullmatch(text):
+        raise UsageError("--url is not valid; expected something like http://127.0.0.1:8080/v1")
+    if "@" in parts.netloc or parts.query:
+        raise UsageError("--url cannot contain a password or a query; pass the key with --api-key")
+    path = parts.path.rstrip("/").removesuffix("/chat/completions")
+    return f"{parts.scheme}://{parts.netloc}{path or '/v1'}"
+
+
+def wait_until_warm(
+    server: ChatServer, options: BenchOptions, show: Callable[[str], None]
+) -> WarmServer:
+    """Wait for a server that is still loading, as `pxd run` does. Raises `CommandError`."""
+    deadline = time.monotonic() + (math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
+    show("warming up")
+    while True:
+        try:
+            return trio.run(warm_up, server, options.timeout)
+        except RequestFailed as error:
+            is_loading = isinstance(error, ErrorResponse) and error.status == 503
+            if not is_loading or time.monotonic() > deadline:
+                raise CommandError(f"{server.url}: {error}{_remedy(error, options)}") from error
+            show(f"waiting: {error}")
+        time.sleep(RETRY_S)
+
+
+def _remedy(error: RequestFailed, options: BenchOptions) -> str:
+    if isinstance(error, ServerUnreachable):
+        return "; is the server running at this address?"
+    if not isinstance(error, ErrorResponse):
+        return ""
+    if error.status == 401:
+        where = "--api-key or PXD_BENCH_API_KEY" if options.url else "PXD_API_KEY"
+        return f"; set a valid key with {where}"
+    wrong_path = options.url and not options.model and error.status in (404, 405)
+    is_redirect = 300 <= error.status < 400
+    return "; is that the server's base URL?" if wrong_path or is_redirect else ""

@@ -1,0 +1,160 @@
+"""Keeps one conversation with a model and requests the next completion."""
+
+import time
+from collections.abc import Callable, Generator, Mapping
+from contextlib import closing
+from typing import Any
+
+import msgspec
+
+from pxd.cli.commands.chat.user_message import UserMessage
+from pxd.cli.http_client import Client, DaemonError
+from pxd.cli.options import CommandError
+from pxd.views.formats import clean_output, plural, rate, short_time
+from pxd.views.progress import Progress
+
+DEFAULT_RETRY_S = 2.0
+DEFAULT_TEMPERATURE = 0.7
+"""At temperature 1, small models ramble. Models whose files name a temperature keep it."""
+
+
+class CompletionStats(msgspec.Struct):
+    """Timings of a completion in seconds. `tokens` is 0 until it has finished."""
+
+    tokens: int = 0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    ttft: float = 0.0
+    total: float = 0.0
+    finish: str = ""
+
+    @property
+    def rate(self) -> float:
+        """Tokens per second after the first."""
+        elapsed = self.total - self.ttft
+        return (self.tokens - 1) / elapsed if self.tokens > 1 and elapsed > 0 else 0.0
+
+    def __str__(self) -> str:
+        parts = [plural(self.tokens, "token")]
+        if self.rate:
+            parts.append(f"{rate(self.rate)} tokens/s")
+        parts.append(f"first token after {short_time(self.ttft)}")
+        if self.finish == "length":
+            parts.append("hit max tokens")
+        return " · ".join(parts)
+
+    def in_full(self) -> str:
+        """Format the statistics for `--verbose`."""
+        prompt = f"{plural(self.prompt_tokens, 'token')} ({self.cached_tokens} cached)"
+        return f"prompt: {prompt}\noutput: {self}\ntotal:  {short_time(self.total)}"
+
+
+class Conversation:
+    """A chat history, and the client that continues it.
+
+    `options` are Chat Completions fields, sent with every request.
+    """
+
+    def __init__(
+        self, client: Client, options: Mapping[str, object] | None = None, system: str | None = None
+    ) -> None:
+        self.client = client
+        self.options = dict(options or {})
+        self.system = system
+        self._history: list[tuple[UserMessage, str]] = []
+        """Each message with its reply."""
+        self.summary = CompletionStats()
+        self.is_verbose = False
+        self.shows_reasoning = True
+        self.on_reasoning: Callable[[str], None] = lambda _: None
+        """Receives the reasoning text, which is not added to the history."""
+        self.on_wait: Callable[[str | Progress], None] = lambda _: None
+        """Receives the reason for a wait or its progress, and "" when the wait is over."""
+
+    def forget(self) -> None:
+        """Start over; the system message stays."""
+        self._history = []
+
+    def transcript(self) -> str:
+        """Return the conversation as Markdown."""
+        turns = self._messages(UserMessage.markdown)
+        return "\n".join(f"## {turn['role']}\n\n{turn['content']}\n" for turn in turns)
+
+    def _messages(self, get_content: Callable[[UserMessage], object]) -> list[dict[str, object]]:
+        turns: list[tuple[str, object]] = [("system", self.system)] if self.system else []
+        for question, reply in self._history:
+            turns += [("user", get_content(question)), ("assistant", reply)]
+        return [{"role": role, "content": content} for role, content in turns]
+
+    def ask(self, question: UserMessage) -> Generator[str, None, None]:
+        """Stream the completion. What arrives is added to the history even if the rest fails.
+
+        Raises what `Client.chat` raises. Closing the iterator cancels the request on all nodes.
+        """
+        self.summary = CompletionStats()
+        message = {"role": "user", "content": question.content()}
+        pieces: list[str] = []
+        began = time.monotonic()
+        request: dict[str, Any] = {
+            "default_temperature": DEFAULT_TEMPERATURE,
+            **self.options,
+            "messages": [*self._messages(UserMessage.content), message],
+            "stream_options": {"include_usage": True},
+        }
+        try:
+            with closing(self.client.chat(request)) as chunks:
+                for chunk in chunks:
+                    text = self._process_chunk(chunk, began)
+                    if text:
+                        pieces.append(text)
+                        yield text
+        except CommandError as error:
+            # The node's error names an image by its JSON path. Show the file name instead.
+            for number, image in enumerate(question.images):
+                field = f"messages[{len(request['messages']) - 1}].content[{number}]"
+                error.args = (str(error).replace(field, image.name),)
+            raise
+        finally:
+            if pieces:
+                self._history.append((question, "".join(pieces)))
+
+    def _process_chunk(self, chunk: dict[str, Any], began: float) -> str:
+        """Update the statistics, run the callbacks, and return the chunk's output text."""
+        if "waiting" in chunk:
+            state = chunk["waiting"]
+            if state and not isinstance(state, Progress):
+                state = f"waiting: {state}"
+            self.on_wait(state)
+        summary = self.summary
+        summary.total = time.monotonic() - began
+        if usage := chunk.get("usage"):
+            summary.tokens = int(usage["completion_tokens"])
+            summary.prompt_tokens = int(usage["prompt_tokens"])
+            summary.cached_tokens = usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
+        text = reasoning = ""
+        for choice in chunk.get("choices", ()):
+            reasoning += choice["delta"].get("reasoning_content") or ""
+            text += choice["delta"].get("content") or ""
+            summary.finish = choice.get("finish_reason") or summary.finish
+        if (reasoning or text) and not summary.ttft:
+            summary.ttft = summary.total
+        if reasoning and self.shows_reasoning:
+            self.on_reasoning(clean_output(reasoning))
+        return clean_output(text)
+
+    def ask_when_ready(self, question: UserMessage, timeout: float) -> Generator[str, None, None]:
+        """Like `ask`, but while the cluster is not ready, report why and ask again.
+
+        Raises `DaemonError` after `timeout` seconds of waiting.
+        """
+        deadline = time.monotonic() + timeout
+        while True:
+            try:
+                yield from self.ask(question)
+                return
+            except DaemonError as error:
+                if error.code != "not_ready" or time.monotonic() >= deadline:
+                    raise
+                self.on_wait(f"waiting: {error}")
+                pause = DEFAULT_RETRY_S if error.retry_after is None else error.retry_after
+            time.sleep(max(0.0, min(pause, DEFAULT_RETRY_S, deadline - time.monotonic())))

@@ -1,0 +1,254 @@
+"""Runs an interactive terminal chat: reads messages and commands, and shows the replies."""
+
+import math
+import re
+import time
+from contextlib import closing
+from pathlib import Path
+
+from prompt_toolkit import PromptSession
+from prompt_toolkit.completion import WordCompleter
+from prompt_toolkit.formatted_text import FormattedText
+from prompt_toolkit.history import FileHistory, History, InMemoryHistory
+from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.output import create_output
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from pxd.cli.commands.chat.completion_view import CompletionView
+from pxd.cli.commands.chat.conversation import Conversation
+from pxd.cli.commands.chat.image_paths import find_file, find_images
+from pxd.cli.commands.chat.user_message import (
+    AS_TEXT,
+    AttachedImage,
+    UserMessage,
+    read_image,
+    with_images,
+)
+from pxd.cli.find_daemon import data_dir_of_environment
+from pxd.cli.options import CommandError
+from pxd.settings import DEMO_MODEL, DataFiles, NoHome
+from pxd.views.chat_models import chat_models, vision_models
+from pxd.views.formats import clean, plural
+from pxd.views.status_types import ClusterStatus
+from pxd.views.tables import BLUE, GREY, RED
+
+COMMANDS = {
+    "/help": "list these commands",
+    "/model [NAME]": "list the models, or switch to one",
+    "/image [PATH]": "attach an image to the next message; without PATH, remove them",
+    "/system [TEXT]": "set the system prompt; without TEXT, clear it",
+    "/clear": "start a new conversation",
+    "/save [FILE]": "save the conversation to a file",
+    "/bye": "exit (or press Ctrl-D)",
+}
+_COMMAND = re.compile(r"/([a-z]+|\?)(?=\s|$)")
+_PROMPT = FormattedText([(f"{BLUE} bold", "> ")])
+_QUOTES = '"""'
+
+
+def _open_history(data_dir: Path | None) -> History:
+    """Open the input history, in a file that only this user can read."""
+    try:
+        path = DataFiles(data_dir or data_dir_of_environment()).chat_history
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path.touch(mode=0o600)
+    except (OSError, NoHome) as error:
+        _note(f"Input history will not be saved: {error}")
+        return InMemoryHistory()
+    return FileHistory(path)
+
+
+def _note(text: str, style: str = GREY) -> None:
+    Console(highlight=False, markup=False).print(text, style=style)
+
+
+def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
+    keys = KeyBindings()
+
+    @keys.add("escape", "enter")
+    def _(event: KeyPressEvent) -> None:
+        event.current_buffer.insert_text("\n")
+
+    return PromptSession(
+        prompt_continuation="  ",
+        history=_open_history(data_dir),
+        key_bindings=keys,
+        completer=WordCompleter([name.split()[0] for name in COMMANDS], sentence=True),
+        complete_while_typing=False,
+        reserve_space_for_menu=0,
+        output=create_output(always_prefer_tty=True),
+    )
+
+
+def _read_message(prompt: PromptSession[str]) -> str:
+    """Read one input or, as Ollama does, all lines between triple quotes."""
+    text = prompt.prompt(_PROMPT).strip()
+    if not text.startswith(_QUOTES):
+        return text
+    while text.count(_QUOTES) < 2:
+        text += "\n" + prompt.prompt("  ")
+    return text.replace(_QUOTES, "", 2).strip()
+
+
+class ChatSession:
+    def __init__(
+        self, conversation: Conversation, data_dir: Path | None, images: list[AttachedImage]
+    ) -> None:
+        self._conversation = conversation
+        self._data_dir = data_dir
+        self._images = images
+        """The images to attach to the next message."""
+
+    def run(self) -> None:
+        """Chat until the end of the input."""
+        self._greet()
+        prompt = _prompt_session(self._data_dir)
+        while True:
+            print()
+            try:
+                message = _read_message(prompt)
+            except EOFError:
+                return
+            except KeyboardInterrupt:
+                _note("(press Ctrl-D to exit)")
+                continue
+            try:
+                if command := _COMMAND.match(message):
+                    if command[0] in ("/bye", "/exit"):
+                        return
+                    self._run_command(command[0], message[command.end() :].strip())
+                elif message:
+                    self._ask(message)
+            except KeyboardInterrupt:
+                _note("(stopped)")
+            except CommandError as error:
+                _note(clean(str(error)), RED)
+
+    def _greet(self) -> None:
+        status = self._conversation.client.status()
+        models = chat_models(status)
+        options = self._conversation.options
+        default_model = next(iter(models), "")
+        is_pinned = any(
+            model.name == default_model and not model.on_demand for model in status.models
+        )
+        if default_model and not is_pinned and not options.get("model"):
+            # Else each message would go to the model that anybody has used last.
+            options["model"] = default_model
+        model_name = str(options.get("model") or default_model)
+        state = models.get(status.aliases.get(model_name, model_name))
+        model_label = clean(model_name) + (f" ({state})" if state else "")
+        node_name = next(
+            (clean(node.name) for node in status.nodes if node.id == status.self_id), ""
+        )
+        heading = Text.assemble(("pxd ", f"bold {BLUE}"), (model_label or "no model yet", "bold"))
+        Console(highlight=False).print(heading.append(f" at {node_name}"))
+        if model_name == DEMO_MODEL:
+            _note("demo is a tiny test model that can only do sums. `pxd search` finds real ones.")
+        _note("Ctrl-C stops a response, Alt-Enter adds a line, /help lists the commands.")
+        if status.aliases.get(model_name, model_name) in vision_models(status):
+            _note("This model accepts images: drag one here, or type its path.")
+
+    def _ask(self, typed: str) -> None:
+        conversation = self._conversation
+        message = with_images(typed, self._images, _note)
+        if message.images:
+            self._check_vision()
+        print()
+        with CompletionView() as view:
+            conversation.on_reasoning = view.add_reasoning
+            conversation.on_wait = view.wait
+            with closing(conversation.ask_when_ready(message, math.inf)) as pieces:
+                for piece in pieces:
+                    self._images = []  # They are in the history now.
+                    view.add(piece)
+        self._images = []
+        summary = conversation.summary
+        _note(f"\n{summary.in_full() if conversation.is_verbose else summary}")
+
+    def _check_vision(self) -> None:
+        """Raise `CommandError` if the model is known to lack vision, before it gets loaded."""
+        status = self._conversation.client.status()
+        model_name = self._current_model(status)
+        with_vision = vision_models(status)
+        if model_name in chat_models(status) and model_name not in with_vision:
+            remedy = (
+                f"`/model {with_vision[0]}` switches to one that can"
+                if with_vision
+                else "`pxd search` recommends some that can"
+            )
+            undo = "`/image` removes the attached ones" if self._images else AS_TEXT
+            raise CommandError(f"{model_name} cannot see images; {remedy}. {undo}.")
+
+    def _current_model(self, status: ClusterStatus) -> str:
+        name = str(self._conversation.options.get("model") or next(iter(chat_models(status)), ""))
+        return status.aliases.get(name, name)
+
+    def _attach(self, text: str) -> None:
+        """Handle `/image`. If `text` has a message beside its paths, send that right away."""
+        if not text:
+            _note(f"{plural(len(self._images), 'image')} removed; /image PATH attaches one.")
+            self._images = []
+            return
+        parsed = find_images(text)
+        if find_file(text) or not parsed.paths:
+            message = UserMessage("", [read_image(text)])
+            _note(f"Attached {message.images[0]}")
+        elif parsed.text():
+            self._ask(text)
+            return
+        else:
+            message = with_images(text, (), _note)
+        self._images += message.images
+        self._check_vision()
+
+    def _run_command(self, command: str, text: str) -> None:
+        conversation = self._conversation
+        match command:
+            case "/help" | "/?":
+                grid = Table.grid(padding=(0, 2, 0, 0))
+                for name, description in COMMANDS.items():
+                    grid.add_row(Text(name, BLUE), description)
+                Console(highlight=False, markup=False).print(grid)
+            case "/model" | "/load":
+                self._choose_model(text)
+            case "/image":
+                self._attach(text)
+            case "/system":
+                conversation.system = text
+                _note(
+                    "System prompt set." if text else "System prompt reset to the model's default."
+                )
+            case "/clear":
+                conversation.forget()
+                self._images = []
+                _note("Started a new conversation.")
+            case "/save":
+                path = Path(text or time.strftime("chat-%Y-%m-%d-%H%M%S.md"))
+                try:
+                    with path.expanduser().open("x", encoding="utf-8") as file:
+                        file.write(conversation.transcript())
+                except (OSError, RuntimeError) as error:
+                    raise CommandError(f"cannot write {path}: {error}") from error
+                _note(f"Saved as {path}")
+            case "/set" | "/show":
+                raise CommandError(
+                    "use /system for the system prompt, and `pxd set` or `pxd show` in a shell for "
+                    "the model's settings"
+                )
+            case _:
+                raise CommandError(f"unknown command {command}; see /help")
+
+    def _choose_model(self, name: str) -> None:
+        client = self._conversation.client
+        options = self._conversation.options
+        if name:
+            options["model"] = client.model(name).id
+        status = client.status()
+        current = self._current_model(status)
+        with_vision = vision_models(status)
+        for model, state in chat_models(status).items():
+            vision = ", vision" if model in with_vision else ""
+            _note(f"{'●' if model == current else ' '} {clean(model)} ({state}{vision})")

@@ -1,0 +1,152 @@
+"""`pxd key`: create, list and revoke API keys."""
+
+import io
+import sys
+from datetime import datetime
+from typing import Annotated
+
+import typer
+
+from pxd.cli.commands.cluster.access import confirmed_by
+from pxd.cli.http_client import Client
+from pxd.cli.options import (
+    DataDir,
+    Json,
+    Node,
+    PlainHelp,
+    UsageError,
+    duration_option,
+    print_json,
+    print_wrapped,
+    say,
+    with_examples,
+)
+from pxd.cli.output import has_unicode, screen_width, show
+from pxd.views.formats import clean
+from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
+from pxd.views.tables import Column, table
+
+CREATE_HELP = with_examples(
+    "Create an API key that works on all nodes. Prints the key, the API address, and a chat link "
+    "with a QR code. The key is shown only once.",
+    ("pxd key create laura", "all models, no expiry"),
+    ("pxd key create guest --expires 7d", "valid for a week"),
+    ("pxd key create kids --no-load", "can only use models that are already loaded"),
+    ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
+)
+LIST_HELP = with_examples(
+    "List the API keys, with their request and token counts since the nodes started.",
+    ("pxd key list", ""),
+)
+REVOKE_HELP = with_examples(
+    "Revoke an API key on all nodes.",
+    ("pxd key revoke guest", ""),
+)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key.")]
+
+key = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
+
+
+@key.command("create", cls=PlainHelp, help=CREATE_HELP, short_help="Create a key.")
+def create(
+    name: Name,
+    expires: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Expire after this time: 12h, 30d.")
+    ] = None,
+    models: Annotated[
+        str, typer.Option(metavar="NAMES", help="Allow only these models, comma-separated.")
+    ] = "",
+    parallel: Annotated[
+        int,
+        typer.Option(
+            metavar="N", min=0, help="Max concurrent requests per node; 0 for the default."
+        ),
+    ] = 0,
+    no_load: Annotated[
+        bool, typer.Option("--no-load", help="Allow only models that are already loaded.")
+    ] = False,
+    share_cache: Annotated[
+        bool,
+        typer.Option(
+            "--share-cache",
+            help="Share the prefix cache with you and with other keys that have this option. This "
+            "is faster, but lets those users probe each other's prompts.",
+        ),
+    ] = False,
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    lifetime_s = None if expires is None else duration_option(expires, "--expires")
+    if lifetime_s == 0:
+        raise UsageError("--expires: must be greater than 0")
+    model_names = [model.strip() for model in models.split(",") if model.strip()]
+    body = {"name": name, "expires_in": lifetime_s, "models": model_names, "parallel": parallel}
+    body |= {"shares_cache": share_cache, "no_load": no_load}
+    new_key = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
+    if as_json:
+        print_json(new_key)
+    else:
+        _show_key(new_key)
+
+
+def _show_key(new_key: NewApiKey) -> None:
+    print_wrapped(
+        f"{new_key.key}\n\nSave this key now; it will not be shown again. "
+        f"{confirmed_by(new_key.confirmations)}"
+    )
+    if new_key.link:
+        print(f"\nAPI address: {new_key.address}")
+        print(f"Chat link (includes the key):\n{new_key.link}")
+    if new_key.link and sys.stdout.isatty():
+        print(_qr_code(new_key.link), end="")
+    if new_key.warning:
+        print_wrapped(f"! {new_key.warning}")
+
+
+def _qr_code(link: str) -> str:
+    import segno
+
+    buffer = io.StringIO()
+    segno.make(link, error="l", micro=False).terminal(buffer, border=2, compact=has_unicode())
+    # The blocks stand for light modules, whatever the terminal's own colors are.
+    return "".join(f"\x1b[97;40m{line}\x1b[0m\n" for line in buffer.getvalue().splitlines())
+
+
+@key.command("list", help=LIST_HELP, short_help="List the keys and their usage.")
+def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
+    keys = Client(node, data_dir).control("api-keys", list[ApiKeyView])
+    if as_json:
+        print_json(keys)
+    elif keys:
+        show(
+            table(
+                Column("name", [clean(key.name) for key in keys]),
+                Column("requests", [str(key.requests) for key in keys], right=True),
+                Column("tokens", [str(key.tokens) for key in keys], right=True),
+                Column("created", [_format_date(key.created) for key in keys], rank=1),
+                Column("expires", [_format_date(key.expires) for key in keys]),
+                Column("models", [_format_models(key) for key in keys], min_width=12),
+                Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
+                Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
+                width=screen_width(),
+            )
+        )
+    else:
+        print("No API keys. Create one with `pxd key create NAME`.")
+
+
+@key.command("revoke", cls=PlainHelp, help=REVOKE_HELP, short_help="Revoke a key.")
+def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
+    revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
+    text = f"The key {clean(revoked.name)} no longer works. {confirmed_by(revoked.confirmations)}"
+    say(revoked, text.strip(), as_json=as_json)
+
+
+def _format_models(key: ApiKeyView) -> str:
+    return (clean(", ".join(key.models)) or "all") + (", if loaded" if key.no_load else "")
+
+
+def _format_date(seconds: int | None) -> str:
+    return f"{datetime.fromtimestamp(seconds):%Y-%m-%d %H:%M}" if seconds else "-"

@@ -1,0 +1,95 @@
+"""`pxd invite`: show an invitation code for another machine, and report who joined."""
+
+import shlex
+import time
+
+from pxd.cli import progress
+from pxd.cli.commands.cluster.join import start_if_needed
+from pxd.cli.http_client import Client
+from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
+from pxd.identity import InvitationStatus
+from pxd.views.formats import clean, format_code, listed, plural
+from pxd.views.status_types import ClusterStatus
+
+HELP = with_examples(
+    "Show a code that lets another machine join this cluster. Each code works once and expires "
+    "after ten minutes. A new one is shown after each machine joins, until you press Ctrl-C. "
+    "Starts a node if needed.",
+    ("pxd invite", ""),
+    ("pxd join CODE", "run this on the other machine"),
+    ("pxd ticket", "or print a ticket, which does not expire"),
+)
+JOIN_TIMEOUT_S = 300.0
+
+
+def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
+    client = start_if_needed(node, data_dir)
+    invitation = client.control("invite", InvitationStatus, {})
+    if as_json:
+        print_json(invitation)
+        return
+    while True:
+        before = _alive_names(client.status())
+        command = f"pxd join {format_code(invitation.code)}"
+        print(f"On the other machine:\n\n  {command}\n", flush=True)
+        if invitation.at:
+            lines = "".join(f"  {command} --at {shlex.quote(clean(at))}\n" for at in invitation.at)
+            print(f"Or, from another network:\n\n{lines}", flush=True)
+        caller = _wait_until_used(client, invitation.code)
+        status = progress.wait(client, _make_join_check(before, caller), quiet=False)
+        new_names = ", ".join(
+            clean(name) for peer, name in _alive_names(status).items() if peer not in before
+        )
+        print(
+            f"{new_names} has joined: "
+            f"the cluster has {plural(len(_alive_names(status)), 'machine')}.\n"
+        )
+        invitation = client.control("invite", InvitationStatus, {})
+
+
+def _wait_until_used(client: Client, code: str) -> str:
+    """Wait until the code is used, and return by whom. Exit if the code becomes invalid."""
+    with progress.exit_on_ctrl_c(), progress.shown() as show:
+        while True:
+            invitation = client.control("invited", InvitationStatus)
+            if invitation.code != code:
+                fail("this code no longer works: the node restarted or issued a new one")
+            if invitation.state == "used":
+                return invitation.used_by
+            sources = listed(list(dict.fromkeys(map(clean, invitation.wrong))))
+            if invitation.state == "void":
+                fail(
+                    f"the code was revoked after too many wrong attempts from {sources}. If that "
+                    "was you, run `pxd invite` again"
+                )
+            if invitation.state == "expired":
+                fail("the code expired before anyone joined; run `pxd invite` again")
+            attempts = (
+                f"; {plural(len(invitation.wrong), 'wrong attempt')} from {sources}"
+                if sources
+                else ""
+            )
+            time_left = f"{invitation.seconds // 60:.0f}:{int(invitation.seconds) % 60:02}"
+            show(f"waiting; the code expires in {time_left}{attempts}")
+            time.sleep(progress.EVERY_S)
+
+
+def _alive_names(status: ClusterStatus) -> dict[str, str]:
+    """Return the names of the alive nodes, by peer id."""
+    return {node.id: node.name for node in status.nodes if node.state == "alive"}
+
+
+def _make_join_check(before: dict[str, str], caller: str) -> progress.Left:
+    """Return a check for `progress.wait` that passes once a node not in `before` is alive."""
+    deadline = time.monotonic() + JOIN_TIMEOUT_S
+
+    def pending(status: ClusterStatus) -> str:
+        if _alive_names(status).keys() - before:
+            return ""
+        if time.monotonic() > deadline:
+            raise progress.CannotProceed(
+                f"{caller} received the cluster key but did not join; check that machine"
+            )
+        return f"{caller} entered the code and is starting its node"
+
+    return pending

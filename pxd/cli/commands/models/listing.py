@@ -1,0 +1,217 @@
+"""`pxd list` and `pxd ps`: the models on the machines' disks, and those in memory."""
+
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+from rich.console import Group, RenderableType
+from rich.padding import Padding
+from rich.text import Text
+
+from pxd.cli.http_client import Client
+from pxd.cli.options import (
+    DataDir,
+    Json,
+    Node,
+    UsageError,
+    print_json,
+    print_wrapped,
+    with_examples,
+)
+from pxd.cli.output import screen_width, show
+from pxd.views.chat_models import vision_models
+from pxd.views.formats import clean, gib, listed
+from pxd.views.groups import group_notes
+from pxd.views.status_text import StatusText
+from pxd.views.status_types import ClusterStatus, ModelView
+from pxd.views.stored import (
+    ListedModel,
+    disk_notes,
+    disk_size,
+    download_lines,
+    format_copy,
+    format_free,
+    listed_models,
+    machine_names,
+    online,
+    stored_on,
+)
+from pxd.views.tables import Column, table
+
+LIST_HELP = with_examples(
+    "List the models on all machines, with their state and disk usage. Files marked `external` "
+    "belong to you or another program, and pxd never deletes them.",
+    ("pxd list", ""),
+    ("pxd list --local", "models downloaded by Ollama, LM Studio, llama.cpp or Hugging Face tools"),
+)
+PS_HELP = with_examples(
+    "List the loaded models, which machines they run on, and when they will be unloaded.",
+    ("pxd ps", ""),
+)
+
+
+def list_models(
+    part: Annotated[
+        str, typer.Argument(metavar="NAME", help="List only models with this in their name.")
+    ] = "",
+    local: Annotated[
+        bool, typer.Option("--local", help="List other programs' models on this machine.")
+    ] = False,
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    if part and (local or as_json):
+        raise UsageError("NAME cannot be used with --local or --json")
+    if local:
+        _list_local(as_json=as_json)
+        return
+    status = Client(node, data_dir).status()
+    if as_json:
+        print_json(
+            {
+                "models": status.models,
+                "stored": status.stored,
+                "downloads": status.downloads,
+                "aliases": status.aliases,
+                "added": status.added,
+                "files": {member.name: member.files for member in status.nodes if member.files},
+                "free_disk": {member.name: member.free_disk for member in status.nodes},
+                "names": {member.id: member.name for member in status.nodes},
+            }
+        )
+        return
+    if models := [model for model in listed_models(status) if part.lower() in model.name.lower()]:
+        _show_models(status, models)
+    else:
+        print("No models found. `pxd search` recommends some.")
+    _show_machines(status)
+    notes = [f"{clean(model.name)}: {clean(model.note)}" for model in models if model.note]
+    place = StatusText(status).place
+    notes += [
+        f"{clean(model.name)}: {note}"
+        for model in status.models
+        for note in group_notes(model, place)
+    ]
+    notes += [
+        f"{clean(alias)} is an alias of {clean(name)}." for alias, name in status.aliases.items()
+    ]
+    if lines := [*download_lines(status), *notes]:
+        print()
+        print_wrapped("\n".join(lines))
+
+
+def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
+    names = machine_names(status)
+    width = screen_width()
+    copies = [
+        "\n".join(format_copy(names, copy) for copy in model.stored.copies) or "-"
+        for model in models
+    ]
+    columns = [
+        Column("state", [model.label for model in models]),
+        Column(
+            "size", [disk_size(model.size) if model.size else "-" for model in models], right=True
+        ),
+        Column("stored on", copies, min_width=20),
+    ]
+    if with_vision := vision_models(status):
+        vision_cells = ["yes" if model.name in with_vision else "-" for model in models]
+        columns.insert(2, Column("vision", vision_cells))
+    show(_model_table([model.name for model in models], columns, width))
+
+
+def _model_table(names: list[str], columns: list[Column], width: int) -> RenderableType:
+    """Build a table of models. Users copy names, so long ones get their own line, uncut."""
+    name_column = Column("model", [clean(name) for name in names])
+    if sum(column.width + 2 for column in (name_column, *columns)) <= width:
+        return table(name_column, *columns, width=width)
+    lines: list[RenderableType] = []
+    for row, name in enumerate(name_column.cells):
+        facts = (_labeled_cell(column, row) for column in columns)
+        lines += [
+            Text(str(name), "bold"),
+            Padding(Text(" · ".join(fact for fact in facts if fact != "-")), (0, 0, 0, 2)),
+        ]
+    return Group(*lines)
+
+
+def _labeled_cell(column: Column, row: int) -> str:
+    """Format a cell so that it can be understood without its column's header."""
+    cell = str(column.cells[row]).replace("\n", ", ")
+    formats = {"context": "{} context", "on": "on {}", "stored on": "on {}", "vision": "vision"}
+    return cell if cell == "-" else formats.get(column.header, "{}").format(cell)
+
+
+def _show_machines(status: ClusterStatus) -> None:
+    names = machine_names(status)
+    live = online(status)
+    columns = (
+        Column("machine", [names[node.id] for node in live], min_width=12),
+        Column("models", [disk_size(stored_on(status, node)) for node in live], right=True),
+        Column("free disk", [format_free(node) for node in live]),
+    )
+    show("", table(*columns, width=screen_width()))
+    for note in disk_notes(status):
+        print_wrapped(note)
+
+
+def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
+    status = Client(node, data_dir).status()
+    models = [model for model in listed_models(status) if model.planned]
+    names = machine_names(status)
+    if as_json:
+        print_json({"models": status.models})
+        return
+    if not models:
+        print("No model is loaded. `pxd list` shows those on disk.")
+        return
+
+    def machines(model: ModelView) -> str:
+        node_ids: list[str] = []
+        for placement in (*model.pipelines, *model.retiring):
+            for stage in placement:
+                node_ids += stage.nodes
+        return listed(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"
+
+    columns = [
+        Column("state", [model.label for model in models]),
+        Column(
+            "size", [disk_size(model.size) if model.size else "-" for model in models], right=True
+        ),
+        Column(
+            "context",
+            [f"{model.context:,}" if model.context else "-" for model in status.models],
+            right=True,
+        ),
+        Column("on", [machines(model) for model in status.models]),
+        Column("until", [model.until or "-" for model in models]),
+    ]
+    show(_model_table([model.name for model in models], columns, screen_width()))
+
+
+def _list_local(*, as_json: bool) -> None:
+    from pxd.models.gguf.linked_directory import why_unusable
+    from pxd.models.store.local_models import local_models
+
+    models = [replace(model, unusable=why_unusable(model.source)) for model in local_models()]
+    if as_json:
+        print_json({"models": models})
+    elif models:
+        columns = [
+            Column("size", [gib(model.size) for model in models], right=True),
+            Column("format", [clean(model.format) for model in models]),
+            Column("from", [model.program for model in models]),
+        ]
+        unusable = [model for model in models if model.unusable]
+        if unusable:
+            columns.append(Column("runs", ["no" if model.unusable else "yes" for model in models]))
+        names = [model.name for model in models]
+        show(
+            _model_table(names, columns, screen_width()),
+            "",
+            *(clean(f"pxd cannot run {model.name}: {model.unusable}.") for model in unusable),
+            "Run one with `pxd run MODEL`.",
+        )
+    else:
+        print("Found no models from other programs on this machine.")

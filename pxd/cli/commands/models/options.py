@@ -1,0 +1,78 @@
+"""Defines and checks the arguments about models that several commands share."""
+
+import re
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from pxd.cli.commands.node.start import resolve_model
+from pxd.cli.options import UsageError
+from pxd.cluster.model_names import with_adapter, without_affixes
+from pxd.cluster.model_settings import MIN_CONTEXT
+from pxd.wire import MAX_CONTEXT
+
+Model = Annotated[
+    str,
+    typer.Argument(
+        metavar="MODEL",
+        help="A name from `pxd search` or `pxd list`, a Hugging Face id (OWNER/REPO, or "
+        "OWNER/REPO:Q4_K_M for GGUF), a GGUF file or a directory.",
+    ),
+]
+KnownModel = Annotated[str, typer.Argument(metavar="MODEL", help="A name from `pxd list`.")]
+Context = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TOKENS|auto", help="Context length, such as 32k. auto uses as much as fits."
+    ),
+]
+WithVision = Annotated[
+    bool | None,
+    typer.Option(
+        "--vision/--no-vision",
+        help="Always load the vision encoder, or skip it to save memory. By default it is loaded "
+        "if it fits.",
+        show_default=False,
+    ),
+]
+
+
+def resolved_model(name: str, adapter: str | None = None) -> str:
+    """Return a model's source with absolute paths. Raises `UsageError` if a path is missing."""
+    try:
+        model = resolve_model(name)
+        # Ollama's users write hf.co/OWNER/NAME:latest.
+        model = model if model.startswith("/") else without_affixes(model)
+        if adapter:
+            adapter = resolve_model(adapter)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+    if adapter and "/" not in adapter:
+        raise UsageError(f"--adapter: {adapter!r} is neither a directory nor a Hugging Face id")
+    return with_adapter(model, adapter) if adapter else model
+
+
+def known_model(name: str) -> str:
+    """Make `name` absolute if it is the path of an existing model. Otherwise return it as is."""
+    if name.startswith(".") or "/" in name:
+        with suppress(ValueError):
+            return resolve_model(name)
+    return name
+
+
+def context_tokens(context: str) -> int:
+    """Parse `--context` into tokens; 0 for `auto`. Raises `UsageError`."""
+    if context == "auto":
+        return 0
+    match = re.fullmatch(r"([0-9]{1,9})(k?)", context.lower())
+    tokens = 0
+    if match:
+        digits, suffix = match.groups()
+        tokens = int(digits) * 1024 if suffix else int(digits)
+    if not MIN_CONTEXT <= tokens <= MAX_CONTEXT:
+        raise UsageError(
+            f"--context must be auto or {MIN_CONTEXT} to {MAX_CONTEXT} tokens, such as 32768 or "
+            f"32k, not {context!r}"
+        )
+    return tokens

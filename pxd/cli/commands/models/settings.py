@@ -1,0 +1,232 @@
+"""`pxd set` and `pxd show`: a model's system prompt, sampling, context and aliases."""
+
+import inspect
+import sys
+from typing import Annotated, Any
+
+import typer
+from msgspec.inspect import FloatType, IntType, LiteralType
+
+from pxd.cli import progress
+from pxd.cli.commands.cluster.access import confirmed_by
+from pxd.cli.commands.models.options import (
+    Context,
+    KnownModel,
+    WithVision,
+    context_tokens,
+    known_model,
+)
+from pxd.cli.commands.models.pin import await_loaded
+from pxd.cli.http_client import Client
+from pxd.cli.options import (
+    DataDir,
+    Json,
+    Node,
+    UsageError,
+    print_json,
+    print_wrapped,
+    say,
+    with_examples,
+)
+from pxd.cli.output import screen_width, show
+from pxd.cluster.model_settings import FIELDS, checked_values
+from pxd.views.formats import clean, clean_output
+from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
+from pxd.views.operation_types import SettingsChange, SettingsView
+from pxd.views.status_types import StoredModel
+from pxd.views.tables import Column, table
+from pxd.wire import ModelOptions
+
+SET_HELP = with_examples(
+    "Change a model's settings on all nodes. They override the defaults in the model's files, and "
+    "a request can override them in turn. Changing --context, --kv-bits or --vision "
+    "reloads the model if it is loaded.",
+    ('pxd set qwen3:8b --system "Be brief." --temperature 0.2', ""),
+    ('pxd set qwen3:8b --system "$(cat prompt.txt)"', ""),
+    ("pxd set qwen3:8b --context 64k", "set the context length"),
+    ("pxd set qwen3:8b --alias gpt-4o", "for clients with a fixed model name"),
+    ("pxd set qwen3:8b --alias default", "make it the default model"),
+    ("pxd set qwen3:8b --unset system", "go back to the default"),
+)
+SHOW_HELP = with_examples(
+    "Show a model's details, aliases and settings, and where each setting comes from.",
+    ("pxd show qwen3:8b", ""),
+    ("pxd show qwen3:8b --system", "print the full system prompt"),
+)
+
+_FLAGS = {"repetition_penalty": ("--repetition-penalty", "--repeat-penalty")}
+"""Settings with several flags. Ollama and llama.cpp say `--repeat-penalty`."""
+_NUMBERS: dict[type, type] = {IntType: int, FloatType: float}
+
+
+def set_settings(
+    name: KnownModel,
+    context: Context = None,
+    system: Annotated[
+        str | None,
+        typer.Option(metavar="TEXT", help="System prompt for requests that have none."),
+    ] = None,
+    stop: Annotated[
+        list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence. Repeatable.")
+    ] = None,
+    truncate: Annotated[
+        bool, typer.Option("--truncate", help="Truncate inputs too long to embed or rerank.")
+    ] = False,
+    vision: WithVision = None,
+    replicas: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N|all",
+            help="How many copies to load. By default there is one, and more under load. With 1, "
+            "no other machine fetches a pinned model's files to stand by.",
+        ),
+    ] = None,
+    alias: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Add an alias. Repeatable.")
+    ] = None,
+    unalias: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Remove an alias. Repeatable.")
+    ] = None,
+    unset: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SETTING|all", help="Reset a setting to its default. Repeatable."),
+    ] = None,
+    no_wait: progress.NoWait = False,
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+    **derived: Any,
+) -> None:
+    options = derived | {
+        "system": system,
+        "stop": stop or None,
+        "truncate": "on" if truncate else None,
+        "vision": {None: None, True: "on", False: "off"}[vision],
+        "replicas": int(replicas) if replicas and replicas.isdecimal() else replicas,
+    }
+    values: dict[str, Any] = {field: value for field, value in options.items() if value is not None}
+    if context is not None:
+        values["context"] = context_tokens(context) or None
+    try:
+        checked_values(values, lambda field: f"--{_option_name(field)}")
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+    values = dict.fromkeys(_unset_fields(unset or [])) | values
+    if not (values or alias or unalias):
+        raise UsageError("nothing to set; `pxd set --help` lists the settings")
+    client = Client(node, data_dir)
+    body = {"model": known_model(name), "settings": values}
+    body |= {"add_aliases": alias or [], "remove_aliases": unalias or []}
+    # Checking a context can take a while for a large model.
+    change = client.control("models/set", SettingsChange, body, no_timeout=True)
+    say(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
+    if values.keys() & ModelOptions.__struct_fields__ and not no_wait:
+        await_loaded(client, change.model, change.settings.options, quiet=as_json, may_unload=True)
+
+
+def _unset_fields(names: list[str]) -> list[str]:
+    """Return the fields that `--unset` names. Raises `UsageError` for an unknown one."""
+    fields = [name.replace("-", "_") for name in names]
+    if unknown := [field for field in fields if field not in (*FIELDS, "all")]:
+        known = ", ".join(map(_option_name, FIELDS))
+        raise UsageError(
+            f"--unset: unknown setting {_option_name(unknown[0])!r}; choose from {known}"
+        )
+    return list(FIELDS) if "all" in fields else fields
+
+
+def _build_signature() -> inspect.Signature:
+    """Return the signature of `set_settings`, with `**derived` replaced by one option for each
+    setting that the function does not declare.
+    """
+    *declared, _ = inspect.signature(set_settings).parameters.values()
+    derived = []
+    for name, field in FIELDS.items():
+        if all(name != parameter.name for parameter in declared):
+            is_choice = isinstance(field.type, LiteralType)
+            kind = type(field.type.values[0]) if is_choice else _NUMBERS[type(field.type)]  # type: ignore[attr-defined]
+            help = f"{field.setting.label}: {field.allowed}."
+            flags = _FLAGS.get(name, ())
+            option = typer.Option(*flags, metavar="VALUE" if is_choice else "N", help=help)
+            hint = Annotated[kind | None, option]  # type: ignore[valid-type]
+            # `--context` serves as the template: it is optional and defaults to None.
+            derived.append(declared[1].replace(name=name, annotation=hint))
+    # The help lists the derived options after MODEL, `--context` and `--system`.
+    return inspect.Signature([*declared[:3], *derived, *declared[3:]])
+
+
+# Typer reads the options from the signature.
+set_settings.__signature__ = _build_signature()  # type: ignore[attr-defined]
+
+
+def show_model(
+    name: KnownModel,
+    system: Annotated[bool, typer.Option("--system", help="Print the system prompt.")] = False,
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    client = Client(node, data_dir)
+    view = client.control("models/show", SettingsView, {"model": known_model(name)})
+    if as_json:
+        print_json(view)
+    elif system:
+        text = view.settings.system
+        text = view.files.get("system", "") if text is None else text
+        print(clean_output(text) if sys.stdout.isatty() else text)
+    else:
+        rows = setting_rows(view)
+        columns = (
+            Column("setting", [_option_name(field) for field in rows]),
+            Column("value", [_truncate(row.shown) for row in rows.values()], min_width=16),
+            Column("from", [row.origin or "-" for row in rows.values()]),
+        )
+        print_wrapped(clean(view.model) + _format_aliases(view.aliases, ", also called "))
+        if view.split_note:
+            print_wrapped(clean(view.split_note))
+        for model in client.status().stored:
+            if model.name == view.model:
+                print_wrapped(_format_details(model))
+                if "completion" in model.capabilities:
+                    tool_calls = clean(view.tool_calls) or "tested when the model loads"
+                    print_wrapped(f"Tool calls: {tool_calls}")
+        show("", table(*columns, width=screen_width()), "")
+        print_wrapped(" ".join(filter(None, (PRECEDENCE, unread_note(view)))))
+
+
+def _format_details(model: StoredModel) -> str:
+    details = model.details
+    facts = [details.family]
+    if details.parameters >= 1e9:
+        facts.append(f"{details.parameters / 1e9:.1f}B parameters")
+    elif details.parameters:
+        facts.append(f"{details.parameters / 1e6:.3g}M parameters")
+    facts.append(f"{details.format} {details.precision}".strip())
+    if model.max_context:
+        facts.append(f"context up to {model.max_context:,}")
+    facts.append(", ".join(model.capabilities))
+    if model.source not in ("", model.name):
+        facts.append(f"from {model.source}")
+    return clean(" · ".join(fact for fact in facts if fact))
+
+
+def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
+    lines = [f"Updated {clean(change.model)}. {confirmed_by(change.confirmations)}".strip()]
+    lines += (
+        f"{clean(new)} no longer refers to {clean(old)}." for new, old in change.moved.items()
+    )
+    if has_new_alias:
+        lines.append(f"{_format_aliases(change.aliases, 'Aliases: ')}.")
+    return "\n".join(lines)
+
+
+def _option_name(field: str) -> str:
+    return field.replace("_", "-")
+
+
+def _truncate(text: str) -> str:
+    return text if len(text) <= 60 else f"{text[:59]}…"
+
+
+def _format_aliases(aliases: list[str], prefix: str) -> str:
+    return prefix + ", ".join(map(clean, aliases)) if aliases else ""

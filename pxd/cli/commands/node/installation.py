@@ -1,0 +1,118 @@
+"""`pxd update` and `pxd uninstall`: update or remove an installed copy of pxd."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from pxd.cli.commands.node.service_managers import service_manager
+from pxd.cli.commands.node.start import SINGLE_FILE
+from pxd.cli.commands.node.stop import stop
+from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, read_daemon_file
+from pxd.cli.options import CommandError, fail, print_wrapped, with_examples
+from pxd.install_advice import is_from_installer
+from pxd.models.store.disk_usage import files_below, freeable_bytes
+from pxd.settings import SERVICE_DATA_DIR
+from pxd.views.formats import gib
+
+UPDATE_HELP = with_examples(
+    "Update pxd from the source it was installed from, and restart this machine's node. Run it "
+    "on each machine of the cluster.",
+    ("pxd update", ""),
+)
+UNINSTALL_HELP = with_examples(
+    "Remove pxd and its service from this machine. Asks before stopping the node and before "
+    "deleting keys and models.",
+    ("pxd uninstall", ""),
+    ("pxd uninstall --keep", "keep keys and models"),
+)
+
+
+def _install_dir() -> Path:
+    """Return pxd's installation directory. Raises `CommandError` if pxd may not change it."""
+    home = Path(sys.prefix).resolve().parent
+    if not (SINGLE_FILE or is_from_installer()):
+        raise CommandError(
+            f"{sys.prefix} was not created by pxd's installer; use the tool that you installed it "
+            "with"
+        )
+    if not os.access(home, os.W_OK):
+        raise CommandError(f"{home} is owned by root; run this command with `sudo`")
+    return home
+
+
+def update() -> None:
+    if SINGLE_FILE:
+        fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
+    home = _install_dir()
+    source = (home / "source").read_text().strip()
+    script = home / "install"
+    if Path(source, ".git").exists():
+        script = Path(source, "scripts/install")
+        if subprocess.run(["git", "-C", source, "pull", "--ff-only"]).returncode:
+            fail(
+                f"`git pull` failed in {source}, where pxd was installed from; see the error above"
+            )
+    os.execve("/bin/sh", ["sh", str(script)], {**os.environ, "PXD_SOURCE": source})
+
+
+def uninstall(
+    delete: Annotated[
+        bool | None,
+        typer.Option("--delete/--keep", help="Delete or keep this node's keys and models."),
+    ] = None,
+) -> None:
+    home = _install_dir()
+    data_dirs = [
+        path for path in {data_dir_of_environment(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
+    ]
+    manager = service_manager()
+    if manager.definition.exists():
+        manager.uninstall()
+    for path in data_dirs:
+        try:
+            pid = read_daemon_file(path).pid
+        except NotRunning:
+            continue
+        if delete is None:
+            typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
+        stop(data_dir=path)
+    for path in data_dirs:
+        size = freeable_bytes(files_below(path.resolve()))
+        text = f"Also delete the keys and models in {path} ({gib(size)})?"
+        if _should_delete(text, delete=delete):
+            shutil.rmtree(path.resolve())
+            path.unlink(missing_ok=True)  # systemd had a link here.
+    _delete_downloads(delete=delete)
+    command = shutil.which("pxd")
+    if command and Path(command).resolve().is_relative_to(home):
+        os.unlink(command)
+    shutil.rmtree(home)
+    hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
+    print_wrapped(f"pxd is uninstalled. Models that other programs downloaded are still in {hub}.")
+    if SINGLE_FILE:
+        print(f"To finish, delete {SINGLE_FILE}.")
+
+
+def _should_delete(question: str, *, delete: bool | None) -> bool:
+    """Follow `--delete` or `--keep`, and ask the user if neither was passed."""
+    return typer.confirm(question) if delete is None else delete
+
+
+def _delete_downloads(*, delete: bool | None) -> None:
+    """Delete pxd's downloads from the Hugging Face cache. Ask first if `delete` is None."""
+    from pxd.models.hub import hub_cache
+
+    if not (sources := hub_cache.downloaded_sources()):
+        return
+    files = (file for source in sources for file in hub_cache.cached_files(source).downloaded)
+    what = f"{gib(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
+    if _should_delete(f"Also delete the {what}?", delete=delete):
+        for source in sources:
+            hub_cache.delete_downloads(source)
+    else:
+        print_wrapped(f"Kept the {what}.")

@@ -1,0 +1,86 @@
+"""`pxd restart`: restart a node as it was started, and wait until it is back."""
+
+import time
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from pxd.cli import progress
+from pxd.cli.commands.node.service import await_node
+from pxd.cli.commands.node.service_managers import STARTS_S, service_manager
+from pxd.cli.commands.node.stop import GOODBYE_S, POLL_S, waiting_for
+from pxd.cli.find_daemon import NotRunning, find_controlled, is_running, local_data_dir
+from pxd.cli.http_client import Client
+from pxd.cli.options import CommandError, DataDir, print_wrapped, with_examples
+from pxd.settings import data_dir_option
+from pxd.views.formats import clean, listed
+from pxd.views.operation_types import Restarting
+from pxd.views.status_types import NodeView
+
+HELP = with_examples(
+    "Restart a node in place, whether it runs in a terminal, in the background or as a service. "
+    "It keeps its command-line options, and picks up `pxd config` changes and updates. Other "
+    "nodes take over first. Also starts a stopped service.",
+    ("pxd restart", "this machine's node"),
+    ("pxd restart ben", "another node"),
+    ("pxd restart --now", "do not wait for other nodes"),
+)
+
+
+def restart(
+    name: Annotated[
+        str | None, typer.Argument(metavar="NODE", help="A name from `pxd status`.")
+    ] = None,
+    now: Annotated[bool, typer.Option("--now", help="Do not wait for other nodes.")] = False,
+    data_dir: DataDir = None,
+) -> None:
+    try:
+        pid = find_controlled(None, data_dir).pid
+    except NotRunning:
+        manager = service_manager()
+        if name or data_dir or not manager.definition.exists():
+            raise
+        manager.restart()
+        await_node(manager, local_data_dir(None))
+        print("Started the service.")
+        return
+    client = Client(None, data_dir)
+    dir_option = data_dir_option(local_data_dir(data_dir))
+    with progress.exit_on_ctrl_c(), progress.shown() as show:
+        show("checking that the node can start again")
+        restarting = client.control(
+            "restart", Restarting, {"node": name, "now": now}, no_timeout=True
+        )
+        logs = f"`pxd logs{dir_option}`" if name is None else "`pxd logs` on that machine"
+        timeout_s = restarting.within + GOODBYE_S + STARTS_S
+        deadline = time.monotonic() + timeout_s
+        while not (restarted := _poll_restart(client, restarting, show)):
+            if pid is not None and not is_running(pid):
+                raise CommandError(f"the local node exited; see `pxd logs{dir_option}`")
+            if time.monotonic() > deadline:
+                raise CommandError(
+                    f"{restarting.node.name} did not come back within {timeout_s:g} s; see {logs}"
+                )
+            time.sleep(POLL_S)
+    print_wrapped(clean(f"{restarted.name} is back, running pxd {restarted.version}."))
+    if restarting.overridden:
+        options = listed((f"--{clean(option)}" for option in restarting.overridden), limit=16)
+        print_wrapped(
+            f"It was started with {options}, which overrides `pxd config`. To change that, stop "
+            "it and start it without those options, or run `pxd service install` again."
+        )
+
+
+def _poll_restart(client: Client, restarting: Restarting, show: progress.Show) -> NodeView | None:
+    """Return the node if its new process is up. Otherwise show its progress and return None."""
+    text = f"waiting for {clean(restarting.node.name)} to start"
+    with suppress(CommandError):  # This machine's node does not answer while it starts.
+        status = client.status()
+        for node in status.nodes:
+            if node.id == restarting.node.id and node.state == "alive":
+                if node.started != restarting.started:
+                    return node
+                text = waiting_for(status) or f"{clean(node.name)} is leaving the cluster"
+    show(text)
+    return None

@@ -1,0 +1,134 @@
+"""`pxd service`: have systemd or launchd run a node, and start it with the machine."""
+
+import inspect
+import os
+import stat
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import typer
+
+from pxd.cli import progress
+from pxd.cli.commands.models.pin import pin
+from pxd.cli.commands.node.service_managers import (
+    LEAVE_S,
+    STARTS_S,
+    ServiceManager,
+    service_manager,
+)
+from pxd.cli.commands.node.start import (
+    CONTEXT,
+    HELP_ALL,
+    SINGLE_FILE,
+    BriefHelp,
+    build_settings,
+    command_line,
+    explicit_options,
+    hide,
+    parameters,
+)
+from pxd.cli.find_daemon import FOR_ROOT, NotRunning, read_daemon_file
+from pxd.cli.options import CommandError, UsageError, fail, print_wrapped, with_examples
+from pxd.install_advice import is_from_wheel
+from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
+
+INSTALL_HELP = with_examples(
+    "Install and start a service that runs a node at boot. With sudo, it is a system-wide "
+    "service. Takes the options of `pxd start`; run it again to change them.",
+    ("pxd service install", "with your existing keys and models"),
+    ("pxd service install --memory 8", "use at most 8 GiB"),
+    ("sudo pxd service install --join TICKET", "system-wide, and join a cluster"),
+)
+
+app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
+
+
+def _require_service() -> ServiceManager:
+    manager = service_manager()
+    if not manager.definition.exists():
+        if SERVICE_ADDRESS.exists() and os.getuid() != 0:
+            raise CommandError(FOR_ROOT)
+        raise CommandError("the service is not installed; run `pxd service install`")
+    return manager
+
+
+def install(context: typer.Context, **options: Any) -> None:
+    del options["help_all"]
+    is_system_wide = os.getuid() == 0 and sys.platform != "darwin"
+    settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if is_system_wide else None)
+    if settings.leave_timeout >= LEAVE_S:
+        raise UsageError(
+            f"--leave-timeout must be under {LEAVE_S} s, when the system kills the service"
+        )
+    # The cluster remembers its models. With `--model`, the service would pin that model again at
+    # each start, and override later choices.
+    service_settings = msgspec.structs.replace(settings, model=None)
+    command = command_line(service_settings, explicit_options(context, options) - {"model"})
+    directories = Path(command[0]).parents
+    if is_system_wide and not all(path.stat().st_mode & stat.S_IXOTH for path in directories):
+        remedy = "install pxd with `sudo scripts/install`"
+        if SINGLE_FILE:
+            remedy = "move it to /usr/local/bin"
+        elif is_from_wheel():
+            remedy = "install pxd in a directory that all users can read, such as /opt"
+        fail(f"the service would not be able to read {command[0]}; {remedy}")
+    manager = service_manager()
+    if not manager.definition.exists():
+        try:
+            pid = read_daemon_file(settings.data_dir).pid
+        except NotRunning:
+            pass
+        else:
+            stop = f"pxd stop{data_dir_option(settings.data_dir)}"
+            fail(f"a node is already running (process {pid}); stop it first with `{stop}`")
+    if settings.join:
+        hide(settings.join)
+    note = manager.install(command, settings.join)
+    print_wrapped("The service is running and will start at boot. `pxd status` shows the cluster.")
+    if note:
+        print_wrapped(note)
+    if settings.model:
+        await_node(manager, settings.data_dir)
+        pin(settings.model, only=True, data_dir=settings.data_dir)
+
+
+def await_node(manager: ServiceManager, data_dir: Path) -> None:
+    """Wait until the service's node is up. Unlike systemd, launchd returns before that."""
+    deadline = time.monotonic() + STARTS_S
+    with progress.shown() as show:
+        show("starting the node")
+        while time.monotonic() < deadline:
+            with suppress(NotRunning):
+                read_daemon_file(data_dir)
+                return
+            time.sleep(progress.EVERY_S)
+    fail(f"the node did not start; see `{manager.log_command}`")
+
+
+# Typer reads the options from the signature. The data directory is where all commands look.
+install.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
+    [CONTEXT, *(parameter for parameter in parameters() if parameter.name != "data_dir"), HELP_ALL]
+)
+app.command(
+    "install", cls=BriefHelp, help=INSTALL_HELP, short_help="Install and start the service."
+)(install)
+
+
+@app.command("uninstall")
+def uninstall() -> None:
+    """Stop and remove the service, keeping keys and models."""
+    _require_service().uninstall()
+    print_wrapped("Removed the service. Your keys and models are kept for `pxd start`.")
+
+
+@app.command("status")
+def status() -> None:
+    """Check that the service is running; exit code 0 if so."""
+    manager = _require_service()
+    if (pid := manager.pid()) is None:
+        fail(f"the service is not running; see `{manager.log_command}`. `pxd restart` starts it")
+    print(f"The service is running (process {pid}).")

@@ -1,0 +1,258 @@
+"""Reads the model and the cluster for `pxd plan`, from files or from a daemon."""
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+
+from pxd.cli.http_client import Client
+from pxd.cli.options import UsageError
+from pxd.cluster.model_names import called
+from pxd.cluster.records import NodeRecord
+from pxd.control.imagined_nodes import imagined_node
+from pxd.control.inputs import inputs_for, offer_labels
+from pxd.models.catalog import entry_called
+from pxd.models.errors import ModelError
+from pxd.models.file_choice import choose_files, with_kv_bits
+from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster
+from pxd.planning.context import holds_model, settings_for
+from pxd.planning.model import CLASSIC_RATIOS, ModelCost
+from pxd.serving.status.view import Planning
+from pxd.views.causes import NO_ENCODER, explain
+from pxd.views.formats import gib, unique_names
+from pxd.views.plan_report import PlanQuery
+from pxd.wire import MAX_DEVICES
+
+
+def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQuery:
+    """Build the query for the machines in a cluster file. Raises `UsageError`.
+
+    A plan `by_ratios` treats all GPUs of a node as one.
+    """
+    if model is None:
+        raise UsageError("--cluster needs --model")
+    try:
+        cluster = parse_cluster(_read_limited(path))
+    except ValueError as error:
+        raise UsageError(f"{path}: {error}") from error
+    replace = msgspec.structs.replace
+    if by_ratios or cluster.order:
+        query = _build_query(model, [], all_mlx=cluster.all_mlx)
+        inputs = replace(query.inputs, offers=cluster.offers, links=cluster.links)
+    else:
+        query = _build_query(model, _imagined_nodes(cluster), all_mlx=cluster.all_mlx)
+        inputs = replace(query.inputs, links=cluster.links)
+    return replace(query, inputs=inputs, machines=cluster.machines, order=cluster.order)
+
+
+def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
+    """Make a record for each node of a cluster file. Raises `UsageError`."""
+    gpu_counts = [node.num_gpus for node in cluster.nodes.values()]
+    if max(gpu_counts) >= MAX_DEVICES or sum(gpu_counts) > MAX_NODES:
+        raise UsageError(
+            f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
+            "dp treats each node's GPUs as one"
+        )
+    nodes = [imagined_node(name, *node) for name, node in cluster.nodes.items()]
+    ambiguous = [node.id for node in nodes if "#" in node.id]
+    if ambiguous and any(len(node.devices) > 1 for node in nodes):
+        raise UsageError(f"{ambiguous[0]!r}: ids cannot contain # when a node has several devices")
+    return nodes
+
+
+def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
+    """Build the query for a model. A catalog name gets the files that `pxd pull` would choose."""
+    entry = entry_called(model)
+    if entry is None:
+        cost, with_vision = _read_model_costs(model, all_mlx=all_mlx)
+        query = PlanQuery(model, inputs_for(model, cost, nodes), labels=offer_labels(nodes))
+        return _with_vision_cost(query, with_vision)
+    choice = choose_files(entry, nodes)
+    repository = choice.repository
+    query = PlanQuery(
+        model,
+        inputs_for(model, entry.cost(repository), filter(repository.runs_on, nodes)),
+        labels=offer_labels(nodes),
+        files=repository.id,
+        other_cost=entry.cost_with_vision(repository),
+    )
+    return _with_8_bit_kv(query) if choice.kv_bits == 8 else query
+
+
+def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
+    """Build the query for the running cluster; by default, for its loaded model.
+
+    Raises `CommandError` if the daemon or the model cannot be read.
+    """
+    live = client.get("/cluster/planning", Planning)
+    names = unique_names(live.names)
+    if model is None and not live.model:
+        raise UsageError(
+            "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
+        )
+    if model is None or (live.model and model == live.model):
+        spec = live.spec
+        cause = live.why_no_images
+        other_cost = spec.cost if live.inputs.model.vision else spec.cost_with_vision
+        return PlanQuery(
+            live.model,
+            live.inputs,
+            names,
+            labels=live.labels,
+            measured=dict(live.measured),
+            other_cost=None if cause and cause.code == "vision-not-fetched" else other_cost,
+            why_no_images=explain(cause, live.model, {}) if spec.has_vision_encoder else "",
+            vision=live.options.vision,
+            kv_bits=live.options.kv_bits,
+            replicas=live.options.replicas or 1,
+        )
+    sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
+    stored_name = None if os.path.exists(model) else called(model, sources)
+    query = _build_query(sources[stored_name] if stored_name else model, live.nodes)
+    if stored_name in live.kv_8_bit and query.kv_bits == 16:
+        query = _with_8_bit_kv(query)
+    return msgspec.structs.replace(query, model=model, names=names, measured={})
+
+
+def _with_8_bit_kv(query: PlanQuery) -> PlanQuery:
+    inputs = msgspec.structs.replace(query.inputs, model=with_kv_bits(query.inputs.model, 8))
+    other = with_kv_bits(query.other_cost, 8) if query.other_cost else None
+    return msgspec.structs.replace(query, inputs=inputs, other_cost=other, kv_bits=8)
+
+
+def _with_vision_cost(query: PlanQuery, with_vision: ModelCost | str) -> PlanQuery:
+    """Add the model's cost with its vision encoder or, for a string, why it takes no images."""
+    if isinstance(with_vision, str):
+        return msgspec.structs.replace(query, why_no_images=with_vision)
+    return msgspec.structs.replace(query, other_cost=with_vision)
+
+
+def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
+    """Return the query with or without the vision encoder.
+
+    If `wanted` is None, decide as a leader does. Raises `UsageError` if the encoder is wanted but
+    unavailable.
+    """
+    replace = msgspec.structs.replace
+    current = query.inputs.model
+    other = query.other_cost
+    if other is None:
+        if wanted:
+            raise UsageError(f"cannot use --vision: {query.why_no_images or NO_ENCODER}")
+        return query
+    text_only, with_vision = (other, current) if current.vision else (current, other)
+    if wanted is None and query.vision != "auto":
+        wanted = query.vision == "on"
+    inputs = replace(query.inputs, model=text_only)
+    fits_with_vision = holds_model(replace(inputs, model=with_vision))
+    fits_as_text = holds_model(inputs)
+    fits_only_as_text = fits_as_text and not fits_with_vision
+    if wanted or (wanted is None and not fits_only_as_text):
+        return replace(
+            query, inputs=replace(inputs, model=with_vision), other_cost=text_only, why_no_images=""
+        )
+    saved = f"that saves {gib(with_vision.vision_bytes)}"
+    why = f"its vision encoder is switched off, and {saved}"
+    if wanted is None:
+        why = f"its vision encoder is left out to make room, and {saved}; --vision keeps it"
+    return replace(query, inputs=inputs, other_cost=with_vision, why_no_images=why)
+
+
+def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
+    """Make the query budget memory in bytes, as a leader does. A `context` of 0 means auto."""
+    from pxd.planning.cost.config import with_windows_as_state
+
+    cost = with_windows_as_state(query.inputs.model)
+    settings = query.inputs.settings
+    if context:
+        settings = settings_for(cost, context)
+    inputs = msgspec.structs.replace(query.inputs, model=cost, settings=settings)
+    other = with_windows_as_state(query.other_cost) if query.other_cost else None
+    return msgspec.structs.replace(query, inputs=inputs, other_cost=other)
+
+
+def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> PlanQuery:
+    """Make the query budget fixed fractions of memory for weights and KV cache.
+
+    None selects the default fraction. Raises `UsageError` for invalid ones.
+    """
+    for option, share in (("--param-ratio", weights), ("--kv-ratio", kv)):
+        if share is not None and not 0 < share <= 1:
+            raise UsageError(f"{option} must be above 0 and at most 1, not {share:g}")
+    defaults = CLASSIC_RATIOS
+    weights = defaults.weight_share if weights is None else weights
+    kv = defaults.kv_share if kv is None else kv
+    if weights + kv > 1:
+        raise UsageError(f"--param-ratio {weights:g} and --kv-ratio {kv:g} add up to more than 1")
+    shares = msgspec.structs.replace(defaults, weight_share=weights, kv_share=kv)
+    # The memory outside these two fractions covers all overheads.
+    offers = (
+        msgspec.structs.replace(offer, reserved=0, overhead=0) for offer in query.inputs.offers
+    )
+    inputs = msgspec.structs.replace(query.inputs, settings=shares, offers=tuple(offers))
+    return msgspec.structs.replace(query, inputs=inputs)
+
+
+def _read_model_costs(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
+    """Return a model's text-only cost, and its cost with vision or why it has none."""
+    path = Path(name)
+    try:
+        cost, with_vision = (
+            _file_cost(path, all_mlx) if path.suffix == ".json" else _stored_cost(name)
+        )
+    except (ValueError, ModelError) as error:
+        raise UsageError(f"{name}: {error}") from error
+    if not cost.layers:
+        raise UsageError(f"{name}: the model has no layers")
+    return cost, with_vision
+
+
+def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
+    from pxd.models.gguf.hub_copy import read_headers, store_headers
+    from pxd.models.gguf.linked_directory import temporary_directory
+    from pxd.models.hub.hugging_face import fetch_metadata, hub_gguf_source
+    from pxd.models.read_cost import read_cost, read_cost_with_vision
+    from pxd.models.store.model_store import ModelStore
+
+    try:
+        with ExitStack() as stack:
+            if os.path.isfile(name):
+                directory = stack.enter_context(temporary_directory(Path(name).absolute()))
+            elif hub_gguf_source(name):
+                store = ModelStore(Path(stack.enter_context(TemporaryDirectory(prefix="pxd-"))))
+                directory = store_headers(store, name, read_headers(name))
+            else:
+                directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
+            cost = read_cost(directory)
+            return cost, read_cost_with_vision(directory, cost)
+    except ModelError as error:
+        raise UsageError(str(error)) from error
+
+
+def _file_cost(path: Path, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
+    """Read a Hugging Face config.json or plain cost fields."""
+    from pxd.models.vision import with_vision
+    from pxd.planning.cost.config import cost_from_config
+    from pxd.planning.cost.reference import read_cost_fields, to_model_cost
+
+    content = decode_json(_read_limited(path), dict[str, Any])
+    if "model_type" in content:
+        cost = cost_from_config(content)
+        return cost, with_vision(cost, content) or ""
+    return to_model_cost(read_cost_fields(content), mlx=all_mlx), ""
+
+
+def _read_limited(path: Path) -> bytes:
+    """Read a file of at most `MAX_BYTES`, even if it is endless. Raises `UsageError`."""
+    try:
+        with path.expanduser().open("rb") as file:
+            raw = file.read(MAX_BYTES + 1)
+    except (OSError, RuntimeError) as error:
+        reason = getattr(error, "strerror", None) or str(error)
+        raise UsageError(f"cannot read {path}: {reason}") from error
+    if len(raw) > MAX_BYTES:
+        raise UsageError(f"{path} is larger than {MAX_BYTES >> 20} MiB")
+    return raw

@@ -1,0 +1,1 @@
+"""Tracks which nodes are alive (SWIM), spreads their signed records, and derives the leader."""

@@ -1,0 +1,127 @@
+"""Synchronizes two members: they compare what they know and exchange only the differences.
+
+This follows the digest exchange of Cassandra's gossip. A digest takes about 80 bytes per node.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+
+import msgspec
+
+from pxd.cluster.membership.dissemination import UPDATES_BUDGET, encoded_size
+from pxd.cluster.membership.member_list import MemberTable, standing
+from pxd.cluster.membership.messages import (
+    Claim,
+    Digest,
+    DigestEntry,
+    GossipDelta,
+    SignedRecord,
+    Updates,
+)
+
+ENTRIES = 100
+"""Digest entries, or claims and wanted ids, per message. One of each takes at most 600 bytes."""
+
+
+class Difference(msgspec.Struct):
+    """The difference between another member's digest and this node's table."""
+
+    heard: list[Claim] = []
+    """What the digest claims about nodes."""
+    records: list[SignedRecord] = []
+    """Records to send back."""
+    claims: list[Claim] = []
+    """Claims to send back."""
+    wants: list[str] = []
+    """Nodes whose records to ask for."""
+
+
+def digests(table: MemberTable) -> list[Digest]:
+    """Summarize the whole table, in digests that each fit into a message."""
+    nodes = sorted(table.members)
+    parts = [nodes[start : start + ENTRIES] for start in range(0, len(nodes), ENTRIES)]
+    bounds = [None, *(part[-1] for part in parts[:-1]), None]
+    return [
+        Digest(after=after, until=until, entries=tuple(_entry(table, node) for node in part))
+        for part, (after, until) in zip(parts, pairwise(bounds), strict=True)
+    ]
+
+
+def _entry(table: MemberTable, node: str) -> DigestEntry:
+    member = table.members[node]
+    return DigestEntry(node, member.record.order, member.state, member.incarnation, member.proof)
+
+
+def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
+    """Compare a digest with the table. Neither side learns of dead nodes that it does not know."""
+    difference = Difference()
+    to_claim: list[str] = []
+    for entry in digest.entries:
+        member = table.members.get(entry.node)
+        if member is None:
+            if entry.state in ("dead", "left"):
+                continue
+            record_incarnation, _ = entry.record
+            if table.is_buried(entry.node, record_incarnation):
+                to_claim.append(entry.node)
+            elif not table.is_full:
+                difference.wants.append(entry.node)
+            continue
+        if entry.state != "alive":
+            difference.heard.append(
+                Claim(entry.node, entry.state, entry.incarnation, sender, entry.proof)
+            )
+        if standing(member) > standing(entry):
+            to_claim.append(entry.node)
+        if entry.record > member.record.order:
+            # Also for this node itself: the signature shows whether it has to contradict.
+            difference.wants.append(entry.node)
+        elif entry.record < member.record.order:
+            difference.records.append(table.signed[entry.node])
+    listed = {entry.node for entry in digest.entries}
+    for node, member in table.members.items():
+        if node not in listed and member.live and _covers(digest, node):
+            difference.records.append(table.signed[node])
+            to_claim.append(node)
+    difference.claims = [claim for node in to_claim if (claim := table.claim_about(node))]
+    return difference
+
+
+def _covers(digest: Digest, node: str) -> bool:
+    """Return whether `node` is in the range of ids that the digest lists."""
+    after = digest.after
+    until = digest.until
+    return (after is None or node > after) and (until is None or node <= until)
+
+
+def deltas(
+    records: Iterable[SignedRecord], claims: list[Claim], wants: list[str]
+) -> Iterator[GossipDelta]:
+    """Pack updates into deltas within the size limit; always yields at least one."""
+    # A receiver ignores claims about a node whose record it does not have yet.
+    parts = [
+        GossipDelta(updates=Updates(records=batch), is_reply=True)
+        for batch in _split_into_batches(records)
+    ]
+    min_parts = 0 if parts else 1
+    for start in range(0, max(len(claims), len(wants), min_parts), ENTRIES):
+        updates = Updates(claims=tuple(claims[start : start + ENTRIES]))
+        parts.append(
+            GossipDelta(updates=updates, wants=tuple(wants[start : start + ENTRIES]), is_reply=True)
+        )
+    yield from parts
+
+
+def _split_into_batches(records: Iterable[SignedRecord]) -> Iterator[tuple[SignedRecord, ...]]:
+    batch: list[SignedRecord] = []
+    batch_bytes = 0
+    for record in records:
+        record_bytes = encoded_size(record)
+        if batch and batch_bytes + record_bytes > UPDATES_BUDGET:
+            yield tuple(batch)
+            batch = []
+            batch_bytes = 0
+        batch.append(record)
+        batch_bytes += record_bytes
+    if batch:
+        yield tuple(batch)

@@ -1,0 +1,168 @@
+"""Spreads updates by gossip, and limits how often a node publishes its own."""
+
+import math
+from collections.abc import Sequence
+from typing import Generic, TypeVar
+
+import msgspec
+
+from pxd.cluster.membership.messages import MAX_MESSAGE, Claim, SignedRecord, Updates
+from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.cluster.records import NodeRecord
+from pxd.wire import MAX_COUNT
+
+UPDATES_BUDGET = MAX_MESSAGE - 512
+"""Bytes of updates in one message. The rest is for the message's other fields."""
+RETRANSMISSIONS = 4
+"""Send each update to this many members, times log10(members)."""
+RECORD_RATE = 2.0
+"""How many changes of its own record a node spreads per second, on average."""
+RECORD_BURST = 6.0
+"""How many such changes a node may spread at once."""
+FLAT_MEMBERS = 32
+"""In a larger cluster each member spreads fewer updates. Full synchronization brings the rest."""
+_DENIAL_RATE = 1.0
+"""How many reports that it is gone a node refutes per second, on average."""
+_DENIAL_BURST = 3.0
+"""How many such reports a node may refute at once."""
+_LOAD_FIELDS = frozenset({"running", "waiting", "loads", "links"})
+"""Fields that change all the time; they must not delay more important changes."""
+_ECHOED_FIELDS = frozenset({"term", "plan"})
+"""Fields that most nodes only copy from their leader."""
+
+ItemT = TypeVar("ItemT", SignedRecord, Claim)
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+def encoded_size(item: SignedRecord | Claim) -> int:
+    return len(_encoder.encode(item))
+
+
+class _QueuedUpdate(Generic[ItemT]):
+    def __init__(self, content: ItemT, known_to: tuple[str, ...]) -> None:
+        self.content: ItemT = content
+        self.size = encoded_size(content)
+        self.sent = 0
+        self.known_to = set(known_to)
+
+
+class BroadcastQueue:
+    """Holds updates until enough members have them, at most one record and one claim per node.
+
+    It sends no member what it already has. In a small cluster each member therefore gets an update
+    directly from its source.
+    """
+
+    def __init__(self) -> None:
+        self._records: dict[str, _QueuedUpdate[SignedRecord]] = {}
+        self._claims: dict[str, _QueuedUpdate[Claim]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._records or self._claims)
+
+    def push_record(self, record: SignedRecord, *known_to: str) -> None:
+        """Queue a record. The members `known_to` have it already, such as its sender."""
+        self._records.pop(record.node, None)
+        self._records[record.node] = _QueuedUpdate(record, (record.node, *known_to))
+        claim = self._claims.get(record.node)
+        if claim is not None and claim.content.incarnation < record.incarnation:
+            del self._claims[record.node]
+
+    def push_claim(self, claim: Claim, *known_to: str) -> None:
+        self._claims.pop(claim.node, None)
+        self._claims[claim.node] = _QueuedUpdate(claim, known_to)
+
+    def discard(self, node: str) -> None:
+        self._records.pop(node, None)
+        self._claims.pop(node, None)
+
+    def clear(self) -> None:
+        self._records.clear()
+        self._claims.clear()
+
+    def take(self, peer: str, others: Sequence[str]) -> Updates:
+        """Return the updates for one message to `peer`, and count them as sent.
+
+        `others` are all members that updates should reach.
+        """
+        # Claims are small and urgent, so records get what they leave of the budget.
+        claims, budget = _take(self._claims, peer, others, UPDATES_BUDGET)
+        records, _ = _take(self._records, peer, others, budget)
+        return Updates(tuple(records), tuple(claims))
+
+
+def _take(
+    items: dict[str, _QueuedUpdate[ItemT]], peer: str, others: Sequence[str], budget: int
+) -> tuple[list[ItemT], int]:
+    """Choose items for `peer`; also return the budget left. Forgets items sent often enough.
+
+    Items sent least often come first, and the latest first among equals.
+    """
+    taken: list[ItemT] = []
+    max_sends = RETRANSMISSIONS * math.ceil(math.log10(len(others) + 2))
+    latest_first = list(items.items())[::-1]
+    for node, item in sorted(latest_first, key=lambda entry: entry[1].sent):
+        if peer not in item.known_to and item.size <= budget:
+            budget -= item.size
+            taken.append(item.content)
+            item.sent += 1
+            item.known_to.add(peer)
+        if item.sent >= max_sends or item.known_to.issuperset(others):
+            del items[node]
+    return taken, budget
+
+
+class OwnUpdates:
+    """Limits how often this node spreads changes and refutes reports that it is gone."""
+
+    def __init__(self) -> None:
+        self._unpublished: set[str] = set()
+        self._change_bucket = TokenBucket(RECORD_RATE, RECORD_BURST)
+        self._accused_incarnation = -1
+        """The greatest incarnation that is reported gone and not yet refuted; -1 if none."""
+        self._denial_bucket = TokenBucket(_DENIAL_RATE, _DENIAL_BURST)
+
+    def changed(self, fields: set[str], record: NodeRecord, num_members: int) -> None:
+        """Note changes of this node's record, now `record`, that others do not know yet."""
+        is_plan_author = record.plan is not None and record.plan.leader == record.id
+        if is_plan_author or num_members <= FLAT_MEMBERS or not fields <= _ECHOED_FIELDS:
+            self._unpublished |= fields
+
+    def take_due(self, now: float, num_members: int) -> bool:
+        """Return whether to spread the record now. If so, the changes count as published."""
+        self._change_bucket.rate = RECORD_RATE / max(1.0, num_members / FLAT_MEMBERS)
+        due = bool(self._unpublished) and self._change_bucket.has(now, self._tokens_needed)
+        if due:
+            self._change_bucket.take(now)
+            self._unpublished.clear()
+        return due
+
+    def reported_gone(self, incarnation: int) -> None:
+        """Note that a member reports this node missing in `incarnation`."""
+        self._accused_incarnation = max(self._accused_incarnation, incarnation)
+
+    def denial(self, now: float, record: NodeRecord) -> NodeRecord | None:
+        """Return a record that refutes the pending report; None without one, or if rate-limited."""
+        if self._accused_incarnation < record.incarnation or not self._denial_bucket.take(now):
+            return None
+        incarnation = min(self._accused_incarnation + 1, MAX_COUNT)
+        # After the last possible incarnation, a later version must do.
+        version = record.version if incarnation > record.incarnation else record.version + 1
+        self._accused_incarnation = -1
+        return msgspec.structs.replace(
+            record, incarnation=incarnation, version=min(version, MAX_COUNT)
+        )
+
+    def next_wakeup(self, record: NodeRecord) -> float:
+        return min(
+            self._change_bucket.ready_at(self._tokens_needed) if self._unpublished else math.inf,
+            self._denial_bucket.ready_at()
+            if self._accused_incarnation >= record.incarnation
+            else math.inf,
+        )
+
+    @property
+    def _tokens_needed(self) -> float:
+        """Tokens needed to spread the changes. Mere load leaves half of them for other changes."""
+        return 1 + RECORD_BURST / 2 if self._unpublished <= _LOAD_FIELDS else 1.0

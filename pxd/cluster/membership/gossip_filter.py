@@ -1,0 +1,140 @@
+"""Accepts gossip only if it is genuine and within the limits per peer and per node.
+
+The cheapest checks come first, so that a malicious member costs others little.
+"""
+
+from typing import Literal, TypeVar
+
+import msgspec
+
+from pxd.cluster.membership.dissemination import RECORD_BURST, RECORD_RATE
+from pxd.cluster.membership.member_list import MemberTable
+from pxd.cluster.membership.messages import Claim, SignedRecord
+from pxd.cluster.membership.signing import Signer, is_genuine, is_proven, unseal
+from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.cluster.records import NodeRecord
+
+IgnoredReason = Literal["forged", "full", "flood"]
+
+PEER_RATE = 200.0
+"""Work per second for one peer: signatures verified, plus records sent on request."""
+PEER_BURST = 4096.0
+"""How much such work a peer may cause at once."""
+_FORGERY_COSTS = 32
+"""The tokens that a bad signature costs the peer that sent it."""
+_MAX_PEERS = 1024
+
+T = TypeVar("T")
+
+
+class IgnoredUpdate(msgspec.Struct, frozen=True):
+    """An update about `node` that came from `peer` and was ignored.
+
+    `forged`: the signature is false or the record invalid. `full`: this node knows as many nodes as
+    it may. `flood`: the peer sends too much, or the node changes its record too often; its latest
+    record arrives later.
+    """
+
+    reason: IgnoredReason
+    peer: str
+    node: str
+
+
+class _Peer:
+    def __init__(self) -> None:
+        self.allowance = TokenBucket(PEER_RATE, PEER_BURST)
+        self.reported: set[IgnoredReason] = set()
+
+
+class GossipFilter:
+    """Decides which updates to accept."""
+
+    def __init__(self, table: MemberTable, signer: Signer) -> None:
+        self._table = table
+        self._signer = signer
+        self._peers: dict[str, _Peer] = {}
+        self._change_buckets: dict[str, TokenBucket] = {}
+        self._ignored: list[IgnoredUpdate] = []
+        self._full_warning_bucket = TokenBucket(1 / 60, 1.0)
+
+    def open(self, now: float, peer: str, signed: SignedRecord) -> NodeRecord | None:
+        """Return another node's record if it is accepted and newer than the one in the table."""
+        member = self._table.members.get(signed.node)
+        if member is not None and signed.order <= member.record.order:
+            return None
+        if member is None and self._table.is_full:
+            if self._full_warning_bucket.take(now):
+                self._ignored.append(IgnoredUpdate("full", peer, signed.node))
+            return None
+        bucket = self._change_buckets.get(signed.node)
+        if bucket is not None and not bucket.has(now):
+            self._ignore("flood", peer, signed.node)
+            return None
+        if not self.is_genuine(now, peer, signed):
+            return None
+        record = unseal(signed)
+        if record is None:
+            self._ignore("forged", peer, signed.node)
+            return None
+        if bucket is None:
+            # Twice what an honest node sends, since its updates may arrive in bursts.
+            bucket = TokenBucket(2 * RECORD_RATE, 2 * RECORD_BURST)
+            self._change_buckets[signed.node] = bucket
+        bucket.take(now)
+        return record
+
+    def is_genuine(self, now: float, peer: str, signed: SignedRecord) -> bool:
+        """Verify a record's signature. Also returns False if `peer` is over its rate limit."""
+        if not self._may_verify(now, peer, signed.node):
+            return False
+        return self._penalize_if_forged(now, peer, signed.node, is_genuine(signed, self._signer))
+
+    def is_proven(self, now: float, peer: str, claim: Claim) -> bool:
+        """Verify a claim's proof. Also returns False if `peer` is over its rate limit."""
+        if not claim.proof or not self._may_verify(now, peer, claim.node):
+            return False
+        return self._penalize_if_forged(now, peer, claim.node, is_proven(claim, self._signer))
+
+    def within_limit(self, now: float, peer: str, items: list[T]) -> list[T]:
+        """Return the requested items that the peer's limit allows."""
+        return items[: self._peer(peer).allowance.take_up_to(now, len(items))]
+
+    def forget(self, node: str) -> None:
+        """Forget a node that is no longer in the table."""
+        self._change_buckets.pop(node, None)
+
+    def take_ignored(self) -> list[IgnoredUpdate]:
+        """Return and clear the ignored updates that are worth logging.
+
+        These are the first per peer and reason, and `full` once a minute.
+        """
+        ignored = self._ignored
+        self._ignored = []
+        return ignored
+
+    def _may_verify(self, now: float, peer: str, node: str) -> bool:
+        if self._peer(peer).allowance.take(now):
+            return True
+        self._ignore("flood", peer, node)
+        return False
+
+    def _penalize_if_forged(self, now: float, peer: str, node: str, genuine: bool) -> bool:
+        """Charge and report `peer` unless the update is `genuine`, and return `genuine`."""
+        if not genuine:
+            # An honest member passes on only what it has verified itself.
+            self._peer(peer).allowance.take_up_to(now, _FORGERY_COSTS)
+            self._ignore("forged", peer, node)
+        return genuine
+
+    def _ignore(self, reason: IgnoredReason, peer: str, node: str) -> None:
+        reported = self._peer(peer).reported
+        if reason not in reported:
+            reported.add(reason)
+            self._ignored.append(IgnoredUpdate(reason, peer, node))
+
+    def _peer(self, peer: str) -> _Peer:
+        if peer not in self._peers:
+            if len(self._peers) >= _MAX_PEERS:
+                del self._peers[next(iter(self._peers))]
+            self._peers[peer] = _Peer()
+        return self._peers[peer]

@@ -1,0 +1,265 @@
+"""Derives the leader from the membership view, without an election.
+
+Every node computes the same leader from the same view. Candidates are live members that have
+settled and are not about to leave. The greatest priority wins, then any node over an API-only node,
+which cannot describe models, then the leader of the latest term, then the smallest seniority (the
+position in join order), then the smallest id. A former leader that comes back does not take over
+again, so leadership does not flap.
+
+A silent leader gets some time to answer, and more if other members are silent too or leaders have
+just changed: the network may be at fault, and with it the members' views. A node that hears from no
+one waits longest, since it is probably cut off itself. Two leaders for a moment are harmless: a
+plan carries its term, and only the derived leader keeps taking greater terms.
+"""
+
+import math
+from collections.abc import Mapping
+
+import msgspec
+
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.records import NodeRecord
+from pxd.wire import MAX_COUNT
+
+SETTLE_ALONE_S = 0.3
+"""A node that expects no others takes its seniority this long after its start."""
+SETTLE_S = 1.0
+"""A node takes its seniority this long after it has synchronized with a member."""
+SETTLE_LONELY_S = 6.0
+"""A node takes its seniority this long after its start even if the expected members stay away."""
+STABLE_S = 1.0
+"""How long a node must be the derived leader before it takes office, unless the former one
+has left or its process has ended."""
+LEADER_TIMEOUT_S = 5.0
+"""How long the others wait for a leader that went silent before the next one leads."""
+UNSTABLE_TIMEOUT_S = 12.0
+"""The same if the network is unstable: leaders changed, or another member went silent, within the
+last `CALM_S` seconds."""
+ISOLATED_TIMEOUT_S = 20.0
+"""The same, for a node that hears none of several members: it is probably cut off itself."""
+CALM_S = 60.0
+
+
+class LeadershipEvent(msgspec.Struct, frozen=True):
+    """An event to act on, with `leader` and `term` at that moment."""
+
+    leader: str | None
+    term: int
+
+
+class LeaderChanged(LeadershipEvent, frozen=True):
+    """The derived leader has changed; None while nobody has settled."""
+
+
+class TookOffice(LeadershipEvent, frozen=True):
+    """This node leads from `term` on, which must be persisted before others hear of it."""
+
+
+class LeftOffice(LeadershipEvent, frozen=True):
+    """This node no longer leads: another one is the derived leader, or this node is leaving."""
+
+
+class Leadership:
+    """Derives the leader on one node. Feed it every change of the membership view, and call it
+    again at `next_wakeup`. `seniority`, `term` and `leads` belong in this node's record."""
+
+    def __init__(self, node: str, *, term: int, expects_peers: bool) -> None:
+        """Start without a leader or a seniority.
+
+        `term` is the greatest one persisted. `expects_peers` means that there is a ticket or that
+        peers are remembered, so that an older cluster may exist.
+        """
+        self.leader: str | None = None
+        self.term = term
+        """The greatest term seen."""
+        self.leads = 0
+        """The term in which this node is in office; 0 if it is not."""
+        self.seniority = 0
+        """This node's position in join order; 0 until it has settled."""
+        self.next_wakeup = math.inf
+        self._node = node
+        self._expects_peers = expects_peers
+        self._started = 0.0
+        self._synced_at: float | None = None
+        self._office_at = math.inf
+        """The earliest time at which this node may begin a new term."""
+        self._leader_changed_at = -math.inf
+        self._silent_since: float | None = None
+        self._timeout = 0.0
+        self._contested = False
+
+    @property
+    def in_office(self) -> bool:
+        return self.leads > 0
+
+    def start(self, now: float) -> None:
+        self._started = now
+        self.next_wakeup = now
+
+    def begin_anew(self, now: float) -> None:
+        """Take a new seniority in another cluster, behind its members."""
+        self.seniority = 0
+        self._synced_at = None
+        self._expects_peers = True
+        self.start(now)
+
+    def observe(
+        self,
+        now: float,
+        members: Mapping[str, Member],
+        *,
+        synced: bool,
+        max_term: int = MAX_COUNT,
+    ) -> list[LeadershipEvent]:
+        """Update the leader from a view; `synced` as in `Membership`.
+
+        Ignores terms above `max_term`, see `max_count`: one absurd record must not use up all
+        terms, nor make this node count up to them.
+        """
+        for member in members.values():
+            for term in _terms(member.record):
+                if self.term < term <= max_term:
+                    self.term = term
+        self._settle(now, members, synced)
+        events = self._derive_leader(now, members)
+        events += self._take_or_leave_office(now, members)
+        self.next_wakeup = self._compute_wakeup(members)
+        return events
+
+    def _settle(self, now: float, members: Mapping[str, Member], synced: bool) -> None:
+        """Take a seniority behind all known members, once the time to settle has passed."""
+        if synced and self._synced_at is None:
+            self._synced_at = now
+        if self.seniority == 0 and now >= self._settle_at:
+            last = max(member.record.seniority for member in members.values())
+            self.seniority = min(1 + last, MAX_COUNT)
+
+    @property
+    def _settle_at(self) -> float:
+        if self._synced_at is not None:
+            return self._synced_at + SETTLE_S
+        alone = not self._expects_peers
+        return self._started + (SETTLE_ALONE_S if alone else SETTLE_LONELY_S)
+
+    def _derive_leader(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
+        ratings = (self._rating(member) for member in members.values())
+        _, leader = min((rating for rating in ratings if rating), default=(None, None))
+        if leader == self.leader:
+            self._silent_since = None
+            return []
+        previous = members.get(self.leader) if self.leader is not None else None
+        if self._waits_for_leader(now, previous, members):
+            return []
+        self._silent_since = None
+        if previous is not None and previous.record.leads:
+            self._leader_changed_at = now
+        is_gone = previous is not None and (
+            previous.state == "left" or previous.record.leaving or previous.vanished
+        )
+        alone = not any(member.live for node, member in members.items() if node != self._node)
+        self._office_at = now if is_gone or alone else now + STABLE_S
+        self.leader = leader
+        return [LeaderChanged(leader, self.term)]
+
+    def _waits_for_leader(
+        self, now: float, leader: Member | None, members: Mapping[str, Member]
+    ) -> bool:
+        """Return whether a leader that went silent still has time to answer."""
+        if leader is None or leader.state != "dead" or leader.vanished or not leader.record.leads:
+            return False
+        if self._silent_since is None:
+            self._silent_since = now
+            self._timeout = 0.0
+        # The longest timeout called for since the silence began counts.
+        self._timeout = max(self._timeout, self._timeout_for(now, leader, members))
+        return now < self._silent_since + self._timeout
+
+    def _timeout_for(self, now: float, leader: Member, members: Mapping[str, Member]) -> float:
+        """Return the seconds to wait for a silent leader, given how stable the network looks."""
+        window_start = now - CALM_S
+        others = [
+            other
+            for other in members.values()
+            if other is not leader and other.record.id != self._node
+        ]
+        is_another_silent = any(_is_silent(member, window_start) for member in others)
+        if is_another_silent and not any(member.state == "alive" for member in others):
+            return ISOLATED_TIMEOUT_S
+        return (
+            UNSTABLE_TIMEOUT_S
+            if is_another_silent or self._leader_changed_at > window_start
+            else LEADER_TIMEOUT_S
+        )
+
+    def _take_or_leave_office(
+        self, now: float, members: Mapping[str, Member]
+    ) -> list[LeadershipEvent]:
+        if self.leader != self._node:
+            if not self.in_office:
+                return []
+            self.leads = 0
+            return [LeftOffice(self.leader, self.term)]
+        if self.in_office:
+            contested = self._is_contested(members)
+            if contested and not self._contested:
+                # After a partition, a later term is known before its holder is: give way to it.
+                self._office_at = max(self._office_at, now + STABLE_S)
+            self._contested = contested
+            if not contested:
+                return []
+        if now < self._office_at:
+            return []
+        self.term = min(self.term + 1, MAX_COUNT)
+        self.leads = self.term
+        self._contested = False
+        # If views differ for long, terms must not race each other.
+        self._office_at = now + STABLE_S
+        return [TookOffice(self.leader, self.term)]
+
+    def _is_contested(self, members: Mapping[str, Member]) -> bool:
+        """Return whether another node's plans could beat those of this node's term."""
+        if self.term > self.leads:
+            return True
+        own_plan = members[self._node].record.plan
+        for member in members.values():
+            record = member.record
+            if record.id != self._node and record.leads == self.leads:
+                return True
+            plan = record.plan
+            if plan is None or plan.term != self.leads:
+                continue
+            # Another node may also have forged a plan in this node's name.
+            if plan.leader != self._node or own_plan is None or plan > own_plan:
+                return True
+        return False
+
+    def _rating(self, member: Member) -> tuple[tuple[int, ...], str] | None:
+        """Return (sort key, id) of a candidate, or None for others. The smallest rating leads."""
+        record = member.record
+        is_self = record.id == self._node
+        seniority = self.seniority if is_self else record.seniority
+        leads = self.leads if is_self else record.leads
+        if not member.live or record.leaving or seniority == 0:
+            return None
+        incumbency = leads if leads <= self.term else 0
+        is_api_only = not record.devices
+        return (-record.priority, is_api_only, -incumbency, seniority), record.id
+
+    def _compute_wakeup(self, members: Mapping[str, Member]) -> float:
+        if self.seniority == 0:
+            return self._settle_at
+        if self._silent_since is not None:
+            return self._silent_since + self._timeout
+        waits = self.leader == self._node and (not self.in_office or self._is_contested(members))
+        return self._office_at if waits else math.inf
+
+
+def _is_silent(member: Member, since: float) -> bool:
+    """Return whether a member is suspected, or died after `since` for an unknown reason."""
+    gone = member.state == "dead" and not member.vanished and member.since > since
+    return member.state == "suspect" or gone
+
+
+def _terms(record: NodeRecord) -> tuple[int, int, int]:
+    plan_term = record.plan.term if record.plan is not None else 0
+    return record.term, record.leads, plan_term

@@ -1,0 +1,281 @@
+"""Holds the member table: merges records and claims about nodes into one view.
+
+Records are ordered by (incarnation, version) and claims by incarnation. A claim holds until the
+node shows a greater incarnation, which only the node itself can do. Tables that have received the
+same updates therefore agree, whatever the order.
+"""
+
+import math
+from typing import Literal
+
+import msgspec
+
+from pxd.cluster.membership.messages import Claim, DigestEntry, MemberState, SignedRecord
+from pxd.cluster.membership.signing import evidence
+from pxd.cluster.records import NodeRecord
+
+MAX_MEMBERS = 1024
+"""With 32 KiB per record, this also limits how much memory others can make a node use."""
+DROP_AFTER_S = 60.0
+"""How long a node stays listed after it died or left."""
+TOMBSTONE_S = 3600.0
+"""How long old updates about a dropped node are refused."""
+MAX_TOMBSTONES = 4096
+_RTT_GAIN = 0.2
+_RANK: dict[MemberState, int] = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+
+EventKind = Literal[
+    "joined", "updated", "suspected", "recovered", "died", "left", "dropped", "refuted"
+]
+
+
+class MemberEvent(msgspec.Struct, frozen=True):
+    """A change of one node, as this node sees it.
+
+    Every `joined` is followed by one `died` or `left` before the next, and by `dropped` if the node
+    stays away. `refuted` means that this node was reported missing and has refuted that; its new
+    incarnation must be persisted. The only other kinds about this node are `updated` and `left`.
+    """
+
+    kind: EventKind
+    record: NodeRecord
+    """The latest record of the node."""
+
+
+class Member(msgspec.Struct, frozen=True):
+    """A node as this one sees it."""
+
+    record: NodeRecord
+    state: MemberState
+    since: float
+    """When `state` last changed."""
+    incarnation: int
+    """The incarnation that `state` is about: the record's, or a later one that the node has ended
+    with a goodbye."""
+    rtt: float | None = None
+    """Smoothed round trip time in seconds; None until it is measured."""
+    proof: bytes = b""
+    """The node's signed goodbye, if it has left."""
+    vanished: bool = False
+    """Nobody listens at its address, so it is certainly dead. Mere silence may pass."""
+
+    @property
+    def live(self) -> bool:
+        """Whether it is not known to be gone; a suspect still counts."""
+        return self.state in ("alive", "suspect")
+
+
+def standing(view: Member | DigestEntry | Claim) -> tuple[int, int]:
+    """Return a sort key for views of one node. The view with the greater key is newer."""
+    return view.incarnation, _RANK[view.state]
+
+
+class Tombstone(msgspec.Struct, frozen=True):
+    """Remembers a dropped node, so that late gossip about its past does not bring it back."""
+
+    claim: Claim
+    until: float
+    """When this entry is forgotten."""
+
+
+class MemberTable:
+    """All members, including this node, and the events since the last `take_events`."""
+
+    def __init__(self, own_record: NodeRecord, signed: SignedRecord) -> None:
+        self.own_id = own_record.id
+        self.members = {own_record.id: Member(own_record, "alive", 0.0, own_record.incarnation)}
+        self.signed = {own_record.id: signed}
+        """The members' records as they signed them, ready to be passed on."""
+        self.live_others: list[str] = []
+        """Members not known to be gone, without this node."""
+        self.tombstones: dict[str, Tombstone] = {}
+        self.dropped: list[str] = []
+        """Nodes that have left the table, for callers that keep data about members."""
+        self._events: list[MemberEvent] = []
+        # In order of time, since every node stays equally long.
+        self._drop_times: dict[str, float] = {}
+
+    @property
+    def own(self) -> NodeRecord:
+        return self.members[self.own_id].record
+
+    def begin(self, now: float) -> None:
+        self._update_member(self.own_id, since=now)
+
+    def dead(self) -> list[str]:
+        """Return the members that went silent without a goodbye."""
+        return [node for node in self._drop_times if self.members[node].state == "dead"]
+
+    def lost(self) -> list[str]:
+        """Return the nodes that went silent without a goodbye, dropped ones included."""
+        dropped = [
+            node for node, tombstone in self.tombstones.items() if tombstone.claim.state == "dead"
+        ]
+        return self.dead() + dropped
+
+    def replace_own(self, record: NodeRecord, signed: SignedRecord, kind: EventKind) -> None:
+        self._update_member(self.own_id, record=record, incarnation=record.incarnation)
+        self.signed[self.own_id] = signed
+        self._events.append(MemberEvent(kind, record))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the table cannot take another node. Nodes that have gone make way for new
+        ones."""
+        return len(self.members) >= MAX_MEMBERS and not self._drop_times
+
+    def learn(self, now: float, record: NodeRecord, signed: SignedRecord) -> bool:
+        """Merge another node's genuine record. Returns whether it was new."""
+        node = record.id
+        member = self.members.get(node)
+        if member is None:
+            if self.is_buried(node, record.incarnation):
+                return False
+            self.tombstones.pop(node, None)
+            if len(self.members) >= MAX_MEMBERS and self._drop_times:
+                self._drop(now, next(iter(self._drop_times)))
+        elif record.order <= member.record.order:
+            return False
+        if member is None or record.incarnation > member.incarnation:
+            self._begin_incarnation(now, member, record)
+        else:
+            self._update_member(node, record=record)
+            if member.live:
+                self._events.append(MemberEvent("updated", record))
+        self.signed[node] = signed
+        if member is None or not member.live or member.record.addresses != record.addresses:
+            self._drop_replaced(now)
+        return True
+
+    def _begin_incarnation(self, now: float, member: Member | None, record: NodeRecord) -> None:
+        """Record an incarnation of the node that nobody has questioned yet."""
+        kind: EventKind = "joined"
+        since = now
+        rtt = None
+        if member is not None:
+            rtt = member.rtt
+            if member.state == "suspect":
+                kind = "recovered"
+            elif member.state == "alive":
+                kind = "updated"
+                since = member.since
+        if kind == "joined":
+            self._drop_times.pop(record.id, None)
+            self.live_others.append(record.id)
+        self.members[record.id] = Member(record, "alive", since, record.incarnation, rtt)
+        self._events.append(MemberEvent(kind, record))
+
+    def is_buried(self, node: str, incarnation: int) -> bool:
+        """Return whether an incarnation of a node is known to have ended before the node was
+        dropped."""
+        tombstone = self.tombstones.get(node)
+        return tombstone is not None and incarnation <= tombstone.claim.incarnation
+
+    def suspect(self, now: float, node: str) -> None:
+        """Suspect a member that counted as alive."""
+        self._events.append(MemberEvent("suspected", self.members[node].record))
+        self._update_member(node, state="suspect", since=now)
+
+    def bury(
+        self,
+        now: float,
+        node: str,
+        state: Literal["dead", "left"],
+        incarnation: int,
+        proof: bytes = b"",
+        *,
+        vanished: bool = False,
+    ) -> None:
+        """Mark a node as dead or left. `proof` and `vanished` are as in `Member`."""
+        member = self.members[node]
+        self._update_member(node, state=state, incarnation=incarnation, proof=proof)
+        if not member.live:
+            # It counted as dead and is now known to have left. Report its end only once.
+            return
+        self._update_member(node, since=now, vanished=vanished)
+        self._events.append(MemberEvent("died" if state == "dead" else "left", member.record))
+        if node != self.own_id:
+            self.live_others.remove(node)
+            self._drop_times[node] = now + DROP_AFTER_S
+            self._drop_replaced(now)
+
+    def expel(self, now: float, node: str) -> None:
+        """Drop a member at once, and keep nothing that could be passed on to others."""
+        self.bury(now, node, "left", self.members[node].incarnation)
+        self._drop(now, node)
+        self.tombstones.pop(node, None)
+
+    def measure(self, node: str, seconds: float) -> None:
+        """Add a sample to the smoothed round trip time.
+
+        A lower sample replaces the estimate at once, because noise only ever adds delay.
+        """
+        old = self.members[node].rtt
+        smoothed = seconds if old is None else old + _RTT_GAIN * (seconds - old)
+        self._update_member(node, rtt=min(seconds, smoothed))
+
+    def claim_about(self, node: str) -> Claim | None:
+        """Return the claim about a node that is not alive in this view, or no longer in the
+        table."""
+        member = self.members.get(node)
+        if member is None:
+            return self.tombstones[node].claim if node in self.tombstones else None
+        if member.state == "alive":
+            return None
+        return Claim(node, member.state, member.incarnation, self.own_id, member.proof)
+
+    def expire(self, now: float) -> None:
+        """Drop nodes that have been gone long enough."""
+        while self.next_expiry <= now:
+            self._drop(now, next(iter(self._drop_times)))
+
+    @property
+    def next_expiry(self) -> float:
+        return next(iter(self._drop_times.values()), math.inf)
+
+    def take_events(self) -> list[MemberEvent]:
+        events = self._events
+        self._events = []
+        return events
+
+    def _drop_replaced(self, now: float) -> None:
+        """Drop dead nodes whose address a live node now uses: that machine has a new identity."""
+        dead_nodes = self.dead()
+        if not dead_nodes:
+            return
+        live_addresses: set[str] = set()
+        for member in self.members.values():
+            if member.live:
+                live_addresses |= listen_addresses(member.record)
+        for node in dead_nodes:
+            if live_addresses & listen_addresses(self.members[node].record):
+                self._drop(now, node)
+
+    def _drop(self, now: float, node: str) -> None:
+        """Replace a dead or departed member with a tombstone, and prune old tombstones."""
+        del self._drop_times[node]
+        member = self.members.pop(node)
+        signed = self.signed.pop(node)
+        if member.state == "left":
+            claim = Claim(node, "left", member.incarnation, self.own_id, member.proof)
+        else:
+            claim = Claim(node, "dead", member.incarnation, self.own_id, evidence(signed))
+        self.tombstones.pop(node, None)
+        self.tombstones[node] = Tombstone(claim, now + TOMBSTONE_S)
+        # The oldest come first.
+        for old_node, tombstone in list(self.tombstones.items()):
+            if tombstone.until > now and len(self.tombstones) <= MAX_TOMBSTONES:
+                break
+            del self.tombstones[old_node]
+        self.dropped.append(node)
+        self._events.append(MemberEvent("dropped", member.record))
+
+    def _update_member(self, node: str, **changes: object) -> None:
+        self.members[node] = msgspec.structs.replace(self.members[node], **changes)
+
+
+def listen_addresses(record: NodeRecord) -> set[str]:
+    """Return a node's addresses without relayed ones, in the form /ip4/10.0.0.1/tcp/4001."""
+    suffix = f"/p2p/{record.id}"
+    direct = (address for address in record.addresses if "/p2p-circuit/" not in address)
+    return {address.removesuffix(suffix) for address in direct if address.endswith(suffix)}

@@ -1,0 +1,84 @@
+"""Decides on optional kernels and modes when a stage loads, and keeps the outcomes for its report.
+
+Most of them need hardware that pxd's tests do not have, so none is used on trust. The outcomes
+are global to the process, which holds one stage. As a path may crash that process, the daemon is
+told beforehand which ones to suspect; see `client/fallbacks.py`.
+"""
+
+import logging
+from collections.abc import Callable, Iterable
+
+from pxd.cluster.records import MAX_FAST_PATH_REASON, FastPath
+from pxd.executors.worker.messages import Suspects
+from pxd.settings import FastPathName
+
+log = logging.getLogger("pxd.executors")
+
+_outcomes: dict[str, FastPath] = {}
+_left_out: dict[str, FastPath] = {}
+_failed: list[str] = []
+_notify: Callable[[Suspects], None] | None = None
+
+
+def leave_out(paths: Iterable[FastPath], notify: Callable[[Suspects], None] | None = None) -> None:
+    """Neither try nor use these paths from now on. `notify` gets each change of the suspects."""
+    global _left_out, _notify
+    _left_out = {path.name: path for path in paths}
+    _notify = notify
+
+
+def is_allowed(name: FastPathName) -> bool:
+    """Whether a path may be tried. If it is left out, the reason is recorded for the report."""
+    if name in _left_out:
+        _outcomes[name] = _left_out[name]
+    return name not in _left_out
+
+
+def use_fast_path(name: FastPathName) -> bool:
+    """Decide whether to use a path that has no validation, and record the outcome."""
+    return try_fast_path(name, None)
+
+
+def try_fast_path(name: FastPathName, validate: Callable[[], object] | None) -> bool:
+    """Decide whether to use a path, and record the outcome.
+
+    `validate` must raise if the path cannot run, or if its results differ from the plain path's.
+    """
+    if not is_allowed(name):
+        return False
+    reason = ""
+    try:
+        if validate is not None:
+            _suspect(Suspects((name,), by_trial=True))
+            validate()
+    except Exception as error:
+        log.info("the validation of %s failed", name, exc_info=True)
+        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        _failed.append(name)  # It may have left the device unusable.
+    record_fast_path(name, reason)
+    in_use = tuple(path.name for path in _outcomes.values() if not path.reason)
+    _suspect(Suspects(tuple(_failed) or in_use, by_trial=bool(_failed)))
+    return not reason
+
+
+def _suspect(suspects: Suspects) -> None:
+    if _notify is not None:
+        _notify(suspects)
+
+
+def record_fast_path(name: str, reason: str = "") -> None:
+    """Note that a path is in use, or the `reason` why it is not. That replaces an earlier note."""
+    if reason:
+        log.warning("running without %s: %s", name, reason)
+    _outcomes[name] = FastPath(name, reason[:MAX_FAST_PATH_REASON])
+
+
+def fast_paths() -> tuple[FastPath, ...]:
+    """The outcomes since `forget_fast_paths`."""
+    return tuple(_outcomes.values())
+
+
+def forget_fast_paths() -> None:
+    _outcomes.clear()
+    _failed.clear()
+    _suspect(Suspects())

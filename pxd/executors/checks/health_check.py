@@ -1,0 +1,136 @@
+"""Checks that a loaded stage still computes what it did when it was loaded.
+
+The probe, a short fixed step, shows a device that fails or computes wrongly.
+"""
+
+import logging
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.checks.probe import PROBE_TOKENS
+from pxd.executors.protocol import (
+    ExecutorError,
+    ProbeResult,
+    StepRejected,
+    TokenWithLogprobs,
+)
+from pxd.executors.worker.messages import Checked
+from pxd.executors.worker.step_errors import code_of
+from pxd.wire import Tensor
+
+if TYPE_CHECKING:
+    # Only for annotations, since the daemon needs no engine.
+    from pxd.executors.worker.encoder_engine import EncoderEngine
+    from pxd.executors.worker.engine import Engine
+
+log = logging.getLogger("pxd.executors")
+
+MAX_FAULT = 1000
+# The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
+HIDDEN_TOLERANCE = 0.02
+"""The max error of a hidden state, as a share of its norm."""
+LOGPROB_TOLERANCE = 0.2
+
+
+class HealthCheck:
+    """Keeps an engine's results at load, and compares later ones with them."""
+
+    def __init__(
+        self, engine: "Engine | EncoderEngine", first_layer: int, earlier: ProbeResult | None = None
+    ) -> None:
+        """Run the probe for a baseline. Raises `ExecutorError` if the engine cannot run it.
+
+        `earlier` is the baseline of an earlier load. Agreeing with it saves a second run.
+        """
+        self._engine = engine
+        self._damage_reported = 0
+        self.fault = ""
+        """What a check has found; empty while none has failed."""
+        self._layer = first_layer
+        self.baseline = self._reference(earlier)
+        self._references = {first_layer: self.baseline}
+
+    def begin_at(self, layer: int) -> None:
+        """Note the first layer that the engine runs now. Raises `ExecutorError`."""
+        self._layer = layer
+        if layer not in self._references:
+            self._references[layer] = self._reference()
+
+    def _reference(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
+        """Return a reproducible result of the probe; None if results cannot be compared."""
+        try:
+            first = _probe(self._engine)
+            if earlier is not None and _is_close(first, earlier):
+                return first
+            second = _probe(self._engine)
+        except StepRejected as error:
+            if error.code not in ("not-finite", "out-of-memory"):
+                raise ExecutorError(f"it cannot compute: {error.reason}") from error
+            log.warning("health checks do not compare results: %s", error.reason)
+            return None
+        if not _is_close(first, second):
+            log.warning("health checks do not compare results: this device is not deterministic")
+            return None
+        return second
+
+    def run(self) -> Checked:
+        """Run the probe. A fault deletes the stage's offloaded KV, which may be wrong too."""
+        self.fault = self.fault or self._find_fault()
+        if (files := self._engine.offload_files) is None:
+            return Checked(self.fault)
+        if self.fault:
+            files.delete()
+        already_reported = self._damage_reported
+        self._damage_reported = files.damaged
+        return Checked(self.fault, self._damage_reported - already_reported)
+
+    def _find_fault(self) -> str:
+        reference = self._references[self._layer]
+        try:
+            result = _probe(self._engine)
+        except Exception as error:  # noqa: BLE001 - a failing device may raise anything
+            code = error.code if isinstance(error, StepRejected) else code_of(error)
+            # Requests can make it run out of memory.
+            if code == "out-of-memory" or (code == "not-finite" and reference is None):
+                return ""
+            return f"a test computation failed: {error}"[:MAX_FAULT]
+        return "" if agrees(result, reference) else "a test computation gave a different result"
+
+
+def agrees(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
+    """Whether `result` equals `baseline` up to rounding. Without a baseline, anything agrees."""
+    return baseline is None or (result is not None and _is_close(result, baseline))
+
+
+def _is_close(result: ProbeResult, expected: ProbeResult) -> bool:
+    if result.logprobs is not None and expected.logprobs is not None:
+        top = dict(result.logprobs.top)
+        expected_top = dict(expected.logprobs.top)
+        # Tokens that are almost equally likely may swap ranks, also at the end of the list.
+        lowest = min(top.values())
+        gaps = (abs(top.get(token, lowest) - logprob) for token, logprob in expected_top.items())
+        return result.token in expected_top and max(gaps) <= LOGPROB_TOLERANCE
+    expected_hidden = _read_hidden(expected)
+    errors = np.linalg.norm(_read_hidden(result) - expected_hidden, axis=1)
+    norms = np.linalg.norm(expected_hidden, axis=1)
+    return bool((errors <= HIDDEN_TOLERANCE * norms).all())
+
+
+def _read_hidden(result: ProbeResult) -> NDArray[np.float64]:
+    return np.frombuffer(result.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
+
+
+def _probe(engine: "Engine | EncoderEngine") -> ProbeResult:
+    """Run the probe, and convert any hidden states to float32. Raises `StepRejected`."""
+    match engine.probe():
+        case (TokenWithLogprobs(token, logprobs),):
+            return ProbeResult(token=token, logprobs=logprobs)
+        case (Tensor(dtype="bf16"), bytes() | bytearray() | memoryview() as body):
+            return ProbeResult((np.frombuffer(body, "<u2").astype("<u4") << 16).tobytes())
+        case (Tensor(dtype=dtype), bytes() | bytearray() | memoryview() as body):
+            values = np.frombuffer(body, "<f2" if dtype == "f16" else "<f4")
+            return ProbeResult(values.astype("<f4").tobytes())
+        case other:
+            raise StepRejected("executor-failed", f"no token was sampled: {other}")

@@ -1,0 +1,398 @@
+"""Finds and measures the devices on which a node runs stages: its GPUs, and its CPU.
+
+Each executor process sees only its own device, so no executor needs to know of others. llama.cpp is
+measured separately from the executors for safetensors, since its build may support other GPUs.
+"""
+
+import logging
+import math
+import os
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from pxd import hardware
+from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.records import GPU_KINDS, LLAMA_CPP, Device, device_labels
+from pxd.executors.client.executor_choice import (
+    choose_executor,
+    installed_kinds,
+    installed_versions,
+)
+from pxd.executors.client.unusable_gpu import (
+    ACCEPT,
+    ADD_LLAMA_CPP,
+    REQUIRED,
+    expected_maker,
+    explain_unused,
+)
+from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
+from pxd.wire import MAX_DEVICES
+
+log = logging.getLogger("pxd.executors")
+
+_VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
+"""ROCm reads the first of these that is set, CUDA only the last."""
+_VULKAN_VISIBLE = "GGML_VK_VISIBLE_DEVICES"
+FREE_MEMORY_TIMEOUT_S = 30.0
+MIN_INTEGRATED_GAIN = 2.0
+"""An integrated GPU takes the CPU's memory, so it must be this many times faster to be used."""
+
+
+class _Measured(msgspec.Struct, frozen=True):
+    devices: tuple[Device, ...]
+
+
+def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, str]:
+    """Return the environment variables that restrict a process to one GPU, or to none.
+
+    `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
+    than fall back to the CPU.
+    """
+    listed = _listed_gpus()
+    if gpu is None:
+        visible = ""
+    elif listed is None:
+        visible = str(gpu)
+    else:
+        visible = listed[gpu] if gpu < len(listed) else ""
+    # ROCm treats an empty variable as unset.
+    return dict.fromkeys(_VISIBLE, visible or "-1") | {
+        _VULKAN_VISIBLE: visible,
+        "GGML_METAL_DEVICES": "0" if gpu is None else "1",
+        REQUIRED: "1" if gpu is not None and required else "",
+    }
+
+
+def environment_of(device: Device) -> dict[str, str]:
+    """Return the environment variables for the executors on a measured device."""
+    if device.kind == "metal":
+        return device_environment(0, required=False)
+    return device_environment(device.gpu)
+
+
+def _listed_gpus() -> list[str] | None:
+    """Return the GPU numbers or UUIDs that the user has allowed; None if all are allowed."""
+    hip, cuda = map(os.environ.get, _VISIBLE)
+    non_nvidia = hip or os.environ.get(_VULKAN_VISIBLE)
+    value = non_nvidia if non_nvidia and hardware.find_gpus()[0] != "NVIDIA" else cuda
+    if value is None:
+        return None
+    entries = [entry.strip() for entry in value.split(",")]
+    # Drivers ignore all entries from the first invalid one on.
+    for index, entry in enumerate(entries):
+        if not entry or entry.startswith("-"):
+            return entries[:index]
+    return entries
+
+
+def _key(settings: Settings) -> str:
+    """Return the cache key of a measurement: the hardware, drivers, options and library builds."""
+    maker, gpus = hardware.find_gpus()
+    driver = f"driver {hardware.nvidia_driver()}, card {hardware.has_nvidia_card()}"
+    return (
+        f"{hardware.machine_key()}, {maker} GPUs {gpus}, {driver}, visible {_listed_gpus()}, "
+        f"Vulkan {hardware.vulkan_drivers()}, denied {hardware.is_gpu_access_denied()}, "
+        f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
+    )
+
+
+def stored_devices(settings: Settings) -> tuple[Device, ...]:
+    """Return the devices that an earlier start measured; empty if they must be measured."""
+    stored = hardware.load_cached(settings.files.hardware, _key(settings), _Measured)
+    return stored.devices if stored else ()
+
+
+def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
+    """Update the stored speeds from `devices`, matched in order, for later starts."""
+    stored = stored_devices(settings)
+    pairs = list(zip(stored, devices, strict=False))
+    faster = [replace(old, tflops=new.tflops, bandwidth=new.bandwidth) for old, new in pairs]
+    # This start may have done without a GPU that is back by now.
+    if faster and all(old.gpu == new.gpu for old, new in pairs):
+        _store(settings, (*faster, *stored[len(faster) :]))
+
+
+def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
+    try:
+        hardware.store(settings.files.hardware, _key(settings), _Measured(devices))
+    except OSError as error:
+        log.warning("the speed of this machine cannot be saved for the next start: %s", error)
+
+
+async def measure_devices(
+    settings: Settings, warn: Callable[[str], None] = lambda _: None
+) -> tuple[Device, ...]:
+    """Measure the node's devices, GPUs first, and store the result for `stored_devices`.
+
+    This uses llama.cpp and one executor for safetensors. Raises `StartupError` if no engine works.
+
+    `warn` is told of each device that is gone or unusable. Then nothing is stored, so that the next
+    start tries it again.
+    """
+    log.info("benchmarking this machine (first start only)")
+    named = parse_devices(settings.devices)
+    try:
+        devices, problems = await _measure_both_formats(settings, named)
+    except (ExecutorError, ExecutorDied) as error:
+        where = f"with --devices {settings.devices}" if named else "on this machine"
+        raise StartupError(f"no engine works {where}: {error}") from error
+    if not named:
+        problems = problems or _describe_lost_gpus(settings, devices)
+    for problem in problems:
+        log.warning("%s", problem)
+        warn(problem)
+    if not problems:
+        _store(settings, devices)
+    return devices
+
+
+async def with_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
+    """Ask llama.cpp how much is free now on each of its GPUs, and set `Device.free`."""
+    updated = list(devices)
+
+    async def ask(index: int, gpu: Device) -> None:
+        try:
+            with trio.fail_after(FREE_MEMORY_TIMEOUT_S):
+                async with open_executor(LLAMA_CPP, environment=environment_of(gpu)) as executor:
+                    updated[index] = replace(gpu, free=await executor.free_gpu_memory())
+        except (ExecutorError, ExecutorDied, trio.TooSlowError) as error:
+            why = str(error) or "it does not answer"
+            log.warning("cannot read the free memory of the GPU %s: %s", gpu.name, why)
+
+    async with trio.open_nursery() as nursery:
+        for index, device in enumerate(devices):
+            if device.runs(gguf=True) and (device.has_own_memory or device.carve_out):
+                nursery.start_soon(ask, index, device)
+    return tuple(updated)
+
+
+async def _measure_both_formats(
+    settings: Settings, named: tuple[tuple[int, ...], int] | None
+) -> tuple[tuple[Device, ...], list[str]]:
+    """Return the devices that work for GGUF or safetensors, and why others do not.
+
+    `named` is `--devices`: GPU numbers and a count of CPU devices. Raises `ExecutorError` and
+    `ExecutorDied`.
+    """
+    gpus, num_cpus = named or (None, 1)
+    gguf_devices, problems = await measure_for_gguf(gpus, with_cpu=num_cpus > 0)
+    missing = set(gpus or ()) - {device.gpu for device in gguf_devices}
+    if settings.executor == LLAMA_CPP:
+        if missing or not gguf_devices:
+            why = f"llama.cpp cannot use GPU {min(missing)}" if missing else "llama.cpp is missing"
+            raise ExecutorError("; ".join(problems) or f"{why}; {ADD_LLAMA_CPP}")
+        first = gguf_devices[0]
+        if first.kind == "metal":
+            return (first,), problems  # A Mac's CPU has no memory beside the GPU's.
+        if not named and first.kind == "cpu" and _listed_gpus() != [] and expected_maker():
+            problems.append(f"llama.cpp cannot use the GPU; {ADD_LLAMA_CPP}. {ACCEPT}")
+        extra_cpus = [gguf_devices[-1]] * (num_cpus - 1)
+        return (*gguf_devices, *extra_cpus), problems
+
+    if gpus is None:
+        devices, reasons = await _measure_all(settings)
+        gguf_has_gpu = any(device.gpu is not None for device in gguf_devices)
+        prefix = "for safetensors, " if gguf_has_gpu else ""
+        problems += [prefix + reason for reason in reasons]
+    else:
+        try:
+            devices = await _measure_named(settings, gpus, num_cpus)
+        except ExecutorError:
+            if missing or not gpus or settings.executor != "auto":
+                raise
+            # llama.cpp can use all the named GPUs, so they serve GGUF only.
+            devices = await _measure_named(settings, (), num_cpus)
+    gguf_only = _find_gguf_only_gpus(settings, devices, gguf_devices, are_named=bool(named))
+    merged = [_with_llama_cpp(device, gguf_devices) for device in devices]
+    return (*gguf_only, *merged), problems
+
+
+def _find_gguf_only_gpus(
+    settings: Settings,
+    devices: Sequence[Device],
+    gguf_devices: Sequence[Device],
+    *,
+    are_named: bool,
+) -> list[Device]:
+    """Return llama.cpp's GPUs that are worth using, if the safetensors `devices` include none."""
+    if any(device.kind != "cpu" for device in devices):
+        # Vulkan may number GPUs differently from PyTorch, so one could be offered twice.
+        return []
+    cpus = [device for device in (*devices, *gguf_devices) if device.kind == "cpu"]
+    cpu_tflops = max((cpu.tflops for cpu in cpus), default=0)
+    min_tflops = MIN_INTEGRATED_GAIN * cpu_tflops if settings.executor == "auto" else math.inf
+    gpus = [device for device in gguf_devices if device.gpu is not None]
+    return [gpu for gpu in gpus if are_named or gpu.has_own_memory or gpu.tflops > min_tflops]
+
+
+async def measure_for_gguf(
+    gpus: Sequence[int] | None = None, *, with_cpu: bool = True
+) -> tuple[list[Device], list[str]]:
+    """Measure `gpus`, or all GPUs, with llama.cpp, and then the CPU.
+
+    Returns the devices that work, and a message for each that failed.
+    """
+    measured: dict[object, Device] = {}
+    problems: list[str] = []
+
+    async def measure(gpu: int | None) -> Device | None:
+        try:
+            environment = device_environment(gpu, required=False)
+            device = await measure_device(kind=LLAMA_CPP, environment=environment)
+        except (ExecutorError, ExecutorDied) as error:
+            what = "the CPU" if gpu is None else f"GPU {gpu}"
+            problems.append(f"llama.cpp fails on {what}: {str(error)[:300]}; {ADD_LLAMA_CPP}")
+            return None
+        gpu = gpu if device.kind in GPU_KINDS else None
+        device = replace(device, gpu=gpu, gguf_overhead=device.overhead)
+        # Vulkan lists a GPU once for each of its drivers.
+        identity = device.kind if gpu is None else (device.uuid or gpu)
+        measured.setdefault(identity, device)
+        return device
+
+    if LLAMA_CPP not in installed_kinds():
+        return [], []
+    candidates = range(MAX_DEVICES - 1) if gpus is None else gpus
+    for gpu in candidates:
+        device = await measure(gpu)
+        if gpus is None and (device is None or device.gpu is None):
+            break
+    if with_cpu and "cpu" not in measured:
+        await measure(None)
+    cpu = measured.pop("cpu", None)
+    discrete = [device for device in measured.values() if device.has_own_memory]
+    devices = discrete or list(measured.values())[:1]
+    if cpu and with_cpu:
+        devices.append(cpu)
+    return devices, problems
+
+
+def _with_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
+    """Add llama.cpp to the executors of `device`, if one of `gguf_devices` is the same hardware."""
+    for other in gguf_devices:
+        is_as_large = math.isclose(other.memory, device.memory, rel_tol=0.1)
+        is_same_gpu = is_as_large or (other.integrated and device.integrated)
+        is_alike = other.kind == device.kind or (device.gpu is not None and is_same_gpu)
+        if other.gpu == device.gpu and is_alike:
+            if device.kind == "cpu" and device.executors == ("mlx",):
+                # MLX uses a fraction of a CPU's speed, so such a node is there to run GGUF.
+                device = replace(device, tflops=other.tflops, bandwidth=other.bandwidth)
+            if other.carve_out and device.integrated:
+                device = replace(device, memory=other.memory, memory_limit=other.memory_limit)
+            kinds = (LLAMA_CPP, *device.executors)
+            return replace(device, executors=kinds, gguf_overhead=other.overhead)
+    return device
+
+
+def _describe_lost_gpus(settings: Settings, devices: Sequence[Device]) -> list[str]:
+    """Return a warning if the last measurement had more GPUs, and the user has hidden none."""
+    stored = hardware.load_cached(settings.files.hardware, None, _Measured)
+    stored_before = stored.devices if stored else ()
+    before = [device.name for device in stored_before if device.kind in GPU_KINDS]
+    now = [device.name for device in devices if device.kind in GPU_KINDS]
+    if len(now) >= len(before) or _listed_gpus() is not None:
+        return []
+    gone = ", ".join((Counter(before) - Counter(now)).elements())
+    left = ",".join(device_labels(devices))
+    return [
+        f"the GPU {gone} is gone, so models run on {left}; if that is intended, start once with "
+        f"`--devices {left}`"
+    ]
+
+
+async def measure_first(
+    wanted: ExecutorChoice, timeout: float = MEASURE_TIMEOUT_S
+) -> tuple[Device, str]:
+    """Measure the first GPU, or else the CPU, with the best kind of executor.
+
+    Also returns a warning if the machine has a GPU that is not used. Raises `ExecutorError`.
+    """
+    maker = "" if _listed_gpus() == [] else expected_maker()
+    environment = device_environment(0, required=bool(maker))
+    failure = ""
+    try:
+        device = await choose_executor(wanted, timeout=timeout, environment=environment)
+    except ExecutorError as error:
+        if not maker:
+            raise
+        environment = device_environment(None)
+        failure = str(error)
+        device = await choose_executor(wanted, timeout=timeout, environment=environment)
+    if device.kind in GPU_KINDS:
+        return replace(device, gpu=0), ""
+    if not maker:
+        return device, ""
+    why, remedy = explain_unused(maker, failure)
+    if wanted == "mlx":
+        remedy = "leave out `--executor mlx`"
+    return (
+        device,
+        f"the {maker} GPU is not used, so models run on the CPU: {why}; {remedy}. {ACCEPT}",
+    )
+
+
+async def _measure(
+    settings: Settings, gpu: int | None, before: list[Device], *, required: bool = True
+) -> Device:
+    """Measure a GPU, or else the CPU, with the executor of the devices `before`, or the best one.
+    The result is the CPU if there is no such GPU and it is not `required`."""
+    environment = device_environment(gpu, required=required)
+    if before:
+        device = await measure_device(kind=before[0].executors[0], environment=environment)
+    else:
+        device = await choose_executor(settings.executor, environment=environment)
+    return replace(device, gpu=gpu) if device.kind in GPU_KINDS else device
+
+
+async def _measure_named(settings: Settings, gpus: tuple[int, ...], num_cpus: int) -> list[Device]:
+    """Measure the devices that `--devices` names. Raises `ExecutorError` if any is unusable."""
+    devices: list[Device] = []
+    for gpu in gpus:
+        try:
+            devices.append(await _measure(settings, gpu, devices))
+            if devices[-1].gpu is None:
+                raise ExecutorError(f"it finds only {devices[-1].kind}")
+        except ExecutorError as error:
+            raise ExecutorError(
+                f"there is no GPU {gpu} that can be used ({error}); GPUs count from 0, among those "
+                "that CUDA_VISIBLE_DEVICES lists"
+            ) from error
+    if num_cpus:
+        cpu = await _measure(settings, None, devices)
+        if cpu.kind != "cpu":
+            raise ExecutorError(f"{cpu.executors[0]} uses the GPU here; add --executor torch")
+        devices += [cpu] * num_cpus
+    return devices
+
+
+async def _measure_all(settings: Settings) -> tuple[list[Device], list[str]]:
+    """Measure all devices for safetensors. Returns those that work, and why others do not."""
+    first, unused = await measure_first(settings.executor)
+    devices = [first]
+    problems = [unused] if unused else []
+    if first.gpu is None or not first.has_own_memory:
+        return devices, problems
+    listed = _listed_gpus()
+    visible = hardware.find_gpus()[1] if listed is None else listed
+    num_gpus = min(len(visible), MAX_DEVICES - 1)
+    remaining: list[int | None] = list(range(1, num_gpus))
+    if KINDS[first.executors[0]].uses_cpu_beside_gpus:
+        remaining.append(None)
+    for gpu in remaining:
+        try:
+            # A container may hide GPUs that the driver lists.
+            device = await _measure(settings, gpu, devices, required=False)
+        except (ExecutorError, ExecutorDied) as error:
+            what = "the CPU" if gpu is None else f"GPU {gpu}"
+            why = str(error)[:300]
+            problems.append(f"{what} is not used: {why}; with --devices it is not tried again")
+            continue
+        if gpu is None or device.has_own_memory:
+            devices.append(device)
+    return devices, problems

@@ -1,0 +1,120 @@
+"""Chooses the kinds of executor with which a node runs safetensors.
+
+A Mac uses MLX. Elsewhere MLX and PyTorch are measured: a GPU beats a CPU, then one that takes
+images beats one that does not, then the faster beats the slower. On a CPU, PyTorch wins: for a
+model of 100 million weights in bfloat16 it took a twentieth of MLX's processor time for prefill and
+half of it per decoded token. For the smallest models, such as the bundled one, a token takes about
+the same with either.
+
+NVIDIA GPUs also get SGLang, if it is installed. `fallbacks.py` decides when a model cannot use it.
+"""
+
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
+from importlib import metadata
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.records import LLAMA_CPP, Device
+from pxd.executors.client.environments import (
+    distribution_of,
+    is_in_this_environment,
+    is_installed,
+    releases,
+)
+from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.install_advice import how_to_add
+from pxd.settings import ExecutorChoice, Settings
+
+
+def installed_kinds() -> tuple[str, ...]:
+    """The kinds of executor that this process could import, whether or not they work."""
+    return tuple(filter(is_in_this_environment, KINDS))
+
+
+def installed_versions() -> str:
+    """List the installed executors' versions, with checksums that tell CPU and GPU builds apart."""
+    versions = []
+    for kind in installed_kinds():
+        package = metadata.distribution(distribution_of(kind))
+        file_list = package.read_text("RECORD") or ""
+        versions.append(f"{package.name} {package.version} {crc32(file_list.encode()):x}")
+    return ", ".join(versions)
+
+
+def missing_for_images(kind: str) -> str:
+    """Return the package that a kind of executor still needs for images; empty if none."""
+    needed = KINDS[kind].images_need if kind in KINDS else ""
+    return "" if not needed or is_in_this_environment(needed) else needed
+
+
+def software(settings: Settings, devices: Sequence[Device]) -> str:
+    """Identify what decides which models a node can run; see `NodeRecord.software`."""
+    kinds = dict.fromkeys(kind for device in devices for kind in device.executors)
+    parts = (settings.executor, devices[0].kind, *map(releases, kinds))
+    return f"{'+'.join(kinds)} {sha256(' '.join(parts).encode()).hexdigest()[:16]}"
+
+
+def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
+    """Add the executor that `auto` prefers on a measured device, if one is installed."""
+    others = device.executors_of(gguf=False)
+    if wanted != "auto" or not others:
+        return device
+    for name, kind in KINDS.items():
+        if not kind.preferred_on:
+            continue
+        # The variable is SGLang's own, without which it does not run on a CPU.
+        anywhere = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
+        if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
+            return replace(device, executors=(*device.executors_of(gguf=True), name, *others))
+    return device
+
+
+async def choose_executor(
+    wanted: ExecutorChoice = "auto",
+    *,
+    timeout: float = MEASURE_TIMEOUT_S,
+    environment: Mapping[str, str] = {},
+) -> Device:
+    """Measure a device with the best kind of executor, which is then its only one.
+
+    Each kind that is measured has `timeout` seconds. Raises `ExecutorError` where none works.
+    """
+    kinds = installed_kinds()
+    if wanted != "auto":
+        if wanted not in kinds and not is_installed(wanted):
+            raise ExecutorError(f"the {wanted} engine is not installed; {how_to_add(wanted)}")
+        kinds = (wanted,)
+    elif sys.platform == "darwin" and "mlx" in kinds:
+        kinds = ("mlx",)
+    else:
+        kinds = tuple(kind for kind in kinds if kind != LLAMA_CPP and not KINDS[kind].preferred_on)
+    return await best_device(kinds, timeout, environment)
+
+
+async def best_device(
+    kinds: Iterable[str], timeout: float, environment: Mapping[str, str] = {}
+) -> Device:
+    """Measure the device with each of `kinds`, and return the best. Raises `ExecutorError`."""
+    devices = []
+    failures = []
+    for kind in kinds:
+        try:
+            devices.append(
+                await measure_device(kind=kind, timeout=timeout, environment=environment)
+            )
+        except (ExecutorError, ExecutorDied) as error:
+            failures.append(f"{kind}: {error}")
+    if not devices:
+        raise ExecutorError("; ".join(failures) or f"none of {', '.join(KINDS)} is installed")
+    return max(devices, key=_merit)
+
+
+def _merit(device: Device) -> tuple[bool, bool, float]:
+    takes_images = not any(map(missing_for_images, device.executors))
+    return device.kind != "cpu", takes_images, device.tflops * device.bandwidth

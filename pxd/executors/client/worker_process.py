@@ -1,0 +1,643 @@
+"""Starts a worker process, sends it commands and steps, and notices when it dies.
+
+    async with open_executor("mlx") as executor:
+        info = await executor.load(spec, progress)
+        executor.submit(step, body, take_result)
+
+The context owns the process and all tasks around it. However it is left, the process is killed and
+reaped.
+"""
+
+import logging
+import math
+import signal
+import socket
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from pathlib import Path
+from types import TracebackType
+from typing import NamedTuple, Self, TypeVar
+
+import msgspec
+import trio
+
+from pxd.cluster.records import Device
+from pxd.executors.backends import check_kind
+from pxd.executors.client.environments import python_for
+from pxd.executors.client.watchdog import StepWatchdog, image_limit
+from pxd.executors.protocol import (
+    CacheSize,
+    CacheTarget,
+    ExecutorDied,
+    ExecutorError,
+    GpuUnusable,
+    LoadSpec,
+    MemoryReport,
+    ModelDescription,
+    ModelRefused,
+    NoMemory,
+    Progress,
+    StageInfo,
+    StageRejected,
+    StepResult,
+)
+from pxd.executors.worker.messages import (
+    Check,
+    Checked,
+    Command,
+    Describe,
+    Described,
+    Done,
+    EncodeImageInputs,
+    Failed,
+    GpuMemory,
+    GroupEvent,
+    ImageEncoded,
+    JoinGroup,
+    LeaveGroup,
+    Load,
+    Loaded,
+    LoadProgress,
+    Measure,
+    Measured,
+    Memory,
+    ReadGpuMemory,
+    ReadMemory,
+    Rebuild,
+    Resize,
+    Resized,
+    SkipTo,
+    Suspects,
+    WorkerReply,
+    reply_decoder,
+)
+from pxd.models.image_inputs import ImageInputs
+from pxd.process import scratch
+from pxd.process.child_process import EXIT_GRACE_S, ChildProcess
+from pxd.process.compilers import CompilerWatch
+from pxd.wire import (
+    DEFAULT_VARIANT,
+    Buffer,
+    CopyDone,
+    Limits,
+    ModelVariant,
+    Nack,
+    OffloadedBlocks,
+    Sampled,
+    Step,
+    WireError,
+    encode,
+    read_frame,
+    rest_of,
+)
+
+log = logging.getLogger("pxd.executors")
+
+REPLY_TIMEOUT_S = 600.0
+POLL_INTERVAL_S = 1.0
+OVERDUE = 0.8
+"""A reply is overdue after this share of its time limit."""
+COMPILER_AFTER_S = 3.0
+"""After this much silence, check whether the worker is waiting for a compiler."""
+MAX_COMPILE_S = 4 * 3600.0
+"""The total time for which compiling counts as progress."""
+CHECK_TOKENS = 16
+"""A health check may take as long as a step of this many tokens."""
+
+ReplyT = TypeVar("ReplyT")
+
+
+class _Call:
+    """A command that waits for its reply. The reply still arrives if its caller has gone.
+
+    It may take as long as a step of `positions` tokens; None sets no such limit.
+    """
+
+    __slots__ = ("done", "positions", "progress", "reply")
+
+    def __init__(self, progress: Progress | None, positions: int | None = None) -> None:
+        self.done = trio.Event()
+        self.positions = positions
+        self.progress = progress
+        self.reply: WorkerReply | None = None
+
+    def resolve(self, reply: WorkerReply, _body: Buffer) -> None:
+        self.reply = reply
+        self.done.set()
+
+    def fail(self, _death: str) -> None:
+        self.done.set()
+
+
+class _CheckCall(_Call):
+    __slots__ = ("_callback",)
+
+    def __init__(self, callback: Callable[[Checked], None]) -> None:
+        super().__init__(None, CHECK_TOKENS)
+        self._callback = callback
+
+    def resolve(self, reply: WorkerReply, _body: Buffer) -> None:
+        self._callback(
+            reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply")
+        )
+
+
+class _ImageCall(_Call):
+    """An image of `tokens` tokens that is being encoded."""
+
+    __slots__ = ("limit", "waited")
+
+    def __init__(self, tokens: int) -> None:
+        super().__init__(None)
+        self.limit = image_limit(tokens)
+        self.waited = 0.0
+
+
+class _StepCall:
+    """A step of `positions` tokens that waits for its result."""
+
+    __slots__ = ("_callback", "positions")
+
+    progress = None
+
+    def __init__(self, positions: int, callback: Callable[[StepResult], None]) -> None:
+        self.positions = positions
+        self._callback = callback
+
+    def resolve(self, reply: WorkerReply, body: Buffer) -> None:
+        match reply:
+            case Step():
+                self._callback((reply, body))
+            case Sampled() | Nack():
+                self._callback(reply)
+            case Failed():
+                self._callback(ExecutorError(reply.reason))
+            case _:
+                self._callback(ExecutorDied("the worker sent an unexpected reply"))
+
+    def fail(self, death: str) -> None:
+        self._callback(ExecutorDied(death))
+
+
+class _WithSockets(NamedTuple):
+    frame: bytes
+    sockets: Sequence[socket.socket]
+
+
+def _to_error(failed: Failed) -> ExecutorError:
+    if failed.no_gpu:
+        return GpuUnusable(failed.reason)
+    if failed.no_memory:
+        return NoMemory(failed.reason)
+    if failed.stage_rejected:
+        return StageRejected(failed.reason)
+    if failed.refused:
+        return ModelRefused(failed.reason)
+    return ExecutorError(failed.reason)
+
+
+class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
+    """Controls one worker process.
+
+    Use it as an async context manager. Canceling a caller while it waits does no harm: the reply
+    is read and dropped. Callbacks run in the executor's own task and must neither block nor raise.
+    `offload` receives the stage's reports on KV offloading.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        label: str = "engine",
+        environment: Mapping[str, str] | None = None,
+        directory: Path | None = None,
+        reply_timeout: float = REPLY_TIMEOUT_S,
+        watchdog: StepWatchdog | None = None,
+    ) -> None:
+        """`command` is run with the number of its end of the socket as the last argument.
+
+        A worker that owes a reply and stays silent for `reply_timeout` seconds is killed; for a
+        step, `watchdog` sets the limit. `directory` is removed when the process has ended.
+        """
+        self._command = list(command)
+        self._label = label
+        self._environment = environment
+        self._directory = directory
+        self._reply_timeout = reply_timeout
+        self._pending: deque[_Call | _StepCall] = deque()
+        self._image: _ImageCall | None = None
+        self.encoding_until = -math.inf
+        """When the vision encoder last ran; infinity while it does. It slows steps down."""
+        self._watchdog = watchdog or StepWatchdog()
+        # When the worker started on the oldest pending call, and how long it has been silent since.
+        self._started = 0.0
+        self._silence = 0.0
+        self._death: str | None = None
+        self._died = trio.Event()
+        self._closing = False
+        self._hang = ""  # why the worker counts as hung; empty if it does not
+        self._was_stopped = False
+        self.suspects = Suspects()
+        """The fast paths to blame if the latest load fails."""
+        self.compiling = False
+        """Whether the worker is waiting for a compiler."""
+        self.on_group_event: Callable[[GroupEvent], None] = lambda _: None
+        self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
+            math.inf
+        )
+        self._send_rest, self._rest = trio.open_memory_channel[list[Buffer] | _WithSockets](
+            math.inf
+        )
+        self._backlog = 0  # frames that `_write` has yet to finish
+        self._nursery_manager = trio.open_nursery()
+
+    async def __aenter__(self) -> Self:
+        """Start the process. Raises `ExecutorDied` if the system does not allow it."""
+        try:
+            self._child = await ChildProcess.start(self._command, self._label, self._environment)
+        except OSError as error:
+            raise ExecutorDied(f"it could not be started: {error}") from error
+        self.pid = self._child.pid
+        self._compilers = CompilerWatch(self.pid)
+        self._nursery = await self._nursery_manager.__aenter__()
+        self._nursery.start_soon(self._supervise)
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.aclose()
+        # Do not pass on the body's exception: the nursery would wrap it in a group.
+        await self._nursery_manager.__aexit__(None, None, None)
+
+    async def aclose(self) -> None:
+        """End the process and reap it; safe to call twice and under cancellation."""
+        self._closing = True
+        self._child.kill()
+        with trio.CancelScope(shield=True):
+            await self._died.wait()
+
+    async def wait_died(self) -> str:
+        """Wait until the process is gone, busy or idle, and return why."""
+        await self._died.wait()
+        return self._death or ""
+
+    async def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
+        """Load a stage. Raises `ExecutorDied`, or `ExecutorError`, which allows another try."""
+        return (await self._request(Load(spec), Loaded, progress)).info
+
+    async def describe(
+        self,
+        path: Path,
+        offload_directory: str = "",
+        variant: ModelVariant = DEFAULT_VARIANT,
+        outcomes: dict[str, bytes] | None = None,
+    ) -> ModelDescription:
+        command = Describe(str(path), offload_directory, variant, outcomes)
+        return (await self._request(command, Described)).description
+
+    async def measure(self) -> Device:
+        return (await self._request(Measure(), Measured)).device
+
+    async def free_gpu_memory(self) -> int:
+        return (await self._request(ReadGpuMemory(), GpuMemory)).free
+
+    async def resize(self, kv_bytes: int) -> CacheSize:
+        return (await self._request(Resize(kv_bytes), Resized)).cache
+
+    async def rebuild(self, target: CacheTarget) -> StageInfo:
+        return (await self._request(Rebuild(target), Loaded)).info
+
+    async def memory(self) -> MemoryReport:
+        return (await self._request(ReadMemory(), Memory, positions=1)).report
+
+    async def join_group(self, command: JoinGroup, sockets: Sequence[socket.socket]) -> None:
+        """Join a TP group over copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
+        self._watchdog.forget()  # Another rank may be new, and compile in its first steps.
+        await self._request(command, Done, sockets=sockets)
+
+    async def leave_group(self) -> None:
+        """Leave the TP group, after earlier commands. Raises `ExecutorError` and `ExecutorDied`."""
+        await self._request(LeaveGroup(), Done)
+
+    async def encode_image(
+        self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
+    ) -> ImageEncoded:
+        """Run `EncodeImageInputs` beside the steps. Raises `ExecutorError` and `ExecutorDied`."""
+        while self._image is not None:
+            await self._image.done.wait()  # Its caller has gone, but the encoder runs on.
+        call = _ImageCall(len(inputs.tokens))
+        body = msgspec.msgpack.encode(inputs)
+        if len(body) > Limits().body:
+            raise ExecutorError(f"it has {len(body) >> 20} MiB of pixels; send a smaller image")
+        self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
+        self._image = call
+        self.encoding_until = math.inf
+        del inputs, body
+        await call.done.wait()
+        if not isinstance(call.reply, ImageEncoded):
+            raise ExecutorDied(self._death)
+        if call.reply.failure:
+            raise ExecutorError(call.reply.failure)
+        return call.reply
+
+    def _end_image(self, reply: ImageEncoded | None) -> None:
+        if (call := self._image) is not None:
+            self._image = None
+            self.encoding_until = trio.current_time()
+            self._silence = 0.0
+            call.reply = reply
+            call.done.set()
+
+    def submit(self, step: Step, body: Buffer, callback: Callable[[StepResult], None]) -> None:
+        """Queue a step for the worker, after everything sent before.
+
+        `callback` is called once with the result, before `wait_died` returns. Raises
+        `ExecutorDied`.
+        """
+        self._enqueue(step, body, _StepCall(sum(row.count for row in step.rows), callback))
+
+    def check(self, callback: Callable[[Checked], None]) -> None:
+        """Queue a health check; `callback` gets its result unless the process dies. Raises
+        `ExecutorDied`."""
+        self._enqueue(Check(), b"", _CheckCall(callback))
+
+    def skip_to(self, layer: int) -> None:
+        """Set the first layer that later steps run. Raises `ExecutorDied`."""
+        self._enqueue(SkipTo(layer), b"", None)
+
+    async def _request(
+        self,
+        command: Command,
+        expected: type[ReplyT],
+        progress: Progress | None = None,
+        positions: int | None = None,
+        sockets: Sequence[socket.socket] = (),
+    ) -> ReplyT:
+        call = _Call(progress, positions)
+        self._enqueue(command, b"", call, sockets)
+        await call.done.wait()
+        if isinstance(call.reply, Failed):
+            raise _to_error(call.reply)
+        if not isinstance(call.reply, expected):
+            raise ExecutorDied(self._death or "the worker sent an unexpected reply")
+        return call.reply
+
+    def _enqueue(
+        self,
+        command: Command,
+        body: Buffer,
+        call: _Call | _StepCall | None,
+        sockets: Sequence[socket.socket] = (),
+    ) -> None:
+        """Send a command and copies of `sockets`. `call` gets the reply, if one is due in order."""
+        if self._death is not None or self._closing:
+            raise ExecutorDied(self._death or "it was stopped")
+        if sockets:
+            self._backlog += 1
+            self._send_rest.send_nowait(_WithSockets(encode(command, len(body)) + body, sockets))
+        else:
+            self._send([encode(command, len(body)), body])
+        if call is not None:
+            if not self._pending:
+                self._started = trio.current_time()
+                self._silence = 0.0
+            self._pending.append(call)
+
+    def _send(self, parts: Sequence[Buffer]) -> None:
+        """Send at once what the socket takes, usually a whole frame; `_write` sends the rest."""
+        if not self._backlog:
+            # If the worker has ended, the reader notices it.
+            with suppress(OSError):
+                parts = rest_of(parts, self._child.socket.sendmsg(parts))
+        if parts:
+            # Unbounded: each body in it is already held by a caller who waits for the reply.
+            self._backlog += 1
+            self._send_rest.send_nowait([*parts])
+
+    async def _supervise(self) -> None:
+        reason = ""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._write)
+                nursery.start_soon(self._child.read_output)
+                nursery.start_soon(self._watch)
+                reason = await self._read()
+                with trio.move_on_after(EXIT_GRACE_S):
+                    await self._child.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._reap(reason)
+
+    async def _read(self) -> str:
+        """Pass on replies until there are no more; returns the reason for the end."""
+        try:
+            while True:
+                reply, body = await read_frame(self._child.read_exactly, reply_decoder)
+                if isinstance(reply, (CopyDone, OffloadedBlocks)):
+                    # Unbounded: there is at most one for each requested copy, and for each session.
+                    self._send_offload.send_nowait(reply)
+                    continue
+                if isinstance(reply, ImageEncoded) and self._image is not None:
+                    self._end_image(reply)
+                    continue
+                if isinstance(reply, GroupEvent):
+                    self.on_group_event(reply)
+                    continue
+                if isinstance(reply, Suspects):
+                    self.suspects = reply
+                    self._silence = 0.0
+                    continue
+                if not self._pending:
+                    return "it sent an unexpected reply"
+                self._silence = 0.0
+                if isinstance(reply, LoadProgress):
+                    if self._pending[0].progress is not None:
+                        self._pending[0].progress(reply.done)
+                    continue
+                self._resolve(self._pending.popleft(), reply, body)
+        except (EOFError, OSError):
+            return ""
+        except WireError as error:
+            return f"it sent an unreadable frame: {error}"
+
+    def _resolve(self, call: _Call | _StepCall, reply: WorkerReply, body: Buffer) -> None:
+        started = self._started
+        self._started = trio.current_time()
+        if isinstance(call, _StepCall) and isinstance(reply, (Step, Sampled)):
+            self._watchdog.record(call.positions, self._started - started)
+        call.resolve(reply, body)
+
+    async def _write(self) -> None:
+        with suppress(trio.BrokenResourceError):  # the reader notices it too
+            async for parts in self._rest:
+                if isinstance(parts, _WithSockets):
+                    await self._write_with_sockets(parts.frame, parts.sockets)
+                else:
+                    # Leave no reference to a body, which may be as large as an image's pixels.
+                    while parts:
+                        await self._child.stream.send_all(parts.pop(0))
+                self._backlog -= 1
+
+    async def _write_with_sockets(self, frame: bytes, sockets: Sequence[socket.socket]) -> None:
+        try:
+            await self._child.send_with_sockets(frame, sockets)
+        except OSError:
+            # Their owner has closed them meanwhile. The worker replies that they are missing.
+            await self._child.stream.send_all(frame)
+
+    async def _watch(self) -> None:
+        """Kill a worker that owes a reply and has been silent for too long.
+
+        Silence is counted in polls, not by the clock, so that time when this process did not run
+        either, such as a laptop's sleep, does not count.
+        """
+        poll_s = min(POLL_INTERVAL_S, self._reply_timeout / 4)
+        compiled_s = 0.0
+        compiler_after_s = min(COMPILER_AFTER_S, self._reply_timeout / 2)
+        while True:
+            await trio.sleep(poll_s)
+            if (image := self._image) is not None:
+                image.waited += poll_s
+                if image.waited >= image.limit:
+                    self._hang = f"its vision encoder took more than {image.limit:.0f} s"
+            is_silent = bool(self._pending) and (
+                self.compiling or self._silence >= compiler_after_s
+            )
+            self.compiling = is_silent and self._compilers.have_worked()
+            if self.compiling and compiled_s < MAX_COMPILE_S:
+                compiled_s += poll_s
+                self._silence = 0.0
+            if self._pending:
+                self._silence += poll_s
+                limit = self._limit_of(self._pending[0])
+                if self._silence >= limit:
+                    self._hang = f"no reply for {limit:.3g} s"
+            if self._hang:
+                self.kill_as_hung(self._hang)
+                return
+
+    @property
+    def crashed(self) -> bool:
+        """Whether the process has ended by a fault of its own, such as a failed assertion."""
+        return self._child.signal in (signal.SIGABRT, signal.SIGSEGV, signal.SIGFPE)
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether a person or the system has ended or suspended the process."""
+        from_outside = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+        return self._was_stopped if self.hung else self._child.signal in from_outside
+
+    @property
+    def ending(self) -> str:
+        """Why the process has ended."""
+        return self._hang or self._child.explain()
+
+    @property
+    def hung(self) -> bool:
+        return bool(self._hang)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the process has died or was killed; `wait_died` may not have returned yet."""
+        return self._child.ended or self.hung
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._child.is_stopped
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the worker will soon count as hung."""
+        return bool(self._pending) and self._silence > OVERDUE * self._limit_of(self._pending[0])
+
+    def kill_as_hung(self, why: str) -> None:
+        self._hang = self._hang or why
+        self._was_stopped |= self.is_stopped
+        self._child.kill()
+
+    def _limit_of(self, call: _Call | _StepCall) -> float:
+        if call.positions is None:
+            return self._reply_timeout
+        # Earlier steps do not tell how long one takes beside the vision encoder.
+        limit = self._watchdog.max_s if self._image else self._watchdog.limit(call.positions)
+        return min(self._reply_timeout, limit)
+
+    async def _reap(self, reason: str) -> None:
+        """Make sure that the process is gone, then fail all pending calls."""
+        self._compilers.kill()
+        await self._child.reap()
+        if self._directory is not None:
+            await trio.to_thread.run_sync(scratch.remove, self._directory)
+        self._death = self._explain(reason)
+        if self._closing:
+            log.debug("%s %d: %s", self._label, self.pid, self._death)
+        else:
+            log.error("%s %d died: %s", self._label, self.pid, self._death)
+        while self._pending:
+            self._pending.popleft().fail(self._death)
+        self._end_image(None)
+        self._died.set()
+
+    def _explain(self, reason: str) -> str:
+        if self._closing:
+            return "it was stopped"
+        if self.hung:
+            return f"{self._hang}, so it was killed"
+        return self._child.explain(reason)
+
+
+def open_executor(
+    kind: str,
+    *,
+    other: str | None = None,
+    scratch_root: Path | None = None,
+    watchdog: StepWatchdog | None = None,
+    environment: Mapping[str, str] = {},
+) -> WorkerExecutor:
+    """Make an executor of `kind` in a new process; enter it with ``async with``.
+
+    Args:
+        other: A kind to recommend if it can run a model that `kind` refuses.
+        scratch_root: Where to keep temporary files, instead of the system's directory.
+        environment: The variables that select the device.
+
+    Raises:
+        ExecutorError: The kind is unknown, or its environment is out of date. If it is merely not
+            installed, the first command fails instead.
+    """
+    check_kind(kind)
+    python, variables = python_for(kind)
+    # -P keeps the daemon's working directory out of the module search path.
+    command = [python, "-P", "-X", "faulthandler", "-m", "pxd.executors.worker", kind]
+    if other:
+        command.append(other)
+    directory = scratch.name_directory(scratch_root)
+    return WorkerExecutor(
+        command,
+        label=f"{kind} engine",
+        environment={**variables, **environment, scratch.VARIABLE: str(directory)},
+        directory=directory,
+        watchdog=watchdog,
+    )
+
+
+MEASURE_TIMEOUT_S = 120.0
+
+
+async def measure_device(
+    *, kind: str = "mlx", timeout: float = MEASURE_TIMEOUT_S, environment: Mapping[str, str] = {}
+) -> Device:
+    """Measure this machine's device for one to two seconds, plus the start of a process.
+
+    Raises `ExecutorError` and `ExecutorDied`.
+    """
+    with trio.move_on_after(timeout):
+        async with open_executor(kind, environment=environment) as executor:
+            return await executor.measure()
+    raise ExecutorError(f"the device could not be measured within {timeout:g} s")

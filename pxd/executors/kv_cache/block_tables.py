@@ -1,0 +1,175 @@
+"""Tracks which request uses each KV block, on stages that store KV by block id.
+
+The head allocates blocks, and a block's id is its index in the stage's storage. This module tracks
+which request's table each block is in, and how many positions it holds. See
+`pxd.executors.mlx.cache.block_mirror` for stages that keep each request's KV contiguous.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeVar
+
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.units import cdiv
+from pxd.wire import NewBlocks, NewRequest
+
+HeldT = TypeVar("HeldT")
+
+
+def move_keys(by_block: dict[int, HeldT], moves: Mapping[int, int]) -> None:
+    """Move entries from source to target blocks, all at once. Targets lose their old entries."""
+    moved = {moves[block]: by_block.pop(block) for block in moves if block in by_block}
+    for target in moves.values():
+        by_block.pop(target, None)
+    by_block.update(moved)
+
+
+class TableError(Exception):
+    """The head contradicts its earlier messages; nothing has been changed."""
+
+
+class BlockTables:
+    """Tracks blocks 0 to `capacity` - 1. For each step, call `release`, `check`, `open`, and then
+    `written` for each row."""
+
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
+        self._tables: dict[int, list[int]] = {}
+        # By block: its index in the sequence, and the number of positions written.
+        self._held: dict[int, tuple[int, int]] = {}
+
+    @property
+    def used(self) -> int:
+        """The number of blocks in a table."""
+        return len(self.blocks_in_use())
+
+    def blocks_in_use(self) -> set[int]:
+        return {block for table in self._tables.values() for block in table}
+
+    @property
+    def kept(self) -> int:
+        """The number of blocks that are in no table but still hold KV."""
+        in_use = self.blocks_in_use()
+        with_kv = {block for block, (_, num_written) in self._held.items() if num_written > 0}
+        return len(with_kv - in_use)
+
+    def clear(self) -> None:
+        """Forget all tables and what the blocks hold."""
+        self._tables.clear()
+        self._held.clear()
+
+    def resize(self, capacity: int) -> None:
+        """Forget what the blocks beyond the new capacity hold."""
+        self.capacity = capacity
+        self.forget([block for block in self._held if block >= capacity])
+
+    def move(self, moves: Mapping[int, int]) -> None:
+        move_keys(self._held, moves)
+        for table in self._tables.values():
+            table[:] = (moves.get(block, block) for block in table)
+
+    def table(self, request: int) -> Sequence[int]:
+        """The request's blocks in the order of its positions."""
+        return self._tables[request]
+
+    def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
+        """The request in whose table each block is, and its index there."""
+        owners: dict[int, tuple[int | None, int]] = {
+            block: (request, index)
+            for request, table in self._tables.items()
+            for index, block in enumerate(table)
+        }
+        return [owners.get(block, (None, 0)) for block in blocks]
+
+    def is_full(self, block: int) -> bool:
+        """Whether all of the block's positions are written. It need not be in a table."""
+        _, num_written = self._held.get(block, (0, 0))
+        return num_written == BLOCK_TOKENS
+
+    def check(
+        self,
+        new_requests: Sequence[NewRequest],
+        new_blocks: Iterable[NewBlocks],
+        lengths: Mapping[int, int],
+    ) -> None:
+        """Check that all hits are present, and that requests get the blocks for their `lengths`.
+
+        Raises `TableError` otherwise.
+        """
+        for new_request in new_requests:
+            if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
+                raise TableError(
+                    f"{len(new_request.hits)} blocks for {new_request.cached} positions"
+                )
+            for index, block in enumerate(new_request.hits):
+                if self._held.get(block) != (index, BLOCK_TOKENS):
+                    raise TableError(f"block {block} does not hold block {index} of a prefix")
+        num_blocks = {number: len(table) for number, table in self._tables.items()}
+        num_blocks.update((new_request.request, 0) for new_request in new_requests)
+        for allocation in new_blocks:
+            beyond = [block for block in allocation.blocks if block >= self.capacity]
+            if beyond:
+                raise TableError(f"no block {beyond[0]}: this stage has {self.capacity}")
+            if allocation.request in num_blocks:
+                num_blocks[allocation.request] += len(allocation.blocks)
+        for request, length in lengths.items():
+            if num_blocks.get(request, 0) * BLOCK_TOKENS < length:
+                raise TableError(f"request {request} has too few blocks for {length} positions")
+
+    def open(
+        self, new_requests: Iterable[NewRequest], new_blocks: Iterable[NewBlocks]
+    ) -> list[tuple[int, int]]:
+        """Create and extend tables.
+
+        Returns (source, target) pairs of blocks, which must be copied before any block is written.
+        """
+        hits = {new_request.request: new_request.hits for new_request in new_requests}
+        self._tables.update((request, []) for request in hits)
+        copies = []
+        for allocation in new_blocks:
+            table = self._tables.get(allocation.request)
+            if table is None:
+                continue
+            prefix = hits.get(allocation.request, ())
+            for block in allocation.blocks:
+                index = len(table)
+                if index < len(prefix) and prefix[index] != block:
+                    copies.append((prefix[index], block))
+                table.append(block)
+                num_written = BLOCK_TOKENS if index < len(prefix) else 0
+                self._held[block] = index, num_written
+        return copies
+
+    def written(self, request: int, start: int, end: int) -> None:
+        """Record that the request holds its positions [start, end), and none after them."""
+        table = self._tables[request]
+        for index in range(start // BLOCK_TOKENS, cdiv(end, BLOCK_TOKENS)):
+            self._held[table[index]] = index, min(end - index * BLOCK_TOKENS, BLOCK_TOKENS)
+
+    def truncate(self, request: int, length: int) -> None:
+        """Record that the request holds no positions from `length` on."""
+        table = self._tables[request]
+        for index in range(length // BLOCK_TOKENS, len(table)):
+            _, num_written = self._held[table[index]]
+            self._held[table[index]] = (
+                index,
+                min(num_written, max(0, length - index * BLOCK_TOKENS)),
+            )
+
+    def forget(self, blocks: Iterable[int]) -> None:
+        """Record that blocks hold no KV any more."""
+        for block in blocks:
+            self._held.pop(block, None)
+
+    def release(self, requests: Iterable[int]) -> None:
+        """End requests; their blocks keep their content. Unknown requests are ignored."""
+        for request in requests:
+            self._tables.pop(request, None)
+
+    def discard(self, request: int) -> None:
+        """Forget a request and the content of its blocks, which can no longer be relied on.
+
+        Blocks shared with other requests keep theirs: they are full, so nothing writes to them.
+        """
+        lost = set(self._tables.pop(request, ()))
+        for block in lost.difference(*self._tables.values()):
+            self._held.pop(block, None)

@@ -1,0 +1,197 @@
+"""Keeps offloaded KV on disk: a directory for each stage, and in it a file for each block.
+
+All stages of a node, loaded or not, share one limit. A stage that needs space deletes the least
+recently used files, even those of other stages. A block without a file is computed again.
+"""
+
+import hashlib
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pxd.process import scratch
+from pxd.scheduler.blocks import BlockHash
+from pxd.units import cdiv
+from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer
+
+DISK_RESERVE = 1 << 30
+"""The files take at most half of the available disk space beyond this many bytes."""
+SHARES = 128
+"""A stage checks the total size only after it has written 1 / `SHARES` of the capacity."""
+WRITERS = 8
+"""This many shares stay free, so that as many stages can write at once without a check."""
+
+_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")  # slot and block hash
+_DIGEST_BYTES = 32
+_PAGE = 4096
+
+
+class _File(NamedTuple):
+    """A block's file. Files sort from least to most recently used."""
+
+    used_at_ns: int
+    disk_bytes: int
+    path: str
+
+
+def delete_model(root: Path, model: str) -> int:
+    """Delete what any stage of the model with this name has offloaded; returns its bytes."""
+    freed = 0
+    for directory in root.glob(f"{_short(model)}-*"):
+        freed += sum(file.disk_bytes for file in _files_in(directory))
+        scratch.remove(directory)
+    return freed
+
+
+class SlotFiles:
+    """Stores one stage's blocks in `slots` slots of `slot_bytes` bytes. Threads may work on
+    different slots at once. `damaged` counts the blocks that were not as they had been written."""
+
+    def __init__(self, root: Path, model: str, key: str, slot_bytes: int, limit: int) -> None:
+        """Open the stage's directory in `root`. Raises `OSError`.
+
+        `key` must cover everything that the meaning of the stored bytes depends on. `limit` is in
+        bytes, for all stages' files together.
+        """
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._root = root
+        self._limit = limit
+        self._directory = root / f"{_short(model)}-{_short(f'{key} {slot_bytes}')}"
+        self.slot_bytes = slot_bytes
+        self._file_bytes = _on_disk(slot_bytes + _DIGEST_BYTES)
+        capacity = self._capacity(0)
+        if capacity < limit:
+            capacity = self._capacity(sum(file.disk_bytes for file in self._all_files()))
+        usable = capacity - capacity * WRITERS // SHARES
+        self.slots = min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
+        self.damaged = 0
+        self._hashes: dict[int, BlockHash] = {}
+        self._room = 0  # what may be written before the next check, in bytes
+        self._is_deleted = False
+        self._lock = threading.Lock()
+
+    def contents(self) -> dict[int, BlockHash]:
+        """Find the blocks in the slots, the least recently used first."""
+        names = (os.path.basename(file.path) for file in sorted(_files_in(self._directory)))
+        matches = filter(None, map(_NAME.fullmatch, names))
+        pairs = ((int(match[1]), bytes.fromhex(match[2])) for match in matches)
+        self._hashes = {slot: block_hash for slot, block_hash in pairs if slot < self.slots}
+        return dict(self._hashes)
+
+    def touch(self, slot: int, block_hash: BlockHash) -> bool:
+        """Mark a block as just used; returns False unless the slot has it."""
+        if self._hashes.get(slot) != block_hash:
+            return False
+        try:
+            # Pass the time explicitly: the file system's clock is too coarse to order blocks.
+            now_ns = time.time_ns()
+            os.utime(self._path(slot, block_hash), ns=(now_ns, now_ns))
+        except OSError:
+            return False
+        return True
+
+    def write(self, slot: int, block_hash: BlockHash, data: Buffer) -> None:
+        """Write a slot. Raises `OSError`, after which the slot is empty."""
+        view = memoryview(data).cast("B")
+        path = self._path(slot, block_hash)
+        self._clear(slot)
+        if len(view) != self.slot_bytes:
+            raise OSError(f"{len(view)} bytes for a slot of {self.slot_bytes}")
+        # A process that is killed meanwhile leaves nothing that looks damaged.
+        unfinished = path.with_suffix(f".{os.getpid()}")
+        with self._lock:
+            if self._is_deleted:
+                raise OSError("this stage is faulty")
+            self._make_room()
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            with open(descriptor, "wb") as file:
+                file.write(view)
+                file.write(self._digest(block_hash, view))
+            unfinished.replace(path)
+        finally:
+            unfinished.unlink(missing_ok=True)
+        self._hashes[slot] = block_hash
+
+    def read(self, slot: int) -> bytearray:
+        """Read a slot. Raises `OSError`, also if it is empty or its bytes have changed."""
+        if (block_hash := self._hashes.get(slot)) is None:
+            raise FileNotFoundError(f"nothing has been written to slot {slot}")
+        data = bytearray(self.slot_bytes)
+        with self._path(slot, block_hash).open("rb") as file:
+            file.readinto(data)
+            digest = file.read(_DIGEST_BYTES)
+        if digest != self._digest(block_hash, data):
+            self.damaged += 1
+            self._clear(slot)
+            raise OSError(f"slot {slot} does not hold what was written")
+        return data
+
+    def delete(self) -> None:
+        """Delete all blocks, and write no more."""
+        with self._lock:
+            self._is_deleted = True
+            scratch.remove(self._directory)
+
+    def _path(self, slot: int, block_hash: BlockHash) -> Path:
+        return self._directory / f"{slot}-{block_hash.hex()}"
+
+    def _digest(self, block_hash: BlockHash, data: Buffer) -> bytes:
+        """Return a file's checksum. It covers the directory and hash, to detect misplaced files."""
+        digest = hashlib.sha256(self._directory.name.encode() + block_hash)
+        digest.update(data)
+        return digest.digest()
+
+    def _clear(self, slot: int) -> None:
+        if (block_hash := self._hashes.pop(slot, None)) is not None:
+            self._path(slot, block_hash).unlink(missing_ok=True)
+
+    def _capacity(self, used: int) -> int:
+        """The bytes that all files may take, if they take `used` now."""
+        available = used + shutil.disk_usage(self._root).free - DISK_RESERVE
+        return max(0, min(self._limit, available // 2))
+
+    def _all_files(self) -> list[_File]:
+        return [file for directory in self._root.iterdir() for file in _files_in(directory)]
+
+    def _make_room(self) -> None:
+        """Reserve space for one file. Raises `OSError`."""
+        if self._room < self._file_bytes:
+            files = sorted(self._all_files(), reverse=True)
+            used = sum(file.disk_bytes for file in files)
+            capacity = self._capacity(used)
+            headroom = max(capacity * WRITERS // SHARES, self._file_bytes)
+            while files and used > capacity - headroom:
+                oldest = files.pop()
+                used -= oldest.disk_bytes
+                Path(oldest.path).unlink(missing_ok=True)
+                with suppress(OSError):  # The directory is not empty yet.
+                    os.rmdir(os.path.dirname(oldest.path))
+            if capacity < self._file_bytes:
+                raise OSError("the disk is almost full")
+            self._room = max(capacity // SHARES, self._file_bytes)
+        self._room -= self._file_bytes
+
+
+def _files_in(directory: Path) -> Iterator[_File]:
+    """Yield the files in `directory`. Other stages may delete them meanwhile."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError):
+                status = entry.stat()
+                yield _File(status.st_mtime_ns, _on_disk(status.st_size), entry.path)
+
+
+def _on_disk(size: int) -> int:
+    return cdiv(size, _PAGE) * _PAGE
+
+
+def _short(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]

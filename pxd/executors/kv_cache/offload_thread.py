@@ -1,0 +1,119 @@
+"""Writes and reads offloaded KV blocks in separate threads.
+
+These never touch tensors, which are bound to the engine's thread: they exchange only bytes. Any
+error with a file becomes a failed copy.
+"""
+
+import logging
+import os
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import msgspec
+
+from pxd.executors.kv_cache.offload_files import SlotFiles
+from pxd.scheduler.blocks import BlockHash
+from pxd.wire import Buffer, CopyDone, OffloadedBlocks
+
+log = logging.getLogger("pxd.executors")
+
+Report = Callable[[CopyDone | OffloadedBlocks], None]
+
+THREADS = 4
+"""One thread computes digests more slowly than an SSD delivers the blocks."""
+
+
+class SlotLoad(msgspec.Struct, frozen=True):
+    """The slots to load for one request: blocks of KV, or a checkpoint."""
+
+    request: int
+    state: object  # identifies the request even if its number is used again
+    index: int  # how many blocks of the request's table precede the loaded KV or checkpoint
+    slots: tuple[int, ...]
+    is_checkpoint: bool = False
+    is_intact: Callable[[Sequence[Buffer]], bool] = lambda _: True  # checks a checkpoint's blocks
+
+
+LoadedSlots = tuple[SlotLoad, Sequence[Buffer]]
+
+
+class CopyThread:
+    """Carries out copies in order in its own thread, and reports each when it is done."""
+
+    def __init__(self, files: SlotFiles, report: Report) -> None:
+        self._files = files
+        self._pool = ThreadPoolExecutor(THREADS, "kv-offload")
+        self._has_warned = False
+        self._report = report
+        self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._loaded: queue.SimpleQueue[LoadedSlots] = queue.SimpleQueue()
+        threading.Thread(target=self._run, name="kv-offload", daemon=True).start()
+
+    def report_contents(self, pipeline: str, session: int) -> None:
+        """Report which blocks are offloaded."""
+        self._jobs.put(lambda: self._report_contents(pipeline, session))
+
+    def store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
+        """Write blocks to slots, then report `done`, which already lists earlier failures."""
+        self._jobs.put(lambda: self._store(done, blocks))
+
+    def load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
+        """Read slots, then report `done`; by then `loaded` returns them."""
+        self._jobs.put(lambda: self._load(done, loads))
+
+    def loaded(self) -> list[LoadedSlots]:
+        """Return what was read since the last call: all of a request's slots, or none."""
+        results = []
+        while True:
+            try:
+                results.append(self._loaded.get_nowait())
+            except queue.Empty:
+                return results
+
+    def _run(self) -> None:
+        try:
+            while True:
+                self._jobs.get()()
+        except Exception:
+            # Requests would wait for reports that never come. The daemon starts another process.
+            log.exception("KV offloading cannot report its copies")
+            os._exit(1)
+
+    def _report_contents(self, pipeline: str, session: int) -> None:
+        blocks = self._files.contents()
+        self._report(OffloadedBlocks(pipeline=pipeline, session=session, blocks=blocks))
+
+    def _store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
+        writes = [
+            (slot, self._pool.submit(self._files.write, slot, block_hash, data))
+            for slot, block_hash, data in blocks
+        ]
+        failed = (*done.failed, *self._failed(writes))
+        self._report(msgspec.structs.replace(done, failed=failed))
+
+    def _load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
+        failed = list(done.failed)
+        for load in loads:
+            reads = [(slot, self._pool.submit(self._files.read, slot)) for slot in load.slots]
+            if unreadable := self._failed(reads):
+                failed += unreadable
+                continue
+            data = [read.result() for _, read in reads]
+            if load.is_checkpoint and not load.is_intact(data):
+                failed += load.slots
+            else:
+                self._loaded.put((load, data))
+        self._report(msgspec.structs.replace(done, failed=tuple(failed)))
+
+    def _failed(self, copies: Sequence[tuple[int, Future[Any]]]) -> list[int]:
+        """Wait for the copies of slots, and return the slots for which they failed."""
+        errors = {slot: error for slot, copy in copies if (error := copy.exception())}
+        for error in errors.values():
+            # Other stages delete files to make room. A full disk would fail every later copy.
+            if not (self._has_warned or isinstance(error, FileNotFoundError)):
+                self._has_warned = True
+                log.warning("cannot copy offloaded KV: %r", error)
+        return list(errors)

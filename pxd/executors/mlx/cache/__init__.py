@@ -1,0 +1,3 @@
+"""The KV cache on MLX: each request's caches, the prefix cache, recurrent state and sliding
+windows.
+"""

@@ -1,0 +1,178 @@
+"""Maps the head's KV block ids to storage on stages that keep each request's KV contiguous.
+
+The head allocates blocks; this module tracks which segment of KV holds each one. A segment belongs
+to one request and holds block i of its table at positions [i * BLOCK_TOKENS, (i + 1) *
+BLOCK_TOKENS). It outlives the request until the head has evicted all of its blocks.
+"""
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.wire import NewBlocks, NewRequest
+
+
+class MirrorError(Exception):
+    """The head contradicts its earlier messages; nothing has been changed."""
+
+
+class BlockRun(msgspec.Struct, frozen=True):
+    """Consecutive blocks [`first`, `first` + `count`) of segment `segment`."""
+
+    segment: int
+    first: int
+    count: int
+
+    @property
+    def start(self) -> int:
+        """Its first position."""
+        return self.first * BLOCK_TOKENS
+
+    @property
+    def end(self) -> int:
+        return (self.first + self.count) * BLOCK_TOKENS
+
+
+def _merge_runs(locations: Iterable[tuple[int, int]]) -> list[BlockRun]:
+    """Merge blocks, each given as (segment, index in it), into runs of consecutive ones."""
+    runs: list[BlockRun] = []
+    for segment, index in locations:
+        if runs and (runs[-1].segment, runs[-1].end) == (segment, index * BLOCK_TOKENS):
+            runs[-1] = BlockRun(segment, runs[-1].first, runs[-1].count + 1)
+        else:
+            runs.append(BlockRun(segment, index, 1))
+    return runs
+
+
+class _Segment:
+    __slots__ = ("blocks", "live", "open")
+
+    def __init__(self) -> None:
+        self.blocks: list[int] = []  # the ids that it was assigned, even if they were taken since
+        self.live = 0  # how many of those blocks it still holds
+        self.open = True  # whether its request is running
+
+
+class BlockMirror:
+    """Tracks the segment of each block. A request gets a new segment each time it is opened.
+
+    For each step, call `release`, then `check`, `open` for each new request, and `assign`.
+    """
+
+    def __init__(self) -> None:
+        self._segments: dict[int, _Segment] = {}
+        self._segment_ids: dict[int, int] = {}
+        self._locations: dict[int, tuple[int, int]] = {}  # block id -> (segment id, index)
+        self._next_segment_id = 0
+
+    @property
+    def segments(self) -> int:
+        return len(self._segments)
+
+    def segment_of(self, request: int) -> int:
+        return self._segment_ids[request]
+
+    def locate(self, block: int) -> tuple[int, int] | None:
+        """Return the segment that holds a block, and the block's index in it."""
+        return self._locations.get(block)
+
+    def num_live(self, segment: int) -> int:
+        """Return how many blocks a segment still holds."""
+        return self._segments[segment].live if segment in self._segments else 0
+
+    def live_runs(self, segment: int) -> list[BlockRun]:
+        """Return the blocks that a segment still holds; the storage around them may be freed."""
+        blocks = self._segments[segment].blocks if segment in self._segments else []
+        return _merge_runs(
+            (segment, index)
+            for index, block in enumerate(blocks)
+            if self._locations.get(block) == (segment, index)
+        )
+
+    def check(self, new_requests: Iterable[NewRequest], lengths: Mapping[int, int]) -> None:
+        """Raise `MirrorError` if a prefix hit is missing. `lengths` has each segment's tokens."""
+        for new_request in new_requests:
+            if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
+                raise MirrorError(
+                    f"{len(new_request.hits)} blocks for {new_request.cached} positions"
+                )
+            for index, block in enumerate(new_request.hits):
+                segment, held_index = self._locations.get(block, (-1, -1))
+                if held_index != index or lengths.get(segment, 0) < (index + 1) * BLOCK_TOKENS:
+                    raise MirrorError(f"block {block} does not hold block {index} of a prefix")
+
+    def open(self, new_request: NewRequest) -> list[BlockRun]:
+        """Start a request's segment; returns the runs to copy to its beginning."""
+        runs = _merge_runs(self._locations[block] for block in new_request.hits)
+        self._segments[self._next_segment_id] = _Segment()
+        self._segment_ids[new_request.request] = self._next_segment_id
+        self._next_segment_id += 1
+        return runs
+
+    def assign(self, new_blocks: Iterable[NewBlocks]) -> list[int]:
+        """Assign blocks to their requests' segments; returns segments that are now empty."""
+        emptied = []
+        for allocation in new_blocks:
+            segment_id = self._segment_ids.get(allocation.request)
+            if segment_id is None:
+                continue
+            segment = self._segments[segment_id]
+            for block in allocation.blocks:
+                emptied += self._unassign(block)
+                self._locations[block] = segment_id, len(segment.blocks)
+                segment.blocks.append(block)
+                segment.live += 1
+        return emptied
+
+    def unassign(self, blocks: Iterable[int]) -> list[int]:
+        """Take blocks from their segments; returns segments that are now empty."""
+        return [segment for block in blocks for segment in self._unassign(block)]
+
+    def move(self, moves: Mapping[int, int]) -> list[int]:
+        """Give blocks new numbers, all at once; returns segments that are now empty."""
+        locations = {
+            moves[block]: self._locations.pop(block) for block in moves if block in self._locations
+        }
+        emptied = self.unassign(moves.values())
+        for block, (segment, index) in locations.items():
+            self._locations[block] = (segment, index)
+            self._segments[segment].blocks[index] = block
+        return emptied
+
+    def unassign_from(self, first: int) -> list[int]:
+        """`unassign` all blocks from `first` on."""
+        return self.unassign([block for block in self._locations if block >= first])
+
+    def release(self, requests: Iterable[int]) -> list[int]:
+        """End requests; returns segments that are now empty. Unknown requests are ignored."""
+        emptied = []
+        for request in requests:
+            segment_id = self._segment_ids.pop(request, None)
+            if segment_id is not None:
+                self._segments[segment_id].open = False
+                emptied += self._drop_if_empty(segment_id)
+        return emptied
+
+    def discard(self, request: int) -> None:
+        """Forget a request's segment, whose content is lost. Unknown requests are ignored."""
+        segment_id = self._segment_ids.pop(request, None)
+        if segment_id is None:
+            return
+        for index, block in enumerate(self._segments.pop(segment_id).blocks):
+            if self._locations.get(block) == (segment_id, index):
+                del self._locations[block]
+
+    def _unassign(self, block: int) -> list[int]:
+        segment_id, _ = self._locations.pop(block, (-1, -1))
+        if segment_id not in self._segments:
+            return []
+        self._segments[segment_id].live -= 1
+        return self._drop_if_empty(segment_id)
+
+    def _drop_if_empty(self, segment_id: int) -> list[int]:
+        segment = self._segments[segment_id]
+        if segment.open or segment.live:
+            return []
+        del self._segments[segment_id]
+        return [segment_id]

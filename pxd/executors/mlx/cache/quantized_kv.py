@@ -1,0 +1,78 @@
+"""Stores KV in 8 bits, with the values of mlx-lm's `QuantizedKVCache`.
+
+That class cannot be batched, and its attention knows neither sinks nor latent KV. So a position's
+integers, scales and biases are packed into one row of a plain cache, which is then batched, copied
+and offloaded like any other. A layer dequantizes its KV for each pass.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import mlx.core as mx
+
+from pxd.executors.loading.model_files import check_kv_dims, refuse_kv_bits
+from pxd.executors.mlx.cache.state import kv_of, layout_of
+from pxd.executors.mlx.stage import Caches, MlxStage
+
+
+def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:
+    """Make a stage keep the KV of later requests in 8 bits. Raises `ExecutorError`."""
+    layout = layout_of(stage, dtype)
+    if layout is None:
+        raise refuse_kv_bits("mlx-lm keeps this model's KV in caches of another kind")
+    num_caches = len(kv_of(stage.without_shadows(stage.make_caches())))
+    kv_specs = layout.kv[: 2 * num_caches]
+    check_kv_dims([array.shape[3] for array in kv_specs], whole_model=stage.first and stage.last)
+    # Keys and values, and a contiguous copy of their integers.
+    stage.unpack_bytes = 3 * max((array.nbytes for array in kv_specs), default=0)
+    vars(stage)["forward"] = partial(_forward, stage, stage.forward)
+    try:
+        layout_of(stage, dtype)  # a dry run with packed KV
+    except (IndexError, TypeError, ValueError) as error:
+        raise refuse_kv_bits("mlx-lm's code for this model reads its caches directly") from error
+
+
+def _forward(
+    stage: MlxStage,
+    forward: Callable[[mx.array, Caches], mx.array],
+    inputs: mx.array,
+    caches: Caches,
+) -> mx.array:
+    """Run `forward` with caches that quantize what they store, and dequantize what they return."""
+    quantized = kv_of(stage.without_shadows(caches))
+    for cache in quantized:
+        cache.update_and_fetch = partial(_update_and_fetch, cache)
+    try:
+        return forward(inputs, caches)
+    finally:
+        for cache in quantized:
+            del cache.update_and_fetch
+
+
+def _update_and_fetch(cache: Any, keys: mx.array, values: mx.array) -> tuple[mx.array, mx.array]:
+    """Append floats ``(batch, kv_heads, n, head_dim)``, and return those of all positions."""
+    all_keys, all_values = type(cache).update_and_fetch(cache, _pack(keys), _pack(values))
+    return _unpack(all_keys, keys), _unpack(all_values, values)
+
+
+def _group_size(head_dim: int) -> int:
+    return 32 if head_dim % 64 else 64
+
+
+def _pack(floats: mx.array) -> mx.array:
+    """Quantize ``(..., head_dim)`` to uint32 ``(..., n)``."""
+    if not floats.size:
+        return floats
+    integers, *factors = mx.quantize(floats, _group_size(floats.shape[-1]), bits=8)
+    return mx.concatenate([integers, mx.concatenate(factors, axis=-1).view(mx.uint32)], axis=-1)
+
+
+def _unpack(packed: mx.array, like: mx.array) -> mx.array:
+    """Undo `_pack`: floats ``(..., head_dim)`` with the `head_dim` and dtype of `like`."""
+    head_dim = like.shape[-1]
+    if not head_dim:
+        return packed
+    integers, factors = mx.split(packed, [head_dim // 4], axis=-1)
+    scales, biases = mx.split(factors.view(like.dtype), 2, axis=-1)
+    return mx.dequantize(integers, scales, biases, _group_size(head_dim), bits=8)

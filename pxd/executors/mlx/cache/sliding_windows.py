@@ -1,0 +1,95 @@
+"""Adds the sliding windows that mlx-lm leaves out, and chooses the caches of large ones."""
+
+import inspect
+from typing import Any
+
+import mlx.nn as nn
+from mlx_lm.models.base import create_attention_mask
+from mlx_lm.models.cache import CacheList, KVCache, RotatingKVCache, make_prompt_cache
+
+from pxd.executors.mlx.config import text_of
+from pxd.executors.protocol import ExecutorError
+from pxd.models.config import Config
+from pxd.scheduler.blocks import MAX_STATE_WINDOW
+
+
+def add_windows(model: nn.Module, config: Config) -> None:
+    """Add missing sliding windows. Raises `ExecutorError` if the model cannot have them."""
+    windows = _configured_windows(text_of(config), len(model.layers))
+    if not any(windows):
+        return
+    caches = make_prompt_cache(model)
+    if len(caches) != len(windows):
+        return
+    is_rotating = [isinstance(cache, RotatingKVCache) for cache in caches]
+    if any(not isinstance(cache, KVCache) for cache in caches):
+        types = set(text_of(config).get("layer_types") or ())
+        has_usual_types = types == {"sliding_attention", "full_attention"}
+        if (
+            has_usual_types
+            and any(is_rotating)
+            and is_rotating != [bool(window) for window in windows]
+        ):
+            raise ExecutorError(
+                f"config.json gives some layers a sliding window in layer_types, but mlx-lm's "
+                f"{config.get('model_type')} gives it to other layers"
+            )
+        return  # Its code handles windows.
+    for layer, window in zip(model.layers, windows, strict=True):
+        if not {"mask", "cache"} <= inspect.signature(type(layer).__call__).parameters.keys():
+            raise ExecutorError(
+                f"config.json has sliding_window, which mlx-lm's {config.get('model_type')} does "
+                "not support"
+            )
+        _use_layer_mask(layer, window)
+
+    def make_cache() -> list[Any]:
+        return [RotatingKVCache(max_size=window) if window else KVCache() for window in windows]
+
+    # Bypass the module tree: nn.Module would treat a plain assignment as a parameter.
+    object.__setattr__(model, "make_cache", make_cache)
+
+
+def keep_large_windows(model: nn.Module) -> None:
+    """Make windows that are too large to save as state keep every position, as on PyTorch.
+
+    A request can then start at any prefix. The model's masks hide what is outside the window.
+    """
+
+    def convert(cache: Any) -> Any:
+        if type(cache) is CacheList:
+            return CacheList(*map(convert, cache.caches))
+        is_window = type(cache) is RotatingKVCache and not cache.keep
+        return KVCache() if is_window and cache.max_size > MAX_STATE_WINDOW else cache
+
+    if make_cache := getattr(model, "make_cache", None):
+        object.__setattr__(model, "make_cache", lambda: [*map(convert, make_cache())])
+
+
+def _configured_windows(text: Config, num_layers: int) -> list[int]:
+    """Return the window of each layer; 0 if it attends to all positions."""
+    window = text.get("sliding_window")
+    types = text.get("layer_types")
+    if not isinstance(window, int) or window >= (text.get("max_position_embeddings") or 1 << 40):
+        return [0] * num_layers
+    if not types:
+        return [window] * num_layers
+    return [window if layer_type == "sliding_attention" else 0 for layer_type in types]
+
+
+def _use_layer_mask(layer: nn.Module, window: int) -> None:
+    """Make `layer` use a mask for its own cache, because the model makes one for all layers."""
+    layer_class = type(layer)
+    signature = inspect.signature(layer_class.__call__)
+
+    def call(self: Any, x: Any, *args: Any, **kwargs: Any) -> Any:
+        bound = signature.bind(self, x, *args, **kwargs)
+        mask = bound.arguments.get("mask")
+        cache = bound.arguments.get("cache")
+        as_array = mask is not None and not isinstance(mask, str)
+        bound.arguments["mask"] = create_attention_mask(
+            x, cache, window or None, return_array=as_array
+        )
+        return layer_class.__call__(*bound.args, **bound.kwargs)
+
+    layer.__class__ = type(layer_class.__name__, (layer_class,), {"__call__": call})

@@ -1,0 +1,53 @@
+"""Imports models from mlx-vlm, an optional dependency, where mlx-lm has no code for them."""
+
+from importlib import import_module
+from importlib.metadata import PackageNotFoundError, version
+from types import SimpleNamespace
+from typing import Any
+
+from pxd.executors.mlx import patches
+from pxd.executors.protocol import ExecutorError
+from pxd.install_advice import how_to_add
+from pxd.models.config import Config
+
+[RELEASE] = patches.CHECKED_ON["mlx-vlm"]
+"""The only supported mlx-vlm: pxd relies on how its layers use caches and pass values on."""
+
+_MODELS = {
+    "deepseek_v4": "VlmDeepseekV4",
+    "glm5_next": "VlmGlmNext",
+    "glm_moe_dsa": "VlmGlmDsa",
+    "qwen4_exp": "VlmQwenExp",
+    "qwen4_exp_text": "VlmQwenExp",
+}
+
+
+def needs_vlm(config: Config) -> bool:
+    if config.get("model_type") == "glm_moe_dsa":  # mlx-lm's has an indexer in every layer.
+        return "shared" in (config.get("indexer_types") or ())
+    return config.get("model_type") in _MODELS
+
+
+def has_vlm() -> bool:
+    try:
+        return version("mlx-vlm") == RELEASE
+    except PackageNotFoundError:
+        return False
+
+
+def vlm_classes(config: Config) -> tuple[Any, Any]:
+    """Return the classes of a model and its arguments, for mlx-lm. Raises `ExecutorError`."""
+    kind = config["model_type"]
+    models = import_vlm("pxd.executors.mlx.extra_models.vlm_models", kind)
+    return getattr(models, _MODELS[kind]), SimpleNamespace(from_dict=dict)
+
+
+def import_vlm(module: str, kind: str) -> Any:
+    """Import a module that needs mlx-vlm. Raises `ExecutorError`, naming the model's `kind`."""
+    if not has_vlm():
+        raise ExecutorError(
+            f"MLX needs mlx-vlm {RELEASE} for this {kind} model; "
+            f"{how_to_add('vlm')}, then run `pxd restart`"
+        )
+    patches.postpone_vlm()
+    return import_module(module)

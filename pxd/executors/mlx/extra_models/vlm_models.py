@@ -1,0 +1,289 @@
+"""Gives mlx-vlm's language models the interface of mlx-lm's models.
+
+Their weights have the names that they have in mlx-vlm's copies.
+"""
+
+from functools import partial
+from importlib import import_module
+from itertools import starmap
+from types import SimpleNamespace
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn as nn
+from mlx_lm.models.cache import ArraysCache, CacheList, KVCache, RotatingKVCache
+from mlx_vlm.models import cache as vlm
+from mlx_vlm.models.linear import DECODE_BLOCK_SIZE
+
+from pxd.executors.mlx import patches
+from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.extra_models.vlm_caches import (
+    IndexedKVView,
+    PoolingView,
+    pooling_caches,
+    recurrent_view,
+)
+from pxd.models.config import Config
+from pxd.planning.cost.tensors import IGNORED
+
+Weights = dict[str, mx.array]
+
+
+def _vlm_module(name: str) -> Any:
+    return import_module(f"mlx_vlm.models.{name}")
+
+
+class VlmLanguageModel(nn.Module):
+    """Wraps a language model of mlx-vlm's.
+
+    The constructors of subclasses raise `ValueError` for settings that mlx-vlm would ignore.
+    """
+
+    can_batch = False  # Padding would move the positions that are pooled together.
+
+    def __init__(self, package: str, args: Any) -> None:
+        super().__init__()
+        self.args = args
+        self.language_model = _vlm_module(f"{package}.language").LanguageModel(args)
+
+    @property
+    def layers(self) -> list[Any]:
+        return self.language_model.model.layers
+
+    @property
+    def cast_predicate(self) -> Any:
+        return self.language_model.cast_predicate
+
+    @property
+    def splits(self) -> tuple[int, ...]:
+        """The layers before which the model may be cut, as only the hidden state crosses there.
+
+        They are declared because a short dry run would miss what indexers choose in long contexts,
+        and token ids that are evaluated early.
+        """
+        needed = [self.first_needed(index) for index in range(len(self.layers))]
+        return tuple(cut for cut in range(1, len(needed)) if min(needed[cut:]) >= cut)
+
+    def first_needed(self, index: int) -> int:
+        """Return the first layer that must be in the same stage as layer `index`."""
+        raise NotImplementedError
+
+    def views(self, caches: list[Any]) -> list[Any]:
+        """Return the caches as mlx-vlm's code expects them."""
+        return caches
+
+    def __call__(self, tokens: mx.array, cache: list[Any]) -> mx.array:
+        """Turn int32 ``(batch, n)`` into float logits ``(batch, n, vocab)``."""
+        # The code around the inner model keeps positions between calls, and may bypass the layers.
+        outer = self.language_model
+        hidden = outer.model(tokens, cache=self.views(cache))
+        return outer.get("lm_head", outer.model.embed_tokens.as_linear)(hidden)
+
+
+def _language_weights(weights: Weights, prefix: str) -> Weights:
+    """Return the language model's tensors, with those of its inner model under `prefix`."""
+    named = {}
+    for name, value in weights.items():
+        short = name.removeprefix("language_model.")
+        if short.startswith("model."):
+            short = prefix + short.removeprefix("model.").removeprefix("language_model.")
+        if not IGNORED.search(name):
+            named[f"language_model.{short}" if short.startswith("lm_head.") else short] = value
+    return named
+
+
+def _indexer_of(layers: list[Any], index: int) -> int:
+    """Return the layer whose indexer chooses positions for layer `index`, which may be itself."""
+    shares = [getattr(layer.self_attn, "skip_topk", None) for layer in layers]
+    if not shares[index]:
+        return index
+    return max(earlier for earlier in range(index) if shares[earlier] is False)
+
+
+class VlmGlmDsa(VlmLanguageModel):
+    """GLM-5.2."""
+
+    can_batch = True
+
+    def __init__(self, config: Config) -> None:
+        defaults = {"topk_method": "noaux_tc", "scoring_func": "sigmoid", "moe_layer_freq": 1}
+        args = _vlm_module("glm_moe_dsa.config").ModelConfig.from_dict(defaults | config)
+        super().__init__("glm_moe_dsa", args)
+        for layer in self.layers:
+            if layer.self_attn.indexer is not None:
+                layer.self_attn.indexer.k_norm.eps = 1e-6  # mlx-vlm leaves MLX's default
+
+    @property
+    def cast_predicate(self) -> Any:
+        return None  # mlx-vlm's predicate fails for this model.
+
+    def first_needed(self, index: int) -> int:
+        return _indexer_of(self.layers, index)
+
+    def make_cache(self) -> list[Any]:
+        vlm_caches = self.language_model.make_cache()
+        return [CacheList(*(KVCache() for _ in cache.caches)) for cache in vlm_caches]
+
+    def sanitize(self, weights: Weights) -> Weights:
+        return _vlm_module("glm_moe_dsa.glm_moe_dsa").Model.sanitize(self, weights)
+
+
+def _attend_in_slices(
+    original: Any,
+    attention: Any,
+    queries: mx.array,
+    latents: mx.array,
+    new: mx.array,
+    chosen: mx.array,
+    *rest: Any,
+) -> tuple[mx.array, mx.array]:
+    """Run GLM-5.3's sparse attention for a few queries at a time.
+
+    For more queries, mlx-vlm first expands every position for every head: 2 GB at 30,000 tokens.
+
+    Args:
+        queries: Float ``(1, heads, n, head_dim)``.
+        latents: Float ``(1, 1, positions, rank)``.
+        chosen: The positions that each query attends to, int32 ``(1, n, k)``.
+
+    Returns:
+        Float ``(1, n, heads * head_dim)``, and `chosen`.
+    """
+    count = queries.shape[2]
+    size = DECODE_BLOCK_SIZE if latents.shape[2] > chosen.shape[2] else count
+    attend = partial(original, attention)
+    outputs = [
+        attend(queries[:, :, i : i + size], latents, new, chosen[:, i : i + size], *rest)[0]
+        for i in range(0, count, size)
+    ]
+    return mx.concatenate(outputs, axis=1), chosen
+
+
+class VlmGlmNext(VlmLanguageModel):
+    """GLM-5.3."""
+
+    def __init__(self, config: Config) -> None:
+        args = _vlm_module("glm5_next.config").TextConfig.from_dict(text_of(config))
+        super().__init__("glm5_next", args)
+        patches.wrap_glm_attention(_attend_in_slices)
+
+    def first_needed(self, index: int) -> int:
+        return _indexer_of(self.layers, index)
+
+    def make_cache(self) -> list[Any]:
+        def make_layer_cache(layer: Any) -> Any:
+            if layer.is_linear:
+                return ArraysCache(2)
+            indexer = () if layer.self_attn.skip_topk else (KVCache(), *pooling_caches())
+            return CacheList(KVCache(), *indexer)
+
+        return [*map(make_layer_cache, self.layers)]
+
+    def views(self, caches: list[Any]) -> list[Any]:
+        def make_view(cache: Any) -> Any:
+            if type(cache) is ArraysCache:
+                return recurrent_view(cache)
+            # The last cache would keep keys and values for every head: 64 times the latents.
+            if len(cache.caches) == 1:
+                return cache[0], None
+            return cache[0], cache[1], PoolingView(cache[2], cache[3], self.args.index_kpool), None
+
+        return [*map(make_view, caches)]
+
+    def sanitize(self, weights: Weights) -> Weights:
+        return self.language_model.sanitize(_language_weights(weights, "language_model.model."))
+
+
+class VlmQwenExp(VlmLanguageModel):
+    """Qwen3.8-Flash-Next."""
+
+    def __init__(self, config: Config) -> None:
+        text = text_of(config)
+        if text.get("ple_storage"):
+            raise ValueError("its n-gram embeddings are in other files (ple_storage)")
+        if text.get("rope_scaling"):
+            raise ValueError("its rope is scaled")
+        # Text has the same position in all sections.
+        rope = {"mrope_section": [11, 11, 10], "partial_rotary_factor": 1.0}
+        text = text | {"rope_parameters": rope | text["rope_parameters"]}
+        text["output_gate_type"] = text.get("output_gate_type") or text["hidden_act"]
+        super().__init__("qwen4_exp", _vlm_module("qwen4_exp.config").TextConfig.from_dict(text))
+        self.config = SimpleNamespace(text_config=self.args)
+        patches.keep_delta_rule_lazy()
+        patches.bound_qwen_mask()
+
+    def first_needed(self, index: int) -> int:
+        return 0 if index + 1 in self.args.ple_layer_ids else index  # It embeds token ids.
+
+    def make_cache(self) -> list[Any]:
+        def make_layer_cache(index: int, layer: Any) -> Any:
+            if layer.is_linear:
+                return ArraysCache(4 if index + 1 in self.args.ple_layer_ids else 2)
+            return CacheList(KVCache(), KVCache())
+
+        return [*starmap(make_layer_cache, enumerate(self.layers))]
+
+    def views(self, caches: list[Any]) -> list[Any]:
+        return [
+            recurrent_view(cache) if type(cache) is ArraysCache else IndexedKVView(*cache.caches)
+            for cache in caches
+        ]
+
+    def sanitize(self, weights: Weights) -> Weights:
+        named = _language_weights(weights, "model.language_model.")
+        return _vlm_module("qwen4_exp.qwen4_exp").Model.sanitize(self, named)
+
+
+_RATIOS = {"compressed_sparse_attention": 4, "heavily_compressed_attention": 128}
+_SAVED_BY_TRANSFORMERS = {".attn.norm.": ".attn.kv_norm.", "hc_head.hc_": "hc_head."}
+
+
+class VlmDeepseekV4(VlmLanguageModel):
+    def __init__(self, config: Config) -> None:
+        main, compress = (config["rope_parameters"][name] for name in ("main", "compress"))
+        if config["compress_rates"] != _RATIOS:
+            raise ValueError(f"its compress_rates are not {_RATIOS}")
+        usual_yarn = compress.get("attention_factor") == 1 and compress.get("truncate", True)
+        if main["rope_type"] != "default" or not (usual_yarn or compress["rope_type"] == "default"):
+            raise ValueError("its rope is scaled in an unusual way")
+        settings = {
+            "compress_ratios": [_RATIOS.get(kind, 0) for kind in config["layer_types"]],
+            "num_hash_layers": config["mlp_layer_types"].count("hash_moe"),
+            "rope_theta": main["rope_theta"],
+            "compress_rope_theta": compress["rope_theta"],
+            "rope_scaling": compress,
+            "index_block": 0,  # or it would only estimate which entries score highest
+            "vision_n_layers": 0,
+        }
+        args = _vlm_module("deepseek_v4.config").ModelConfig.from_dict(config | settings)
+        super().__init__("deepseek_v4", args)
+
+    def first_needed(self, index: int) -> int:
+        return 0 if index < self.args.num_hash_layers else index  # Token ids choose experts.
+
+    def make_cache(self) -> list[Any]:
+        def make_layer_cache(ratio: int) -> Any:
+            window = RotatingKVCache(self.args.sliding_window)
+            if not ratio:
+                return CacheList(window)
+            if ratio == 4:  # Sparse attention has an indexer, with a compressor of its own.
+                return CacheList(window, *pooling_caches(), *pooling_caches())
+            return CacheList(window, *pooling_caches())
+
+        return [*map(make_layer_cache, self.args.compress_ratios)]
+
+    def views(self, caches: list[Any]) -> list[Any]:
+        def make_view(ratio: int, cache: Any) -> Any:
+            pairs = zip(cache.caches[1::2], cache.caches[2::2], strict=True)
+            pools = (PoolingView(kv, state, ratio, overlap=ratio == 4) for kv, state in pairs)
+            return vlm.CacheList(cache[0], *pools) if ratio else cache[0]
+
+        views = [*map(make_view, self.args.compress_ratios, caches)]
+        # The mask of all layers comes from the first window, which a later stage leaves empty.
+        filled = max((cache[0] for cache in caches), key=lambda window: window.offset)
+        return views if caches[0][0].offset == filled.offset else [filled, *views[1:]]
+
+    def sanitize(self, weights: Weights) -> Weights:
+        for old, new in _SAVED_BY_TRANSFORMERS.items():
+            weights = {name.replace(old, new): value for name, value in weights.items()}
+        return _vlm_module("deepseek_v4.deepseek_v4").Model.sanitize(self, weights)

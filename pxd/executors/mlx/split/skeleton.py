@@ -1,0 +1,90 @@
+"""Builds models from a configuration with mlx-lm's code, before any weight is read."""
+
+import dataclasses
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import mlx.nn as nn
+from mlx_lm.models.deepseek_v32 import Indexer
+
+from pxd.executors.mlx.cache.sliding_windows import add_windows, keep_large_windows
+from pxd.executors.mlx.config import read_config
+from pxd.executors.mlx.extra_models.vlm import needs_vlm, vlm_classes
+from pxd.executors.mlx.ignored_settings import check_ignored
+from pxd.executors.mlx.rotary import set_rotary
+from pxd.executors.mlx.vision.multimodal_models import mlx_lm_classes
+from pxd.executors.protocol import ExecutorError
+from pxd.models.config import Config
+from pxd.models.rope_scaling import Yarn
+
+_UNUSABLE = (
+    ValueError, TypeError, KeyError, IndexError, AttributeError, ArithmeticError,
+    NotImplementedError,
+)  # fmt: skip
+
+
+def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
+    """Return mlx-lm's or mlx-vlm's classes for the model and its arguments.
+
+    Raises `ExecutorError` if there are none or the configuration lacks what they need.
+    """
+    if needs_vlm(config):
+        return vlm_classes(config)
+    model_type = config.get("model_type")
+    try:
+        model_class, args_class = mlx_lm_classes(config)
+    except (ValueError, KeyError, AttributeError) as error:
+        raise ExecutorError(
+            f"this pxd cannot run {model_type} models: mlx-lm {version('mlx-lm')} has no code for "
+            "them; try a newer release or another model"
+        ) from error
+    except SystemExit as error:
+        # One module exits the process if a package that it needs is not installed.
+        raise ExecutorError(
+            f"mlx-lm cannot run {model_type} models here: its code needs a package that is not "
+            "installed"
+        ) from error
+    absent = [name for name in _required_settings(args_class) if name not in config]
+    if absent:
+        raise ExecutorError(
+            f"config.json lacks {', '.join(absent)}, which {model_type} models need; "
+            "get a complete config.json from the model's source"
+        )
+    return model_class, args_class
+
+
+def _required_settings(args_class: Any) -> list[str]:
+    """Return the settings that a config must have, if `args_class` reads it unchanged."""
+    has_custom_parser = "from_dict" in vars(args_class)
+    if has_custom_parser or not dataclasses.is_dataclass(args_class):
+        return []
+    fields = dataclasses.fields(args_class)
+    return [f.name for f in fields if f.default is f.default_factory is dataclasses.MISSING]
+
+
+def build_model(model_class: Any, arguments: Any, config: Config) -> nn.Module:
+    """Build a model. Raises `ExecutorError` if it would not compute what `config` specifies."""
+    model: nn.Module = model_class(arguments)
+    check_ignored(model, config)
+    set_rotary(model, config)
+    add_windows(model, config)
+    keep_large_windows(model)
+    for module in model.modules():
+        if type(module) is Indexer:
+            # mlx-lm leaves MLX's default of 1e-5, with which other positions may be attended to.
+            module.k_norm.eps = 1e-6
+    return model
+
+
+def make_skeleton(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> nn.Module:
+    """Build the model in `path` without evaluating anything. Raises `ExecutorError`."""
+    config = read_config(path, tied=tied, yarn=yarn)
+    model_class, args_class = model_classes(config)
+    try:
+        return build_model(model_class, args_class.from_dict(config), config)
+    except _UNUSABLE as error:
+        library = "mlx-vlm" if needs_vlm(config) else "mlx-lm"
+        raise ExecutorError(
+            f"{library} cannot build the {config.get('model_type')} model in {path}: {error}"
+        ) from error

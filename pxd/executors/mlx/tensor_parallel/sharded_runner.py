@@ -1,0 +1,88 @@
+"""Runs batches on one rank of a group.
+
+A stage divides a batch into passes by its own memory and validation. Ranks must run the same
+passes, so they first agree on the smallest that any of them needs.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
+from pxd.executors.mlx.runner import MlxRunner
+from pxd.executors.mlx.stage import Caches
+from pxd.executors.mlx.tensor_parallel.distributed import MlxCollective
+from pxd.executors.mlx.tensor_parallel.shard_group import ShardGroup
+from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.executors.tensor_parallel.collective import Collective, Messenger
+from pxd.wire import CollectiveKind, LinkSpec
+
+
+class MlxShardedRunner(MlxRunner):
+    """Implements `pxd.executors.tensor_parallel.collective.NativeCollectiveRunner`."""
+
+    def __init__(self, group: ShardGroup, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._group = group
+        self._collective: Collective | None = None
+
+    def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
+        return MlxCollective(kind, spec, link)
+
+    def set_collective(self, collective: Collective | None) -> None:
+        self._collective = collective
+
+    def _run(
+        self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
+    ) -> ForwardOutput:
+        # All-reduce only here, and not in the KV cache's dry runs, which ranks make independently.
+        lazy = self._collective if isinstance(self._collective, MlxCollective) else None
+        self._group.all_sum = lazy.all_sum if lazy else self._all_sum
+        try:
+            with lazy.evaluated() if lazy else nullcontext():
+                return super()._run(batch, inputs, before_pass)
+        finally:
+            self._group.all_sum = None
+
+    def _all_sum(self, values: mx.array) -> mx.array:
+        """All-reduce on the host. This evaluates the graph so far, and so waits for the GPU."""
+        if self._collective is None:
+            return values
+        floats = np.ascontiguousarray(values.astype(mx.float32))
+        return mx.array(self._collective.all_reduce(floats)).astype(values.dtype)
+
+    def _all_gather(self, values: Sequence[int]) -> NDArray[np.float32]:
+        """Return all ranks' values, ``(ranks, len(values))``. Those beyond 2**24 are rounded."""
+        if self._collective is None:
+            return np.array([values], np.float32)
+        rows = np.zeros((self._group.ranks, len(values)), np.float32)
+        rows[self._group.own_rank] = values
+        return self._collective.all_reduce(rows)
+
+    def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
+        max_pairs = 0  # Short chunks are never split.
+        if any(row.count > MIN_TOKENS for row in batch.rows):
+            max_pairs = int(self._all_gather([self._max_pairs]).min())
+        passes = split_batch(batch, max_pairs, batch_decodes=True)
+        decodes = passes[-1]
+        if len(decodes) > 1:
+            # Decodes share a pass only if they do on every rank. A negative id is a pass of one.
+            groups = self._grouped(decodes) if self.batch_decodes else []
+            pass_ids = {chunk: pass_id for pass_id, group in enumerate(groups) for chunk in group}
+            local_ids = [pass_ids.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
+            agreed = defaultdict(list)
+            for chunk, key in zip(decodes, self._all_gather(local_ids).T.tolist(), strict=True):
+                agreed[tuple(key)].append(chunk)
+            passes[-1:] = agreed.values()
+        return passes
+
+    def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
+        """Batch the chunks by request id, so that the rows have the same order on all ranks."""
+        chunks = sorted(chunks, key=lambda chunk: chunk.request)
+        _, caches = self.kv_cache.batch_of([chunk.request for chunk in chunks], in_order=True)
+        return chunks, caches

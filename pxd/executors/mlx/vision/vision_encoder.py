@@ -1,0 +1,208 @@
+"""Loads a model's vision encoder, and encodes images with mlx-vlm's `get_input_embeddings`."""
+
+import copy
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn as nn
+import numpy as np
+from mlx.utils import tree_flatten
+from mlx_lm.utils import infer_quant_config
+
+from pxd.executors.batch_images import ImageEmbeddings
+from pxd.executors.loading.config_errors import UNREADABLE
+from pxd.executors.loading.model_files import listed
+from pxd.executors.mlx.cpu_quantized import multiply_in_float32
+from pxd.executors.mlx.extra_models.vlm import import_vlm
+from pxd.executors.mlx.hooks import add_hook
+from pxd.executors.mlx.repack import convert, format_of
+from pxd.executors.mlx.tensors import upcast
+from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.protocol import ModelRefused
+from pxd.models.config import Config
+from pxd.models.describe import ModelFiles
+from pxd.models.image_inputs import ImageInputs
+from pxd.models.vision import is_vision_tensor
+from pxd.weights.safetensors import read_header
+
+Weights = dict[str, mx.array]
+
+_WRAPPERS = re.compile(r"^((model|language_model|visual|vision_tower|vision_model)\.)+")
+"""What differs between the names of makers, transformers' releases and mlx-vlm."""
+_UNUSED = re.compile(r"^head\.|(position_ids|inv_freq|put_min|put_max)$")
+
+
+class MlxVisionEncoder:
+    """Encodes images, possibly on another thread than the stage's forward passes.
+
+    It shares only the evaluated token embedding with the stage. MLX gives each thread a stream of
+    its own, so forward passes run between the encoder's blocks.
+    """
+
+    def __init__(self, config: Config, effects: ImageEffects) -> None:
+        """Build the encoder without weights; see `assign` and `load`. Raises `ExecutorError`."""
+        self._config = config
+        self._vision_models = import_vlm("pxd.executors.mlx.vision.vision_models", "vision")
+        # A copy of the module, since forward passes hook into the stage's.
+        self._embedding = copy.copy(effects.embedding)
+        self._scale = effects.embedding_scale
+        try:
+            self._model, self._blocks = self._vision_models.build_vision_model(
+                config, self._embed_tokens
+            )
+        except UNREADABLE as error:
+            raise ModelRefused(
+                f"mlx-vlm cannot build its vision encoder: {error!r:.300}"
+            ) from error
+        self.started = self.finished = 0
+        """The numbers of images whose encoding has started and finished."""
+
+    @property
+    def weights(self) -> Weights:
+        return dict(tree_flatten(self._model.parameters()))
+
+    def check(self, directory: Path, model_files: ModelFiles) -> None:
+        """Raise `ExecutorError` if the tensors do not fit, as far as the files at hand tell."""
+        if not _absent_tensors(model_files):
+            self.assign(directory, model_files)
+            return
+        # Compare module names, since the parts of quantized weights have other names.
+        stored = {_short_name(name).rpartition(".")[0] for name in _tensor_files(model_files)}
+        names = [*map(_short_name, self.weights)]
+        if lacking := [name for name in names if name.rpartition(".")[0] not in stored]:
+            raise ModelRefused(f"its vision encoder lacks {listed(lacking)}")
+
+    def assign(self, directory: Path, model_files: ModelFiles) -> None:
+        """Assign the encoder's weights without reading them. Raises `ExecutorError`."""
+        if absent := _absent_tensors(model_files):
+            raise ModelRefused(f"this node's copy of it lacks {listed(absent)}")
+        try:
+            _assign(self._model, _read_weights(directory, model_files, self._config))
+        except UNREADABLE as error:
+            raise ModelRefused(f"its vision encoder cannot be read: {error!r:.300}") from error
+
+    def load(self, scratch_bytes: int) -> None:
+        """Read the weights. Attention may take `scratch_bytes`."""
+        mx.eval(self.weights, self._embedding.parameters())
+        self._scratch_bytes = scratch_bytes
+        parameters = tree_flatten(self._blocks[0].parameters())
+        norms = (array for _, array in parameters if array.ndim == 1)
+        dtype = next(norms).dtype
+        if mx.default_device() == mx.cpu:  # where 16 bits are slow, and their sums inexact
+            dtype = mx.float32
+            multiply_in_float32(self._model, dtype)
+        for block in self._blocks:
+            add_hook(block, partial(_run_block, dtype))
+
+    def _embed_tokens(self, tokens: mx.array) -> mx.array:
+        # Gemma 3's placeholder may lie beyond the embedding.
+        clamped = mx.minimum(tokens, len(self._embedding.weight) - 1)
+        return self._embedding(clamped).astype(mx.float32) * self._scale
+
+    def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
+        """Return an image's embeddings, float32 ``(1 + DeepStack layers, tokens, hidden)``."""
+        self._vision_models.max_score_bytes.set(self._scratch_bytes)
+        self.started += 1
+        try:
+            return self._encode(inputs)
+        finally:
+            mx.clear_cache()
+            self.finished += 1
+
+    def _encode(self, inputs: ImageInputs) -> ImageEmbeddings:
+        arrays = {name: mx.array(_narrow(array.numpy())) for name, array in inputs.arrays.items()}
+        features = self._model.get_input_embeddings(mx.array([inputs.tokens]), **arrays)
+        deepstack = features.deepstack_visual_embeds or ()
+        embeddings = mx.stack(
+            [array.astype(mx.float32) for array in (features.inputs_embeds[0], *deepstack)]
+        )
+        mx.eval(embeddings)
+        return np.array(embeddings)
+
+
+def _narrow(array: np.ndarray) -> np.ndarray:
+    """Convert int64 to int32, because Metal lacks some operations on int64."""
+    return array.astype(np.int32) if array.dtype == np.int64 else array
+
+
+def _run_block(
+    dtype: mx.Dtype, call: Callable[..., mx.array], x: mx.array, *args: Any, **kwargs: Any
+) -> mx.array:
+    """Evaluate a block at once, which frees its activations and keeps the GPU's queue short."""
+    output = call(x.astype(dtype), *args, **kwargs)
+    mx.eval(output)
+    return output
+
+
+def _short_name(name: str) -> str:
+    return _WRAPPERS.sub("", name)
+
+
+def _tensor_files(model_files: ModelFiles) -> dict[str, str]:
+    """Return the file of each of the encoder's tensors."""
+    return {name: file for name, file in model_files.shards.items() if is_vision_tensor(name)}
+
+
+def _absent_tensors(model_files: ModelFiles) -> list[str]:
+    """Return the names of the encoder's tensors whose data this node lacks."""
+    files = _tensor_files(model_files).items()
+    return [
+        name for name, file in files if name in model_files.absent or file in model_files.missing
+    ]
+
+
+def _read_weights(directory: Path, model_files: ModelFiles, config: Config) -> Weights:
+    """Return the encoder's tensors, lazily, by their short names."""
+    files = _tensor_files(model_files)
+    loaded: dict[str, Any] = {file: mx.load(str(directory / file)) for file in {*files.values()}}
+    weights = {name: loaded[file][name] for name, file in files.items()}
+    if (repack_format := format_of(config)) is not None:
+        infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
+        weights = convert(weights, infos, repack_format, getattr(mx, model_files.dtype), dict, ())
+    elif model_files.upcast:
+        weights = upcast(weights)
+    return {_short_name(name): value for name, value in weights.items()}
+
+
+def _assign(model: nn.Module, stored: Weights) -> None:
+    """Load `stored` into the model. Raises `ModelRefused` unless they are the tensors it needs."""
+
+    def quantization_of(path: str, module: nn.Module) -> Any:
+        name = _short_name(path)
+        if f"{name}.scales" not in stored or not hasattr(module, "to_quantized"):
+            return False
+        options = infer_quant_config(name, module, stored)
+        if name != "patch_embedder.input_proj":
+            return options
+        # Gemma 4 converts pixels to the type of this weight.
+        parts: Any = [stored.pop(f"{name}.{k}", None) for k in ("weight", "scales", "biases")]
+        stored[f"{name}.weight"] = mx.dequantize(*parts, **options)
+        return False
+
+    nn.quantize(model, class_predicate=quantization_of)
+    expected = dict(tree_flatten(model.parameters()))
+    matched = {
+        path: stored.pop(_short_name(path)) for path in expected if _short_name(path) in stored
+    }
+    for path, value in matched.items():
+        if value.ndim > 3 and value.moveaxis(1, -1).shape == expected[path].shape:
+            matched[path] = mx.contiguous(value.moveaxis(1, -1))  # MLX has the channels last.
+    problems = {
+        "lacks": expected.keys() - matched.keys(),
+        "has the wrong shape or type of": [
+            k for k in matched if _shape_and_kind(matched[k]) != _shape_and_kind(expected[k])
+        ],
+        "has the unknown": [name for name in stored if not _UNUSED.search(name)],
+    }
+    for problem, names in problems.items():
+        if names:
+            raise ModelRefused(f"its vision encoder {problem} {listed([*map(_short_name, names)])}")
+    model.load_weights([*matched.items()])
+
+
+def _shape_and_kind(array: mx.array) -> tuple[Any, bool]:
+    return array.shape, mx.issubdtype(array.dtype, mx.floating)

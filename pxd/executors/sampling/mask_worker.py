@@ -1,0 +1,81 @@
+"""Computes the token masks of grammars: the fork server `python -m
+pxd.executors.sampling.mask_worker FD`.
+
+llguidance's own limits bound neither its time nor its stack. So each constrained request has a
+worker, which is killed when its masks take too long.
+"""
+
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+from llguidance import LLMatcher, LLTokenizer
+
+from pxd.chat.grammars import LIMITS, error_of, table_of
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.process import memory
+from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.worker_socket import FrameSocket
+from pxd.wire import Limits
+
+FRAMES = Limits(header=128 << 20, body=0)
+
+BUILD_S = 2.0
+"""Processor time for building a matcher. The ingress has already built one in less."""
+MASK_S = 0.5e-3
+ENTRY_S = 0.2e-6
+"""On average, a mask may take `MASK_S` of processor time, plus `ENTRY_S` per vocabulary entry.
+That is several times the cost of a mask that has to try every token."""
+BURST_S = 0.1
+"""The extra time that a single mask may take."""
+
+
+class Advance(msgspec.Struct, frozen=True):
+    """Asks for the mask after more `tokens`. Only a request's first message has the `grammar`."""
+
+    tokens: Sequence[int]
+    grammar: bytes = b""
+
+
+class Masked(msgspec.Struct, frozen=True):
+    """The reply to `Advance`: a bit for each token of the vocabulary, or an error."""
+
+    bits: bytes
+    error: str
+
+
+def _work(table: LLTokenizer, connection: socket.socket) -> None:
+    """Compute one request's masks. A token bucket of processor time limits their cost."""
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Advance), FRAMES)
+    average_s = MASK_S + ENTRY_S * table.vocab_size
+    burst_s = BURST_S + 4 * average_s
+    credit_s = burst_s
+    command, _ = frames.receive()
+    kill_after(BUILD_S + MASK_S * len(command.tokens))
+    matcher = LLMatcher(table, command.grammar.decode(errors="replace"), log_level=0, limits=LIMITS)
+    matcher.consume_tokens(list(command.tokens))
+    tokens: Sequence[int] = ()
+    while credit_s > 0:
+        kill_after(credit_s)
+        began = time.thread_time()
+        matcher.consume_tokens(list(tokens))
+        masked = Masked(matcher.compute_bitmask(), error_of(matcher))
+        credit_s = min(credit_s + average_s - (time.thread_time() - began), burst_s)
+        frames.send(masked)
+        tokens = frames.receive()[0].tokens
+
+
+def main(descriptor: int) -> None:
+    connection = socket.socket(fileno=descriptor)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Vocabulary), FRAMES)
+    table = table_of(frames.receive()[0])
+    frames.send(None)
+    memory.release()
+    serve_forks(connection, partial(_work, table))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

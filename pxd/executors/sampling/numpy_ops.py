@@ -1,0 +1,86 @@
+"""The sampler's array functions in NumPy, for backends without a tensor library."""
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.process import memory
+
+Array = NDArray[Any]
+
+GROUPS_PER_CANDIDATE = 8
+"""With this many groups for each of the top k values, few of those share a group."""
+MAX_GROUP_SIZE = 128
+_MIN_FINITE = np.finfo(np.float32).min
+
+
+class NumpyOps:
+    """Implements `pxd.executors.sampling.array_ops.ArrayOps`."""
+
+    on_cpu = True
+    peak_bytes = staticmethod(memory.peak_bytes)
+    exp: Any = np.exp
+    log: Any = np.log
+    log1p: Any = np.log1p
+    where: Any = staticmethod(np.where)
+
+    def asarray(self, values: Array) -> Array:
+        return values
+
+    def arange(self, n: int) -> Array:
+        return np.arange(n, dtype=np.int32)
+
+    def to_numpy(self, *arrays: Array) -> list[Array]:
+        return list(arrays)
+
+    def float32(self, x: Array) -> Array:
+        return x.astype(np.float32, copy=False)
+
+    def int32(self, x: Array) -> Array:
+        return x.astype(np.int32)
+
+    def max(self, x: Array) -> Array:
+        return np.asarray(np.maximum.reduce(x, axis=-1, keepdims=True))
+
+    def sum(self, x: Array) -> Array:
+        return np.asarray(np.sum(x, axis=-1, keepdims=True))
+
+    def argmax(self, x: Array) -> Array:
+        return np.asarray(np.argmax(x, axis=-1, keepdims=True))
+
+    greedy = argmax
+
+    def topk(self, x: Array, k: int) -> tuple[Array, Array]:
+        indices = np.empty((len(x), k), np.int32)
+        for row, values in enumerate(x):
+            candidates = top_k_candidates(values, k)
+            if len(candidates) < k:
+                candidates = np.arange(len(values))
+            largest = candidates[values[candidates].argpartition(-k)[-k:]]
+            indices[row] = largest[np.argsort(-values[largest])]
+        return self.gather(x, indices), indices
+
+    def gather(self, x: Array, indices: Array) -> Array:
+        return np.take_along_axis(x, indices, axis=-1)
+
+
+def top_k_candidates(values: Array, k: int) -> Array:
+    """Return ascending indices into `values` ``(n,)`` that include those of the `k` largest.
+
+    They also include ties, any NaN, and usually a few more, but no -inf. This is several times
+    faster than a partition.
+    """
+    num_groups = max(GROUPS_PER_CANDIDATE * k, len(values) // MAX_GROUP_SIZE)
+    if len(values) < num_groups:
+        return np.flatnonzero(values != -np.inf)
+    # Groups are interleaved, because likely tokens tend to have neighboring ids.
+    end = len(values) - len(values) % num_groups
+    maxima = np.maximum.reduce(values[:end].reshape(-1, num_groups))
+    # At least k values reach the k-th largest of the groups' maxima.
+    threshold = max(np.partition(maxima, -k)[-k], _MIN_FINITE)
+    [groups] = (~(maxima < threshold)).nonzero()  # `>=` would lose NaN.
+    members = np.arange(0, end, num_groups)[:, None] + groups
+    indices = np.concatenate([members.ravel(), np.arange(end, len(values))])
+    candidates: Array = indices[~(values[indices] < threshold)]
+    return candidates

@@ -1,0 +1,453 @@
+"""Samples the tokens of a batch on the device, for all backends.
+
+`pxd.scheduler.sampling` defines what is computed, and has the reference implementation. Here,
+logits never leave the device, and the vocabulary is never sorted. `Sampler.start` queues the work
+without waiting, and `Sampler.finish` waits for the device once. Only log probabilities, and the
+rare rows that a first attempt leaves undecided, need further waits.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.protocol import DEFAULT_SCRATCH, SampleResult, TokenWithLogprobs, token_of
+from pxd.executors.sampling.array_ops import Array, ArrayOps
+from pxd.executors.sampling.host_sampling import sample_from_few
+from pxd.executors.sampling.structured_output import GrammarMasks
+from pxd.executors.worker.step_errors import NotFinite
+from pxd.scheduler.sampling import (
+    HASH_MULTIPLIERS,
+    UNIFORM_SCALE,
+    ConstraintError,
+    SamplingState,
+    noise_key,
+)
+from pxd.wire import MIN_LOGPROB, Logprobs, NewRequest
+
+TIE_MARGIN = 64
+"""How many extra candidates a top-k takes. Ties for the last place are common in bfloat16."""
+CPU_BATCH_LOGITS = 1 << 18
+"""How many logits a CPU processes at once, so that intermediate results stay in its cache."""
+GPU_CONTENDERS = 4
+"""How many tokens of a whole vocabulary a GPU tests against top-p at once. All of them fail with
+a probability of at most (1 - top_p) ** 4. A CPU tests one."""
+SCRATCH_PER_LOGIT = 64
+"""The bytes of all intermediate results for one logit."""
+
+RowT = TypeVar("RowT")
+
+
+class _Row(NamedTuple):
+    """A row of logits, and the position of the token to sample from it."""
+
+    number: int
+    state: SamplingState
+    position: int
+    allowed: NDArray[np.bool_] | None
+
+
+class _LogprobRow(NamedTuple):
+    """A row of logits whose request asks for log probabilities."""
+
+    number: int
+    token: int
+    num_top: int  # how many of the likeliest tokens to report
+
+
+class _SampledBatch(NamedTuple):
+    """The tokens sampled for some rows, still on the device."""
+
+    rows: Sequence[_Row]
+    tokens: Array  # ids (rows, 1)
+    unsettled: tuple[Array, ...] = ()  # bool (rows, 1) each; true where a row must be sampled again
+
+
+@dataclass
+class PendingSamples:
+    """What `Sampler.start` has queued on the device."""
+
+    logits: Array
+    states: Sequence[SamplingState]
+    requests: Sequence[int]
+    peaks: Array  # each row's largest logit, (rows, 1), to detect NaN and infinity
+    known: dict[int, SampleResult] = field(default_factory=dict)
+    """The results of rows that are not sampled."""
+    greedy: Array | None = None  # each row's argmax, (rows, 1), if any row needs only that
+    batches: list[_SampledBatch] = field(default_factory=list)
+
+    @property
+    def arrays(self) -> list[Array]:
+        """The arrays that `Sampler.finish` reads, in order. A lazy library may start on them."""
+        arrays = [self.peaks]
+        if self.greedy is not None:
+            arrays.append(self.greedy)
+        for batch in self.batches:
+            arrays += [batch.tokens, *batch.unsettled]
+        return arrays
+
+
+class Sampler:
+    """Turns logits into tokens on the last stage of the model in `model_path`."""
+
+    def __init__(
+        self, ops: ArrayOps, model_path: Path, vocab_size: int, scratch_bytes: int = DEFAULT_SCRATCH
+    ) -> None:
+        self._ops = ops
+        self._vocab_size = vocab_size
+        max_logits = CPU_BATCH_LOGITS if ops.on_cpu else scratch_bytes // SCRATCH_PER_LOGIT
+        self._batch_rows = max(max_logits // vocab_size, 1)
+        self._masks = GrammarMasks(model_path, vocab_size)
+
+    def open(self, new_request: NewRequest) -> SamplingState:
+        """Return the state that the caller keeps for a request, and passes to `sample`."""
+        mask = self._masks.open(new_request) if new_request.sampling.grammar else None
+        return SamplingState(
+            new_request.sampling, self._vocab_size, new_request.history, mask, new_request.task
+        )
+
+    def sample(
+        self,
+        logits: Array,
+        states: Sequence[SamplingState],
+        positions: Sequence[int],
+        requests: Sequence[int],
+    ) -> list[SampleResult]:
+        """Return a result for each row of `logits` ``(rows, vocab)``, in the model's dtype.
+
+        The other arguments have one entry per row; `positions` are those of the new tokens. A
+        request with penalties or a grammar has at most one row to sample, and its state advances.
+        Logits may be -inf. Raises `NotFinite` for rows with NaN or +inf, or with nothing but -inf.
+        """
+        return self.finish(self.start(logits, states, positions, requests))
+
+    def verify(
+        self,
+        logits: Array,
+        states: Sequence[SamplingState],
+        positions: Sequence[int],
+        requests: Sequence[int],
+        draft_tokens: Sequence[int | None],
+    ) -> list[SampleResult | None]:
+        """Sample like `sample`, but possibly skip rows after a rejected draft token, giving None.
+
+        `draft_tokens` has the draft token that each row follows, or None. With penalties or a
+        grammar, such a row waits for the one before it, so that only accepted tokens advance the
+        state. On a CPU, waiting also saves the work of rejected rows.
+        """
+        waits = []
+        for token, state in zip(draft_tokens, states, strict=True):
+            is_costly = self._ops.on_cpu and not state.is_greedy
+            waits.append(token is not None and (state.params.needs_history or is_costly))
+        results: list[SampleResult | None] = [None] * len(states)
+        rows = [row for row in range(len(states)) if not waits[row]]
+        while rows:
+            sampled = self.sample(
+                self._take(logits, rows),
+                [states[row] for row in rows],
+                [positions[row] for row in rows],
+                [requests[row] for row in rows],
+            )
+            for row, result in zip(rows, sampled, strict=True):
+                results[row] = result
+            following = (row + 1 for row in rows if row + 1 < len(states) and waits[row + 1])
+            rows = [row for row in following if draft_tokens[row] == token_of(results[row - 1])]
+        return results
+
+    def start(
+        self,
+        logits: Array,
+        states: Sequence[SamplingState],
+        positions: Sequence[int],
+        requests: Sequence[int],
+    ) -> PendingSamples:
+        """Queue the work of `sample`, without waiting for the device or changing any state.
+
+        A request with penalties or a grammar must be finished before it is started again.
+        """
+        ops = self._ops
+        pending = PendingSamples(logits, states, requests, ops.float32(ops.max(logits)))
+        # Greedy rows and top-k rows get batches of their own: both are much cheaper than the rest.
+        groups: dict[tuple[bool, bool], list[_Row]] = {}
+        for number, (state, position) in enumerate(zip(states, positions, strict=True)):
+            try:
+                if state.pool is not None:
+                    pending.known[number] = state.pool.vector()
+                elif (token := state.prompt_token(position)) is not None:
+                    pending.known[number] = token
+                elif not state.is_argmax(position):
+                    allowed = state.mask.allowed() if state.mask is not None else None
+                    group = groups.setdefault((state.is_greedy, state.top_k > 0), [])
+                    group.append(_Row(number, state, position, allowed))
+            except ConstraintError as error:
+                pending.known[number] = error
+        num_grouped = sum(map(len, groups.values()))
+        if len(pending.known) + num_grouped < len(states):
+            pending.greedy = ops.greedy(logits)
+        for group in groups.values():
+            pending.batches += [
+                self._sample_batch(logits, rows, wait=False) for rows in self._split_rows(group)
+            ]
+        return pending
+
+    def device_tokens(self, pending: PendingSamples) -> Array:
+        """Return the sampled ids, int32 ``(rows, 1)``, on the device and without waiting.
+
+        They are provisional: `finish` may replace the token of a row with top-k or top-p, and of
+        one that is not sampled. The caller must compare them with its results.
+        """
+        ops = self._ops
+        count = len(pending.states)
+        if pending.batches and len(pending.batches[0].rows) == count:
+            return ops.int32(pending.batches[0].tokens)
+        tokens = ops.int32(ops.greedy(pending.logits) if pending.greedy is None else pending.greedy)
+        for batch in pending.batches:
+            numbers = np.array([row.number for row in batch.rows], np.int32)
+            tokens[ops.asarray(numbers)] = ops.int32(batch.tokens)
+        return tokens
+
+    def finish(self, pending: PendingSamples) -> list[SampleResult]:
+        """Wait for the work that `start` queued. The results and errors are those of `sample`."""
+        states = pending.states
+        arrays = iter(self._ops.to_numpy(*pending.arrays))
+        peaks = zip(pending.requests, next(arrays).tolist(), strict=True)
+        broken = {request for request, [peak] in peaks if not math.isfinite(peak)}
+        if broken:
+            raise NotFinite("the logits", tuple(sorted(broken)))
+
+        by_row: dict[int, SampleResult] = {}
+        if pending.greedy is not None:
+            by_row.update(enumerate(next(arrays)[:, 0].tolist()))
+        for batch in pending.batches:
+            tokens = next(arrays)[:, 0].copy()
+            flags = [next(arrays) for _ in batch.unsettled]
+            if any(flag.any() for flag in flags):
+                unsettled = np.flatnonzero(np.any(flags, axis=0))
+                rows = [batch.rows[int(index)] for index in unsettled]
+                resampled = self._sample_batch(pending.logits, rows, wait=True)
+                tokens[unsettled] = self._ops.to_numpy(resampled.tokens)[0][:, 0]
+            for row, token in zip(batch.rows, tokens.tolist(), strict=True):
+                by_row[row.number] = token
+                row.state.append(token)
+        by_row |= pending.known
+        results = [by_row[number] for number in range(len(states))]
+
+        logprob_rows = []
+        for number, (state, result) in enumerate(zip(states, results, strict=True)):
+            if isinstance(result, int) and state.params.logprobs is not None:
+                logprob_rows.append(_LogprobRow(number, result, state.params.logprobs))
+        for chunk in self._split_rows(logprob_rows):
+            self._add_logprobs(pending.logits, chunk, results)
+        return results
+
+    def _split_rows(self, rows: list[RowT]) -> list[list[RowT]]:
+        size = self._batch_rows
+        return [rows[start : start + size] for start in range(0, len(rows), size)]
+
+    def _sample_batch(self, logits: Array, rows: Sequence[_Row], wait: bool) -> _SampledBatch:
+        """Sample a token for each of `rows`. With `wait`, read the device until all are settled."""
+        scores = self._select(logits, [row.number for row in rows])
+        scores = self._apply_penalties(self._apply_masks(scores, rows), rows)
+        if rows[0].state.is_greedy:
+            return _SampledBatch(rows, self._ops.argmax(scores))
+        if isinstance(scores, np.ndarray):
+            tokens = [
+                sample_from_few(scores[index], row.state, row.position)
+                for index, row in enumerate(rows)
+            ]
+            if None not in tokens:
+                return _SampledBatch(rows, np.array(tokens).reshape(-1, 1))
+        return self._gumbel_max(scores, rows, wait)
+
+    def _apply_masks(self, scores: Array, rows: Sequence[_Row]) -> Array:
+        """Set forbidden and suppressed tokens to -inf in `scores`, float32 ``(rows, vocab)``."""
+        ops = self._ops
+        if any(row.allowed is not None for row in rows):
+            everything = np.ones(self._vocab_size, bool)
+            masks = [everything if row.allowed is None else row.allowed for row in rows]
+            allowed = ops.asarray(np.stack(masks))
+            scores = ops.where(allowed, scores, -math.inf)
+            scores = ops.where(allowed & (ops.max(scores) == -math.inf), 0.0, scores)
+        suppressed = [row.state.suppressed(row.position) for row in rows]
+        if any(tokens.size for tokens in suppressed):
+            mask = np.zeros((len(rows), self._vocab_size), bool)
+            for number, tokens in enumerate(suppressed):
+                mask[number, tokens] = True
+            unsuppressed = ops.where(ops.asarray(mask), -math.inf, scores)
+            scores = ops.where(ops.max(unsuppressed) == -math.inf, scores, unsuppressed)
+        return scores
+
+    def _apply_penalties(self, scores: Array, rows: Sequence[_Row]) -> Array:
+        """Apply logit bias and penalties to `scores`, float32 ``(rows, vocab)``."""
+        ops = self._ops
+        states = [row.state for row in rows]
+        if not any(state.bias_tokens.size or state.counts.tokens.size for state in states):
+            return scores
+        flat = scores.reshape(-1) + 0  # A copy: `scores` may be the logits themselves.
+        if any(state.bias_tokens.size for state in states):
+            index = self._flat_index([state.bias_tokens for state in states])
+            flat[index] = flat[index] + self._concat([state.bias for state in states])
+        seen = [state.counts.tokens for state in states]
+        if any(tokens.size for tokens in seen):
+            index = self._flat_index(seen)
+            repetition = self._concat(
+                [
+                    np.full(state.counts.tokens.size, state.params.repetition_penalty)
+                    for state in states
+                ]
+            )
+            values = flat[index]
+            values = ops.where(values > 0, values / repetition, values * repetition)
+            flat[index] = values - self._concat([state.penalties() for state in states])
+        return flat.reshape(scores.shape)
+
+    def _gumbel_max(self, scores: Array, rows: Sequence[_Row], wait: bool) -> _SampledBatch:
+        """Sample from `scores`, float32 ``(rows, vocab)``."""
+        ops = self._ops
+        params = [row.state.params for row in rows]
+        unsettled = []
+        if top_k := rows[0].state.top_k:
+            scores, tokens, more_ties = self._top_k(scores, [row.state.top_k for row in rows], wait)
+            unsettled.append(more_ties)
+        else:
+            tokens = ops.arange(self._vocab_size).reshape(1, -1)
+        scores = (scores - ops.max(scores)) / self._per_row([p.temperature for p in params])
+        if any(p.min_p for p in params):
+            limits = [math.log(p.min_p) if p.min_p else -math.inf for p in params]
+            scores = ops.where(scores < self._per_row(limits), -math.inf, scores)
+        keys = [noise_key(row.state.params.seed, row.position) for row in rows]
+        noisy = scores + gumbel_noise(ops, tokens, self._per_row(keys, np.int32))
+        if any(p.top_p < 1 for p in params):
+            top_p = self._per_row([p.top_p if p.top_p < 1 else math.inf for p in params])
+            winner, rejected = self._top_p(scores, noisy, tokens if top_k else None, top_p, wait)
+            unsettled.append(rejected)
+        else:
+            winner = ops.argmax(noisy)
+        return _SampledBatch(
+            rows, ops.gather(tokens, winner) if top_k else winner, tuple(unsettled)
+        )
+
+    def _top_k(self, scores: Array, top_k: Sequence[int], wait: bool) -> tuple[Array, Array, Array]:
+        """Narrow `scores` ``(rows, vocab)`` to candidates ``(rows, n)``.
+
+        Returns their scores, their token ids, and bool ``(rows, 1)``: whether ties for the last
+        place may have been left out. Candidates beyond a row's `top_k` and its ties get -inf.
+        """
+        ops = self._ops
+        width = max(top_k) + TIE_MARGIN
+        while True:
+            values, tokens = ops.topk(scores, min(width, self._vocab_size))
+            if len(set(top_k)) == 1:
+                kth = values[:, top_k[0] - 1 : top_k[0]]
+            else:
+                kth = ops.gather(values, self._column([k - 1 for k in top_k], np.int32))
+            # No tie is missing if all tokens are candidates, and ties at -inf do not matter.
+            tie_threshold = math.inf if width >= self._vocab_size else -math.inf
+            more_ties = (values[:, -1:] == kth) & (kth > tie_threshold)
+            if not wait or not ops.to_numpy(more_ties)[0].any():
+                return ops.where(values < kth, -math.inf, values), tokens, more_ties
+            width *= 8
+
+    def _top_p(
+        self, scores: Array, noisy: Array, tokens: Array | None, top_p: Array | float, wait: bool
+    ) -> tuple[Array, Array]:
+        """Find the argmax of `noisy` within the nucleus of `scores`, both float32 ``(rows, n)``.
+
+        This is rejection sampling as in FlashInfer (https://flashinfer.ai/2025/03/10/sampling.html):
+        the best tokens of `noisy` are contenders, and one is rejected if likelier tokens already
+        reach `top_p`. `tokens` are the ids of the columns, if those are not the whole vocabulary.
+
+        Returns the columns ``(rows, 1)``, and bool ``(rows, 1)``: whether all were rejected.
+        """
+        ops = self._ops
+        num_rows, width = scores.shape
+        per_vocabulary = 1 if ops.on_cpu else GPU_CONTENDERS
+        num_contenders = min(width, per_vocabulary * self._vocab_size // width)
+        ids = ops.arange(width).reshape(1, 1, -1) if tokens is None else tokens[:, None]
+        weights = ops.exp(scores)
+        all_scores = scores[:, None]
+        total = ops.sum(weights)
+        while True:
+            contenders = (
+                ops.argmax(noisy) if num_contenders == 1 else ops.topk(noisy, num_contenders)[1]
+            )
+            score = ops.gather(scores, contenders)[:, :, None]
+            token = (contenders if tokens is None else ops.gather(tokens, contenders))[:, :, None]
+            # (rows, contenders, n). Of tied tokens, the lower id counts as likelier.
+            likelier = (all_scores > score) | ((all_scores == score) & (ids < token))
+            likelier_mass = ops.sum((weights[:, None] * likelier).reshape(-1, width))
+            share = likelier_mass.reshape(num_rows, num_contenders) / total
+            outside = (share >= top_p) & (share > 0)
+            accepted = ops.where(outside, -math.inf, ops.gather(noisy, contenders))
+            rejected = ops.max(accepted) == -math.inf
+            if not wait or not ops.to_numpy(rejected)[0].any():
+                return ops.gather(contenders, ops.argmax(accepted)), rejected
+            # All that is less likely than a rejected token is outside the nucleus, too. The others
+            # compete again with the same noise.
+            noisy = ops.where(rejected & ~likelier[:, 0], -math.inf, noisy)
+
+    def _add_logprobs(
+        self, logits: Array, rows: Sequence[_LogprobRow], results: list[SampleResult]
+    ) -> None:
+        """Replace the tokens of `rows` in `results` with `TokenWithLogprobs`."""
+        ops = self._ops
+        scores = self._select(logits, [row.number for row in rows])
+        scores = scores - ops.max(scores)
+        scores = scores - ops.log(ops.sum(ops.exp(scores)))
+        # The first stage refuses a prompt token beyond the vocabulary, but perhaps a step later.
+        chosen = self._column([row.token % self._vocab_size for row in rows], np.int32)
+        width = min(max(row.num_top for row in rows) + TIE_MARGIN, self._vocab_size)
+        chosen_scores, top_scores, top_tokens = ops.to_numpy(
+            ops.gather(scores, chosen), *ops.topk(scores, width)
+        )
+        for index, row in enumerate(rows):
+            order = np.lexsort((top_tokens[index], -top_scores[index]))[: row.num_top]
+            logprobs = np.maximum(top_scores[index, order], MIN_LOGPROB).tolist()
+            likeliest = tuple(zip(top_tokens[index, order].tolist(), logprobs, strict=True))
+            logprob = max(float(chosen_scores[index, 0]), MIN_LOGPROB)
+            results[row.number] = TokenWithLogprobs(row.token, Logprobs(logprob, likeliest))
+
+    def _select(self, logits: Array, rows: Sequence[int]) -> Array:
+        """Return the ascending `rows` of `logits`, as float32 ``(len(rows), vocab)``."""
+        return self._ops.float32(self._take(logits, rows))
+
+    def _take(self, logits: Array, rows: Sequence[int]) -> Array:
+        if rows[-1] - rows[0] == len(rows) - 1:
+            return logits[rows[0] : rows[-1] + 1]
+        return logits[self._ops.asarray(np.array(rows, np.int32))]
+
+    def _per_row(self, values: Sequence[float], dtype: type = np.float32) -> Array | float:
+        """As `_column`, but a value that all rows share stays a scalar, which needs no copy."""
+        if len(set(values)) == 1:
+            return np.array(values[0], dtype).item()
+        return self._column(values, dtype)
+
+    def _column(self, values: Sequence[float], dtype: type = np.float32) -> Array:
+        """One value per row, as ``(rows, 1)`` on the device."""
+        return self._ops.asarray(np.array(values, dtype).reshape(-1, 1))
+
+    def _concat(self, values: Sequence[NDArray[Any]]) -> Array:
+        return self._ops.asarray(np.concatenate(values).astype(np.float32))
+
+    def _flat_index(self, tokens: Sequence[NDArray[np.int64]]) -> Array:
+        """Where each row's token ids are in the flattened scores."""
+        index = [ids + row * self._vocab_size for row, ids in enumerate(tokens)]
+        return self._ops.asarray(np.concatenate(index).astype(np.int32))
+
+
+def gumbel_noise(ops: ArrayOps, tokens: Array, keys: Array) -> Array:
+    """Compute `pxd.scheduler.sampling.gumbel_noise` in float32, as ``(rows, n)``.
+
+    `tokens` is int32 ``(rows, n)`` or ``(1, n)``, and `keys` int32 ``(rows, 1)`` or one int.
+    PyTorch has no arithmetic in uint32, so the sign bits that a shift brings in are masked.
+    """
+    first, second, third = np.array(HASH_MULTIPLIERS, np.uint32).view(np.int32).tolist()
+    bits = tokens * first + keys
+    bits = (bits ^ ((bits >> 16) & 0xFFFF)) * second
+    bits = (bits ^ ((bits >> 13) & 0x7FFFF)) * third
+    uniform = (ops.float32((bits >> 1) & 0x7FFFFFFF) + 0.5) * UNIFORM_SCALE
+    return -ops.log(-ops.log1p(-uniform))

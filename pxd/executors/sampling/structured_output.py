@@ -1,0 +1,116 @@
+"""Masks tokens for structured output. `pxd.executors.sampling.mask_worker` computes the masks."""
+
+import weakref
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.chat.grammars import TOO_COMPLEX
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import ChatTokenizer
+from pxd.executors.sampling.mask_worker import FRAMES, Advance, Masked
+from pxd.process import memory
+from pxd.process.fork_server import ForkServer
+from pxd.process.worker_socket import FrameSocket
+from pxd.scheduler.sampling import ConstraintError, GrammarFailed
+from pxd.wire import NewRequest
+
+_decoder = msgspec.msgpack.Decoder(Masked)
+
+
+class GrammarMasks:
+    """Makes the token masks of requests for the model in `path`.
+
+    The tokenizer is loaded at the first request with a grammar, in another thread, so that steps
+    without such requests go on.
+    """
+
+    def __init__(self, path: Path, vocab_size: int) -> None:
+        self._path = path
+        self._vocab_size = vocab_size
+        self._server: Future[ForkServer] | None = None
+
+    def open(self, new_request: NewRequest) -> "GrammarMask":
+        if self._server is None or _is_gone(self._server):
+            self._server = ThreadPoolExecutor(1).submit(_start_server, self._path)
+        return GrammarMask(new_request, self._server, self._vocab_size)
+
+
+def _start_server(path: Path) -> ForkServer:
+    vocabulary = ChatTokenizer.load(path).base_vocabulary
+    memory.release()
+    return mask_server(vocabulary)
+
+
+def _is_gone(server: "Future[ForkServer]") -> bool:
+    return server.done() and (server.exception() is not None or server.result().ended)
+
+
+def mask_server(vocabulary: Vocabulary) -> ForkServer:
+    """Start the server and wait until it is ready. Raises `OSError` and `EOFError`."""
+    server = ForkServer("pxd.executors.sampling.mask_worker")
+    frames = FrameSocket(server.connection, msgspec.msgpack.Decoder(type(None)), FRAMES)
+    frames.send(vocabulary)
+    frames.receive()
+    return server
+
+
+class GrammarMask:
+    """Implements `pxd.scheduler.sampling.Mask` for the request of `new_request`. Its worker
+    computes the next mask while the model computes the next logits."""
+
+    def __init__(
+        self, new_request: NewRequest, server: "Future[ForkServer]", vocabulary: int
+    ) -> None:
+        self._grammar = new_request.sampling.grammar
+        self._tokens = list(new_request.history.output) if new_request.history else []
+        self._server = server
+        self._vocabulary = vocabulary
+        self._worker: FrameSocket[Masked] | None = None
+        self._masked = Masked(b"", "")  # the worker's latest reply
+        self._unread = 0  # replies that have yet to be received
+
+    def allowed(self) -> NDArray[np.bool_]:
+        """Return the tokens allowed next, as bool ``(vocab,)``. Raises `ConstraintError`."""
+        try:
+            worker = self._worker or self._begin()
+            while self._unread:
+                self._masked, _ = worker.receive()
+                self._unread -= 1
+        except (EOFError, OSError) as error:
+            self._masked = Masked(b"", TOO_COMPLEX)
+            self._unread = 0
+            raise GrammarFailed(TOO_COMPLEX) from error
+        if self._masked.error:
+            raise GrammarFailed(self._masked.error)
+        bits = np.frombuffer(self._masked.bits, np.uint8)
+        # The model may have logits for more tokens than its tokenizer, or for fewer.
+        allowed = np.unpackbits(bits, count=self._vocabulary, bitorder="little").view(np.bool_)
+        if not allowed.any():
+            raise ConstraintError("the model has none of the tokens that may follow")
+        return allowed
+
+    def add(self, token: int) -> None:
+        if self._worker is None:
+            self._tokens.append(token)
+            return
+        self._unread += 1
+        # If the worker has ended, `allowed` will report it.
+        with suppress(OSError):
+            self._worker.send(Advance([token]))
+
+    def _begin(self) -> FrameSocket[Masked]:
+        try:
+            connection = self._server.result().fork()
+        except Exception as error:
+            # The server loads a third-party tokenizer, which may raise anything.
+            raise ConstraintError(f"the model's tokenizer cannot be used: {error}") from error
+        self._worker = FrameSocket(connection, _decoder, FRAMES)
+        self._unread = 1
+        weakref.finalize(self, self._worker.close)
+        self._worker.send(Advance(self._tokens, self._grammar))
+        return self._worker

@@ -1,0 +1,458 @@
+"""Runs an executor inside its own process: `python -m pxd.executors.worker KIND [OTHER] FD`.
+
+The main thread reads commands from the socket FD, runs them on the engine and replies in order.
+Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Other
+threads report the copies of KV offloading, and encode images. If KIND rejects a model that the kind
+OTHER can run, the error suggests OTHER. The process lives exactly as long as the daemon holds the
+other end of the socket.
+"""
+
+import logging
+import signal
+import socket
+import sys
+from pathlib import Path
+
+import msgspec
+
+from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.records import LLAMA_CPP, Device, FastPath
+from pxd.executors.backends import Backend
+from pxd.executors.checks.cached_results import remembering
+from pxd.executors.checks.fast_paths import fast_paths, leave_out
+from pxd.executors.checks.health_check import HealthCheck
+from pxd.executors.loading.encoder_files import is_encoder
+from pxd.executors.loading.stage_memory import promise_memory
+from pxd.executors.protocol import (
+    ExecutorError,
+    Findings,
+    GpuUnusable,
+    LoadSpec,
+    ModelDescription,
+    ModelRefused,
+    NoMemory,
+    SampleResult,
+    StageInfo,
+    StageRejected,
+    StepRejected,
+    TokenWithDrafts,
+    TokenWithLogprobs,
+)
+from pxd.executors.tensor_parallel.membership import GroupMembership
+from pxd.executors.worker.encoder_engine import EncoderEngine
+from pxd.executors.worker.engine import Engine
+from pxd.executors.worker.heartbeat import Heartbeat
+from pxd.executors.worker.image_thread import ImageThread
+from pxd.executors.worker.messages import (
+    Check,
+    Checked,
+    Command,
+    Describe,
+    Described,
+    Done,
+    EncodeImageInputs,
+    Failed,
+    GpuMemory,
+    ImageEncoded,
+    JoinGroup,
+    LeaveGroup,
+    Load,
+    Loaded,
+    LoadProgress,
+    Measure,
+    Measured,
+    Memory,
+    ReadGpuMemory,
+    ReadMemory,
+    Rebuild,
+    Resize,
+    Resized,
+    SkipTo,
+    WorkerReply,
+    command_decoder,
+)
+from pxd.executors.worker.step_checks import sample_positions
+from pxd.executors.worker.step_errors import is_out_of_memory
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models.store.containment import model_paths
+from pxd.patches import index_transformers, without_torch
+from pxd.process import memory
+from pxd.process.sandbox import confine
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
+from pxd.scheduler.sampling import ConstraintError
+from pxd.settings import FAST_PATHS
+from pxd.units import cdiv
+from pxd.wire import (
+    MAX_REASON,
+    Buffer,
+    ModelVariant,
+    Nack,
+    Sampled,
+    SampledToken,
+    Step,
+    Tensor,
+    ToolSupport,
+    WireError,
+)
+
+log = logging.getLogger("pxd.executors.worker")
+
+REASON_CHARACTERS = 2000
+PROCESS_GROWTH = 32 << 20
+"""The extra memory that a process takes once it serves: mostly library pages that steps touch."""
+OVERHEAD_STEP = 8 << 20
+
+_Request = (
+    Load
+    | Rebuild
+    | Resize
+    | ReadMemory
+    | Describe
+    | Measure
+    | ReadGpuMemory
+    | JoinGroup
+    | LeaveGroup
+)
+
+
+def run_step(
+    engine: Engine | EncoderEngine | GroupMembership, step: Step, body: Buffer
+) -> tuple[Sampled | Nack | Step, Buffer]:
+    """Run a step and make its reply. Never raises because of a step's content."""
+    try:
+        output = engine.step(step, body)
+    except StepRejected as error:
+        nack = Nack(
+            pipeline=step.pipeline,
+            session=step.session,
+            step=step.step,
+            code=error.code,
+            reason=error.reason[:REASON_CHARACTERS],
+            requests=error.requests,
+        )
+        return nack, b""
+    if len(output) == 2 and isinstance(output[0], Tensor):
+        tensor, hidden = output
+        return msgspec.structs.replace(step, tensor=tensor), hidden
+    tokens = tuple(
+        _to_sampled_token(request, position, token)
+        for (request, position), token in zip(sample_positions(step.rows), output, strict=True)
+        if token is not None
+    )
+    sampled = Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
+    return sampled, b""
+
+
+def _to_sampled_token(
+    request: int, position: int, result: SampleResult | TokenWithDrafts
+) -> SampledToken:
+    match result:
+        case TokenWithDrafts():
+            token = _to_sampled_token(request, position, result.result)
+            return msgspec.structs.replace(token, drafts=result.drafts)
+        case ConstraintError():
+            return SampledToken(request, position, 0, failure=result.failure)
+        case bytes():
+            return SampledToken(request, position, 0, vector=result)
+        case TokenWithLogprobs():
+            return SampledToken(request, position, result.token, result.logprobs)
+    return SampledToken(request, position, result)
+
+
+def _try_chat(path: Path) -> ToolSupport:
+    """Test the model's tokenizer and template. Raises `ExecutorError` if they cannot handle chats.
+
+    This runs in the worker because both are untrusted and may take any time.
+    """
+    from pxd.chat.tokenization.chat_worker import CHAT_S, LOAD_S
+    from pxd.chat.tokenization.tokenizer import ChatTokenizer, has_code
+    from pxd.models.errors import ModelError
+
+    try:
+        log.info("testing the tokenizer")
+        limit_time(LOAD_S)
+        tokenizer = ChatTokenizer.load(path)
+        log.info("testing the chat template, if it has one")
+        limit_time(CHAT_S)
+        tokenizer.probes()
+        tool_format = tokenizer.vocabulary.tool_format
+        return ToolSupport(bool(tool_format.refusal), tool_format.describe()[:MAX_REASON])
+    except ModelError as error:
+        # Remote code runs only in the tokenizer's process, and only with --trust-remote-code.
+        if not has_code(path):
+            raise ExecutorError(str(error)) from error
+        return ToolSupport()
+    finally:
+        limit_time(None)
+
+
+class Worker:
+    """Runs commands on one backend; the engine is created at the first `Load`."""
+
+    def __init__(
+        self, frames: FrameSocket[Command], backend: Backend, other: Backend | None
+    ) -> None:
+        self._frames = frames
+        self._backend = backend
+        self._other = other
+        self._engine: Engine | EncoderEngine | None = None
+        self._is_confined = False
+        self._health_check: HealthCheck | None = None
+        self._heartbeat: Heartbeat | None = None
+        self._images: ImageThread | None = None
+        self._group: GroupMembership | None = None
+
+    def run(self) -> None:
+        """Serve until the daemon closes the socket.
+
+        Raises `WireError` or `ExecutorError` only because of a bug in the daemon.
+        """
+        while True:
+            self._wait_for_command()
+            try:
+                command, body = self._frames.receive()
+            except EOFError:
+                return
+            if isinstance(command, Step):
+                self._frames.send(*self._step(command, body))
+                if command.rows and self._heartbeat is not None:
+                    self._heartbeat.extend()
+            elif isinstance(command, EncodeImageInputs):
+                self._encode_image(command, body)
+                del body
+            elif isinstance(command, SkipTo):
+                if self._group is not None:
+                    self._group.leave()
+                self._engine_or_new().skip_to(command.layer)
+                if self._health_check is not None:
+                    self._health_check.begin_at(command.layer)
+            elif isinstance(command, Check):
+                checked = self._health_check.run() if self._health_check else Checked()
+                self._frames.send(checked)
+                if checked.fault and self._group is not None:
+                    self._group.leave()
+            else:
+                self._frames.send(self._reply_to(command))
+
+    def _wait_for_command(self) -> None:
+        """Until a command arrives, keep the heartbeat and, in a TP group, run rank 0's steps."""
+        while True:
+            if self._heartbeat is not None:
+                self._heartbeat.run_until((self._group or self._frames).wait)
+            if self._group is None or not self._group.is_linked:
+                return
+            if self._group.serve() and self._heartbeat is not None:
+                self._heartbeat.extend()
+            if self._frames.wait(0):
+                return
+
+    def _step(self, step: Step, body: Buffer) -> tuple[Sampled | Nack | Step, Buffer]:
+        fault = self._health_check.fault if self._health_check else ""
+        if self._engine is None or fault:
+            nack = Nack(
+                pipeline=step.pipeline,
+                session=step.session,
+                step=step.step,
+                code="not-ready",
+                reason=fault or "no layers are loaded",
+            )
+            return nack, b""
+        return run_step(self._group or self._engine, step, body)
+
+    def _encode_image(self, command: EncodeImageInputs, body: Buffer) -> None:
+        if self._images is None:
+            self._frames.send(ImageEncoded(failure="its engine has no vision encoder loaded"))
+        else:
+            self._images.submit(command, body)
+
+    def _reply_to(self, command: _Request) -> WorkerReply:
+        try:
+            return self._execute(command)
+        except ExecutorError as error:
+            return Failed(
+                str(error)[:REASON_CHARACTERS],
+                refused=isinstance(error, ModelRefused),
+                no_gpu=isinstance(error, GpuUnusable),
+                no_memory=_lacks_memory(error),
+                stage_rejected=isinstance(error, StageRejected),
+            )
+        except Exception as error:
+            # Nothing in a model directory may end the process.
+            log.exception("%s failed", type(command).__name__)
+            reason = f"{type(error).__name__}: {error}"[:REASON_CHARACTERS]
+            return Failed(reason, no_memory=_lacks_memory(error))
+
+    def _execute(self, command: _Request) -> WorkerReply:
+        match command:
+            case Load(spec):
+                self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
+                return Loaded(self._load(spec))
+            case Resize(kv_bytes):
+                memory.trim()  # Memory that steps have freed is budgeted as working memory.
+                return Resized(self._engine_or_new().resize(kv_bytes))
+            case Rebuild(target):
+                engine = self._engine_or_new()
+                if isinstance(engine, EncoderEngine):
+                    raise ExecutorError("an encoder has no KV cache")
+                with memory.unpooled():
+                    return Loaded(engine.rebuild(target))
+            case ReadMemory():
+                return Memory(self._engine_or_new().memory())
+            case Describe(path, offload_directory, variant, outcomes):
+                self._confine(path, offload_directory)
+                description = self._describe(Path(path), variant, outcomes)
+                memory.release()
+                tools = _try_chat(Path(path))
+                memory.release()
+                return Described(msgspec.structs.replace(description, tools=tools))
+            case JoinGroup() | LeaveGroup():
+                if self._group is None:
+                    raise ExecutorError("no shard is loaded")
+                if isinstance(command, JoinGroup):
+                    self._group.join(command)
+                else:
+                    self._group.leave()
+                return Done()
+            case Measure():
+                return Measured(self._measure())
+            case ReadGpuMemory():
+                return GpuMemory(self._backend.free_gpu_memory())
+
+    def _load(self, spec: LoadSpec) -> StageInfo:
+        leave_out(spec.left_out, self._frames.send)
+        promise_memory(spec.is_memory_promised)
+        with remembering(spec.findings.outcomes) as outcomes:
+            info = self._load_stage(spec)
+        assert self._health_check is not None
+        findings = Findings(self._health_check.baseline, outcomes)
+        return msgspec.structs.replace(info, findings=findings)
+
+    def _load_stage(self, spec: LoadSpec) -> StageInfo:
+        is_first_load = self._health_check is None
+        # After the first load, the sandbox lets the worker read no other model.
+        if is_first_load and is_encoder(Path(spec.path)):
+            return self._load_encoder(spec)
+        group = None
+        if is_first_load and spec.shard is not None:
+            self._engine = self._backend.shard_engine(self._frames.send)
+            group = GroupMembership(self._engine, self._frames)
+        engine = self._engine_or_new()
+        if isinstance(engine, EncoderEngine):
+            raise ExecutorError("this process already holds a stage; start another process")
+        memory.release()
+        with memory.unpooled():
+            info = engine.load(spec, self._progress)
+        self._health_check = HealthCheck(engine, spec.start, spec.findings.baseline)
+        self._group = group
+        if (runner := engine.runner) is not None:
+            if runner.config.needs_heartbeat:
+                self._heartbeat = Heartbeat(runner.ops)
+            if encode := runner.config.encode_image:
+                self._images = ImageThread(encode, engine.encoded_images, self._frames.send)
+        if spec.working_bytes:
+            tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
+            capabilities = msgspec.structs.replace(
+                info.capabilities, step_tokens=tokens, step_samples=samples
+            )
+            info = msgspec.structs.replace(info, capabilities=capabilities)
+        memory.release()
+        return info
+
+    def _load_encoder(self, spec: LoadSpec) -> StageInfo:
+        with memory.unpooled():
+            engine = self._backend.encoder_engine(spec, self._progress)
+        self._health_check = HealthCheck(engine, 0, spec.findings.baseline)
+        self._engine = engine
+        memory.release()
+        return msgspec.structs.replace(engine.info, fast_paths=fast_paths())
+
+    def _measure(self) -> Device:
+        """Measure the device.
+
+        If it uses host memory, its overhead includes this process, with the bundled model loaded.
+        """
+        device = self._backend.measure()
+        if device.has_own_memory:
+            return device
+        if not KINDS[self._backend.kind].for_one_model:
+            # A trial that ends the process must not keep the node from starting.
+            leave_out(FastPath(name, "it only measures") for name in FAST_PATHS)
+            engine = self._backend.engine()
+            engine.load(LoadSpec(path=str(DEMO_DIRECTORY), start=1, end=2), lambda _: None)
+            _try_chat(DEMO_DIRECTORY)
+        memory.release()
+        # Round up, so that the same `--memory` gives the same capacity after each measurement.
+        process_bytes = cdiv(memory.resident(), OVERHEAD_STEP) * OVERHEAD_STEP
+        overhead = device.overhead + process_bytes + PROCESS_GROWTH
+        return msgspec.structs.replace(device, overhead=overhead)
+
+    def _confine(self, model: str, writable: str) -> None:
+        if not self._is_confined:
+            confine(model_paths(Path(model)), [Path(writable)] if writable else [], computes=True)
+            self._is_confined = True
+
+    def _describe(
+        self, path: Path, variant: ModelVariant, earlier: dict[str, bytes] | None
+    ) -> ModelDescription:
+        try:
+            if earlier is None:
+                return self._backend.describe(path, variant)
+            with remembering(earlier) as outcomes:
+                description = self._backend.describe(path, variant)
+            return msgspec.structs.replace(description, outcomes=outcomes)
+        except ExecutorError as error:
+            if self._other is None or not _can_run(self._other, path, variant):
+                raise
+            advice = f"`pxd start --executor {self._other.kind}` runs it, but slowly"
+            raise ExecutorError(f"{error}; {advice}") from error
+
+    def _engine_or_new(self) -> Engine | EncoderEngine:
+        if self._engine is None:
+            self._engine = self._backend.engine(self._frames.send)
+        return self._engine
+
+    def _progress(self, done: float) -> None:
+        self._frames.send(LoadProgress(min(max(done, 0.0), 1.0)))
+
+
+def _lacks_memory(error: Exception) -> bool:
+    cause = error.__cause__ if isinstance(error.__cause__, Exception) else error
+    return isinstance(error, NoMemory) or is_out_of_memory(cause)
+
+
+def _can_run(backend: Backend, path: Path, variant: ModelVariant) -> bool:
+    try:
+        backend.describe(path, variant)
+    except ExecutorError:
+        return False
+    return True
+
+
+def serve(descriptor: int, backend: Backend, other: Backend | None = None) -> int:
+    """Run a worker on the socket `descriptor`; returns the process's exit code."""
+    # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
+    connection = socket.socket(fileno=descriptor)
+    exit_with_parent(connection)
+    try:
+        Worker(FrameSocket(connection, command_decoder), backend, other).run()
+    except ConnectionError:
+        return 0
+    except WireError as error:
+        log.error("the daemon sent an unreadable frame: %s", error)
+        return 1
+    return 0
+
+
+def main(arguments: list[str]) -> int:
+    kind, *other, descriptor = arguments
+    if not KINDS[kind].needs_torch:
+        without_torch()
+    if kind != LLAMA_CPP:
+        index_transformers()
+    return serve(int(descriptor), Backend(kind), *map(Backend, other))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

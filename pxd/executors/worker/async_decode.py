@@ -1,0 +1,198 @@
+"""Starts a request's next decode before its last token is read, as `mlx_lm.generate_step` does.
+
+Otherwise a GPU idles while the token goes to the head, the next step comes back, and the host
+builds its graph. This needs the whole model in one stage. The head is not involved: the stage
+predicts that the next step is the same batch, one token further, and runs its forward pass early.
+Sampling waits for the real step, so penalties and grammars work as usual. If anything else comes
+first, the pass is undone. So the output is the same as with synchronous decoding.
+"""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Protocol, runtime_checkable
+
+import numpy as np
+from msgspec.structs import replace
+
+from pxd.executors.batch_images import BatchImages
+from pxd.executors.checks.cached_results import check_once
+from pxd.executors.checks.fast_paths import is_allowed, record_fast_path, try_fast_path
+from pxd.executors.checks.validate import TOLERANCE, Validator
+from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
+from pxd.executors.sampling.array_ops import Array
+from pxd.executors.sampling.sampler import PendingSamples, Sampler
+from pxd.executors.worker.request_state import RequestState
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.wire import Buffer, Row, Step
+
+FAST_PATH: Final = "async-decode"
+SWITCH = "PXD_ASYNC_DECODE"
+"""If this environment variable is "on", a CPU decodes asynchronously too. It is for tests."""
+
+MIN_HITS = 8
+"""An undone pass costs about what this many used ones save. A miss after fewer causes a pause."""
+MAX_PAUSE = 64
+"""The longest pause, in steps. The pause doubles with each early miss."""
+
+Undo = Callable[[], None]
+
+
+@runtime_checkable
+class AsyncRunner(ModelRunner, Protocol):
+    """A `ModelRunner` that can decode tokens which the device has yet to compute."""
+
+    def forward_async(
+        self, batch: ForwardBatch, tokens: Array, first: Sequence[Array]
+    ) -> tuple[ForwardOutput, Undo]:
+        """Start a forward pass of one token in each row, without waiting for the device.
+
+        `tokens` is int32 ``(rows,)`` on the device. Reading it, or the arrays in `first`, must not
+        wait for this pass.
+
+        Returns the output, and a function that undoes the pass if nothing else has changed these
+        requests' caches. While that function lives, it may hold a copy of their state.
+        """
+
+
+@dataclass(frozen=True)
+class _Prediction:
+    step: Step
+    tokens: Array
+    output: ForwardOutput
+    undo: Undo
+
+
+class AsyncDecoder:
+    """Runs the forward pass of the predicted next step.
+
+    For each step, the engine calls `expect`, `take` and `start`. It calls `cancel` before it
+    changes the KV cache in any other way. `requests` is the engine's live table of requests.
+    """
+
+    def __init__(
+        self, runner: AsyncRunner, sampler: Sampler, requests: Mapping[int, RequestState]
+    ) -> None:
+        self._runner = runner
+        self._sampler = sampler
+        self._requests = requests
+        self._prediction: _Prediction | None = None
+        self._hits = 0  # correct predictions since the last miss
+        self._pause = 0  # steps left without a prediction
+        self._last_pause = 0
+
+    def expect(self, step: Step, body: Buffer) -> None:
+        """Undo the early pass unless it is exactly that of `step`."""
+        if not all(row.count == row.num_samples == 1 for row in step.rows) or step.new_requests:
+            # A prompt's first token should not wait until the pass after it is queued.
+            self._pause = max(self._pause, 1)
+        if (prediction := self._prediction) is None:
+            return
+        [tokens] = self._runner.ops.to_numpy(prediction.tokens)
+        predicted = replace(
+            prediction.step,
+            step=step.step,
+            cache_limits=step.cache_limits,
+            token_ids=step.token_ids,
+            mtp_tokens=step.mtp_tokens,
+        )
+        if step != predicted or bytes(body) != tokens.astype("<i4").tobytes():
+            self.cancel()
+
+    def take(self) -> ForwardOutput | None:
+        """Return the output of the step's forward pass, if that was started early."""
+        prediction = self._prediction
+        if prediction is None:
+            return None
+        self._prediction = None
+        self._hits += 1
+        return prediction.output
+
+    def cancel(self) -> None:
+        """Undo the early pass, if there is one."""
+        prediction = self._prediction
+        self._prediction = None
+        if prediction is not None:
+            prediction.undo()
+            if self._hits < MIN_HITS:
+                self._pause = min(2 * self._last_pause + 1, MAX_PAUSE)
+            else:
+                self._pause = 0
+            self._last_pause = self._pause
+            self._hits = 0
+
+    def start(self, step: Step, samples: PendingSamples) -> None:
+        """Start the pass that is likely to follow `step`, with the tokens that it samples."""
+        if samples.known or step.mtp_tokens or not self._will_repeat(step.rows):
+            return
+        if self._pause:
+            self._pause -= 1
+            return
+        rows = tuple(replace(row, position=row.position + 1) for row in step.rows)
+        tables = [self._runner.kv_cache.block_table(row.request) for row in rows]
+        tokens = self._sampler.device_tokens(samples).reshape(-1)
+        images = BatchImages.of(rows, [self._requests[row.request].images for row in rows])
+        output, undo = self._runner.forward_async(
+            ForwardBatch.build(rows, tables, images=images, for_mtp=step.mtp_tokens is not None),
+            tokens,
+            samples.arrays,
+        )
+        following = Step(
+            pipeline=step.pipeline, session=step.session, step=0, rows=rows, tensor=step.tensor
+        )
+        self._prediction = _Prediction(following, tokens, output, undo)
+
+    def _will_repeat(self, rows: Sequence[Row]) -> bool:
+        """Whether all requests decode, and can go on within the memory that they were given."""
+        max_requests = self._runner.kv_cache.spec.capabilities.max_requests
+        if len(rows) != len(self._requests):
+            return False
+        if 0 < max_requests < 2 * len(rows):
+            return False  # Undoing needs a second copy of each request's state.
+        for row in rows:
+            is_decode = row.count == row.num_samples == 1
+            needs_block = (row.position + 1) % BLOCK_TOKENS == 0  # Only the head can allocate one.
+            if not is_decode or needs_block or row.position + 2 > self._runner.config.max_model_len:
+                return False
+        return True
+
+
+def open_async_decoder(
+    runner: ModelRunner, sampler: Sampler, requests: Mapping[int, RequestState]
+) -> AsyncDecoder | None:
+    """Return an `AsyncDecoder` if it pays for this stage and passes validation, else None."""
+    is_forced = os.environ.get(SWITCH) == "on"
+    is_whole = runner.config.first and runner.config.last
+    if not is_whole or not isinstance(runner, AsyncRunner):
+        return None
+    if runner.ops.on_cpu and not is_forced:
+        return None
+
+    if is_allowed(FAST_PATH) and not runner.kv_cache.spec.capabilities.can_rollback:
+        record_fast_path(FAST_PATH, "its caches cannot be rolled back")
+        return None
+
+    def validate() -> None:
+        max_batch_size = min(2, runner.kv_cache.spec.capabilities.max_requests or 2)
+        for size in range(1, max_batch_size + 1):
+            with runner.kv_cache.scratch():
+                forward = partial(_forward_after_a_miss, runner)
+                check = Validator(runner, TOLERANCE).check_decoding
+                check_once(f"{FAST_PATH} of {size}", partial(check, FAST_PATH, forward, size))
+
+    if not try_fast_path(FAST_PATH, validate):
+        return None
+    if runner.kv_cache.spec.capabilities.max_requests == 1:
+        record_fast_path(FAST_PATH, "at load, there was no room for a second copy of the state")
+    return AsyncDecoder(runner, sampler, requests)
+
+
+def _forward_after_a_miss(runner: AsyncRunner, batch: ForwardBatch) -> ForwardOutput:
+    """Decode a batch early, after an early pass with other tokens has been undone."""
+    if not batch.positions.all():
+        return runner.forward(batch)
+    tokens = np.frombuffer(batch.body, "<i4")
+    _, undo = runner.forward_async(batch, runner.ops.asarray(tokens ^ 1), ())
+    undo()
+    return runner.forward_async(batch, runner.ops.asarray(tokens), ())[0]

@@ -1,0 +1,204 @@
+"""Runs the steps of an encoder, on any backend, in place of the `Engine`.
+
+Each row of a step is a whole text, so nothing is kept between steps. Texts of similar lengths are
+padded and run together, as many as fit into the stage's memory.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.checks.probe import PROBE_TOKENS
+from pxd.executors.kv_cache.offload_files import SlotFiles
+from pxd.executors.loading.encoder_files import Floats, describe_encoder, read_dense
+from pxd.executors.loading.model_files import explained, read_files
+from pxd.executors.protocol import (
+    CacheSize,
+    ExecutorError,
+    LoadSpec,
+    MemoryReport,
+    Progress,
+    StageInfo,
+    StepOutput,
+    StepRejected,
+)
+from pxd.executors.worker.step_checks import check_max_len, check_tokens, requests_of
+from pxd.executors.worker.step_errors import NotFinite, code_of
+from pxd.models.config import ModelConfig
+from pxd.models.describe import ModelFiles
+from pxd.models.pooling import Activation, read_embedding
+from pxd.scheduler.blocks import whole_blocks
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.sampling import Pooler
+from pxd.wire import MAX_VECTORS, Buffer, EncoderPass, Step, Tensor
+
+log = logging.getLogger("pxd.executors")
+
+Integers = NDArray[np.int64]
+
+MIN_ADMITTED = 8192
+"""The head admits requests by KV capacity, so an encoder reports at least this many tokens."""
+MAX_PADDING = 0.25
+"""How much shorter than the longest text of a batch the others may be."""
+
+_ACTIVATIONS: dict[Activation, Callable[[Floats], Floats]] = {
+    "Identity": lambda values: values,
+    "Sigmoid": lambda values: np.exp(-np.logaddexp(0, -values)),
+    "Tanh": np.tanh,
+}
+
+
+class EncoderModel(Protocol):
+    """An encoder as a backend has loaded it."""
+
+    def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
+        """Run a batch. Inputs are int64 ``(texts, length)``, right-padded where `mask` is 0.
+
+        Returns float32 hidden states ``(texts, length, hidden)``, or reranker logits
+        ``(texts, 1)``.
+        """
+
+
+LoadEncoder = Callable[[LoadSpec, ModelFiles, int], EncoderModel]
+"""Loads an encoder. The int is the bytes that its weights will take. Raises `ExecutorError`."""
+
+
+class _Text(NamedTuple):
+    tokens: Sequence[int] | Integers
+    task: EncoderPass
+
+
+def batches(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
+    """Group the indices of texts by similar length, longest first.
+
+    With padding, a group of several texts has at most `max_tokens`.
+    """
+    groups: list[list[int]] = []
+    for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
+        longest = lengths[groups[-1][0]] if groups else 0
+        alike = lengths[index] >= (1 - MAX_PADDING) * longest
+        if groups and alike and (len(groups[-1]) + 1) * longest <= max_tokens:
+            groups[-1].append(index)
+        else:
+            groups.append([index])
+    return groups
+
+
+class EncoderEngine:
+    """Runs an encoder behind the interface of `Engine`, which documents the methods."""
+
+    def __init__(self, load_encoder: LoadEncoder, spec: LoadSpec, progress: Progress) -> None:
+        """Load an encoder. Raises `ExecutorError`."""
+        path = Path(spec.path)
+        model_files = read_files(spec)
+        description = describe_encoder(path, model_files, spec.variant)
+        if (spec.start, spec.end) != (0, description.layers):
+            raise ExecutorError(description.unsupported)
+        config = ModelConfig.read(path)
+        self._embedding = read_embedding(path)
+        self._vocabulary = config.vocabulary or 0
+        self._context = description.context
+        self._padding = config.raw.get("pad_token_id") or 0
+        self._has_types = config.raw.get("type_vocab_size", 2) > 1
+        token_bytes = sum(description.kv_bytes_per_token)
+        self._batch_tokens = (spec.kv_bytes + spec.scratch_bytes) // token_bytes
+        with explained():
+            self._dense = [read_dense(path, layer) for layer in self._embedding.dense]
+            size = sum(description.layer_bytes) + description.embedding_bytes
+            self._model = load_encoder(spec, model_files, size)
+        self.info = StageInfo(
+            capabilities=Capabilities(kv_tokens=max(2 * whole_blocks(self._context), MIN_ADMITTED))
+        )
+        progress(1.0)
+
+    def step(self, step: Step, body: Buffer) -> StepOutput:
+        if not step.rows:
+            return ()
+        texts = self._texts_of(step, body)
+        requests = requests_of(step.rows)
+        try:
+            vectors = self._run(texts)
+            if not np.isfinite(vectors).all():
+                raise NotFinite("the results", requests)
+        except Exception as error:
+            log.exception("step %d failed", step.step)
+            reason = f"{type(error).__name__}: {error}"
+            raise StepRejected(code_of(error), reason, requests) from error
+        return tuple(vector.tobytes() for vector in vectors)
+
+    def _texts_of(self, step: Step, body: Buffer) -> list[_Text]:
+        """Split a step into texts. Steps come from other nodes; bad ones raise `StepRejected`."""
+        check_tokens(step, body, self._vocabulary)
+        check_max_len({row.request: row.count for row in step.rows}, self._context)
+        tasks = {new.request: new.task for new in step.new_requests}
+        tokens = np.frombuffer(body, "<i4").astype(np.int64)
+        texts = []
+        for row in step.rows:
+            task = tasks.pop(row.request, None)
+            is_whole = (row.position, row.num_samples) == (0, 1)
+            if not isinstance(task, EncoderPass) or not is_whole or len(step.rows) > MAX_VECTORS:
+                reason = "an encoder takes only whole texts, and does not generate"
+                raise StepRejected("bad-step", reason, requests_of(step.rows))
+            texts.append(_Text(tokens[: row.count], task))
+            tokens = tokens[row.count :]
+        return texts
+
+    def _run(self, texts: Sequence[_Text]) -> Floats:
+        """The embeddings or scores, float32 ``(texts, size)``."""
+        results: dict[int, Floats] = {}
+        for batch in batches([len(text.tokens) for text in texts], self._batch_tokens):
+            longest = len(texts[batch[0]].tokens)
+            tokens = np.full((len(batch), longest), self._padding, np.int64)
+            mask = np.zeros_like(tokens)
+            types = np.zeros_like(tokens)
+            for row, index in enumerate(batch):
+                text = texts[index]
+                length = len(text.tokens)
+                tokens[row, :length] = text.tokens
+                mask[row, :length] = 1
+                if text.task.second_segment and self._has_types:
+                    types[row, text.task.second_segment : length] = 1
+            for index, output in zip(batch, self._model.forward(tokens, mask, types), strict=True):
+                results[index] = self._result(output, texts[index])
+        return np.stack([results[index] for index in range(len(texts))]).astype("<f4")
+
+    def _result(self, output: Floats, text: _Text) -> Floats:
+        """Turn a text's model output into its embedding or score, float32 ``(size,)``."""
+        if self._embedding.encoder == "rerank":
+            name = "Identity" if text.task.raw_score else self._embedding.activation
+            return _ACTIVATIONS[name](output)
+        pooler = Pooler(self._embedding.pooling)
+        pooler.add(output[: len(text.tokens)], 0)
+        vector = np.frombuffer(pooler.vector(), np.float32)
+        for layer, (weight, bias) in zip(self._embedding.dense, self._dense, strict=True):
+            vector = _ACTIVATIONS[layer.activation_function](weight @ vector + bias)
+        return vector
+
+    def probe(self) -> StepOutput:
+        """Run the health probe. Returns a row for each of `PROBE_TOKENS`, like hidden states."""
+        task = EncoderPass(raw_score=True)
+        try:
+            vectors = self._run([_Text((token, *PROBE_TOKENS), task) for token in PROBE_TOKENS])
+        except Exception as error:
+            raise StepRejected(code_of(error), f"{type(error).__name__}: {error}") from error
+        if not np.isfinite(vectors).all():
+            raise StepRejected("not-finite", "the results are not finite")
+        return Tensor("f32", vectors.shape), vectors.tobytes()
+
+    def resize(self, _kv_bytes: int) -> CacheSize:
+        return CacheSize(self.info.capabilities.kv_tokens)
+
+    def memory(self) -> MemoryReport:
+        return MemoryReport(requests=0)
+
+    @property
+    def offload_files(self) -> SlotFiles | None:
+        return None
+
+    def skip_to(self, layer: int) -> None:
+        if layer:
+            raise ExecutorError("an encoder cannot skip layers")

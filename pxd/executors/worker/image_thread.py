@@ -1,0 +1,84 @@
+"""Runs a first stage's vision encoder in a thread, so that steps go on meanwhile."""
+
+import logging
+import queue
+import threading
+from collections.abc import Callable
+
+import msgspec
+import numpy as np
+
+from pxd.executors.batch_images import ImageEmbeddings
+from pxd.executors.protocol import ExecutorError
+from pxd.executors.runner import EncodeImage
+from pxd.executors.worker.messages import EncodeImageInputs, ImageEncoded
+from pxd.executors.worker.step_errors import is_out_of_memory
+from pxd.models.image_inputs import ImageInputs
+from pxd.process import memory
+from pxd.wire import MAX_REASON, Buffer
+
+log = logging.getLogger("pxd.executors")
+
+
+class ImageThread:
+    """Adds encodings to the engine's `encoded` images, and replies once to each command. The daemon
+    sends no command before it has the reply to the last."""
+
+    def __init__(
+        self,
+        encode: EncodeImage,
+        encoded: dict[bytes, ImageEmbeddings],
+        reply: Callable[[ImageEncoded], None],
+    ) -> None:
+        self._encode = encode
+        self._encoded = encoded
+        self._reply = reply
+        self._jobs: queue.SimpleQueue[tuple[bytes, Buffer]] = queue.SimpleQueue()
+        # One thread for all images: tensor libraries keep streams and pools for each thread.
+        threading.Thread(target=self._run, name="vision-encoder", daemon=True).start()
+
+    def submit(self, command: EncodeImageInputs, body: Buffer) -> None:
+        """Evict what the command does not keep, and queue its image.
+
+        Call this from the engine's thread, since earlier steps may need the evicted encodings.
+        """
+        for key in self._encoded.keys() - {command.key, *command.keep}:
+            del self._encoded[key]
+        if (known := self._encoded.get(command.key)) is not None:
+            # It was encoded for a session that has ended.
+            self._reply(ImageEncoded(known.nbytes, reused=True))
+        else:
+            self._jobs.put((command.key, body))
+
+    def _run(self) -> None:
+        while True:
+            reply = self._result(*self._jobs.get())
+            memory.trim()
+            self._reply(reply)
+
+    def _result(self, key: bytes, body: Buffer) -> ImageEncoded:
+        try:
+            inputs = msgspec.msgpack.decode(body, type=ImageInputs)
+            embeddings = _checked(self._encode(inputs), len(inputs.tokens))
+            self._encoded[key] = embeddings
+        except ExecutorError as error:
+            failure = str(error)
+        except Exception as error:
+            log.exception("the vision encoder failed")
+            failure = f"the vision encoder failed: {type(error).__name__}: {error}"
+            if is_out_of_memory(error):
+                failure = "the vision encoder ran out of memory; send a smaller image"
+        else:
+            return ImageEncoded(embeddings.nbytes)
+        return ImageEncoded(failure=failure[:MAX_REASON] or "the vision encoder failed")
+
+
+def _checked(embeddings: ImageEmbeddings, tokens: int) -> ImageEmbeddings:
+    """Return `embeddings`, or raise `ExecutorError` if they would make a whole step fail."""
+    if embeddings.ndim != 3 or not embeddings.size or embeddings.shape[1] != tokens:
+        raise ExecutorError(
+            f"the vision encoder returned the shape {embeddings.shape} for {tokens} tokens"
+        )
+    if not np.isfinite(embeddings).all():
+        raise ExecutorError("the vision encoder computed NaN or infinity")
+    return embeddings

@@ -1,0 +1,93 @@
+"""Drafts tokens with a model's own multi-token prediction (MTP) head, on the last stage.
+
+The head (DeepSeek-V3, https://arxiv.org/abs/2412.19437) is one more decoder layer. From a token and
+the model's hidden state before it, it predicts the next token. For further draft tokens, its output
+is fed back in. Whatever goes wrong here changes only the speed.
+
+The head's KV cache holds one request, and only tokens that the stage has just computed for it. So
+it needs no blocks, and tells no request anything about another.
+"""
+
+import time
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.runner import MtpHead
+from pxd.executors.sampling.array_ops import Array
+from pxd.executors.sampling.sampler import Sampler
+from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Drafts, NewRequest, Row, SamplingParams
+
+MAX_PASS = 128
+"""The max tokens of one pass of the head."""
+
+
+class MtpDrafter:
+    """Feeds the MTP head. The engine calls `add` after a row, and then perhaps `draft`."""
+
+    def __init__(self, head: MtpHead, sampler: Sampler) -> None:
+        self._head = head
+        self._sampler = sampler
+        self.forget()
+
+    def forget(self) -> None:
+        self._request: int | None = None
+        self._end = 0  # the position in the request after the last token that was added
+        self._cached = 0  # tokens in the head's KV cache
+        # The tokens after those, and the hidden state before each of them and after the last.
+        self._tokens: list[int] = []
+        self._hidden: NDArray[np.float32] = np.zeros(0, np.float32)
+
+    def add(self, row: Row, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
+        """Add the accepted `tokens` of a row, with their hidden states ``(tokens, hidden)``."""
+        length = self._cached + len(self._tokens) + len(tokens) + MAX_MTP_TOKENS
+        continues = row.request == self._request and row.position == self._end
+        if not continues or length > MTP_CONTEXT:
+            self.forget()
+            self._request = row.request
+            self._hidden = np.zeros_like(hidden[:1])
+        self._end = row.position + len(tokens)
+        self._tokens += tokens
+        self._hidden = np.concatenate([self._hidden, hidden])
+        while len(self._tokens) >= MAX_PASS:
+            self._catch_up(MAX_PASS)
+
+    def _catch_up(self, count: int, then: Sequence[int] = ()) -> tuple[Array, NDArray[np.float32]]:
+        """Run the head on `count` added tokens, then on `then`, whose KV the next call overwrites.
+
+        Returns the logits and the hidden state after the last token.
+        """
+        tokens = [*self._tokens[:count], *then]
+        output = self._head(tokens, self._hidden[: len(tokens)], self._cached)
+        self._cached += count
+        self._tokens = self._tokens[count:]
+        self._hidden = self._hidden[count:]
+        return output
+
+    def draft(self, token: int, count: int, params: SamplingParams) -> Drafts:
+        """Draft `count` tokens to follow `token`, which was sampled after the added ones.
+
+        They are sampled with the request's own noise, so that more of them are accepted.
+        """
+        began = time.monotonic()
+        tokens = []
+        state = self._sampler.open(NewRequest(0, _without_history(params)))
+        logits, hidden = self._catch_up(len(self._tokens), [token])
+        for index in range(1, count + 1):
+            [sampled] = self._sampler.sample(logits, [state], [self._end + index], [0])
+            assert isinstance(sampled, int)
+            tokens.append(sampled)
+            if index < count:
+                logits, hidden = self._head([sampled], hidden, self._cached + index)
+        return Drafts(tuple(tokens), time.monotonic() - began)
+
+
+def _without_history(params: SamplingParams) -> SamplingParams:
+    return SamplingParams(
+        temperature=params.temperature,
+        top_p=params.top_p,
+        top_k=params.top_k,
+        min_p=params.min_p,
+        seed=params.seed,
+    )

@@ -1,0 +1,245 @@
+"""Checks a step before any of it runs, and its hidden states afterwards.
+
+Steps come from other nodes, so nothing in them is trusted. Unless it says otherwise, a check that
+fails raises `StepRejected`.
+"""
+
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+
+from pxd.executors.batch_images import ImageEmbeddings
+from pxd.executors.protocol import StepRejected
+from pxd.executors.runner import CacheSpec, RunnerConfig
+from pxd.executors.worker.request_state import RequestState
+from pxd.executors.worker.step_errors import NotFinite
+from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, Tensor, bidirectional_around, in_order
+
+FRAME_BYTES = Limits().body
+_INFINITY_BITS = {"bf16": (2, 0x7F80), "f16": (2, 0x7C00), "f32": (4, 0x7F80_0000)}
+"""By dtype, its size in bytes and the bits of infinity."""
+
+
+def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, int]:
+    """Check that each row begins at its request's end, or at one of its draft tokens.
+
+    `requests` are the open ones, without those that the step releases. Each may have several
+    consecutive rows, of which only the last may sample.
+
+    Returns the sequence lengths after the step. Raises `StepRejected`.
+    """
+    _check_new_requests(step, requests)
+    seq_lens = {request: state.seq_len for request, state in requests.items()}
+    seq_lens |= {new_request.request: new_request.cached for new_request in step.new_requests}
+    unknown = tuple({row.request for row in step.rows} - seq_lens.keys())
+    if unknown:
+        raise StepRejected("unknown-request", f"requests {unknown} are not open", unknown)
+    seen: set[int] = set()
+    sampled: set[int] = set()
+    for row in step.rows:
+        seq_len = seq_lens[row.request]
+        min_position = seq_len
+        state = None if row.request in seen else requests.get(row.request)
+        if state is not None:
+            min_position = seq_len - state.num_draft_tokens
+        if row.request in sampled or not min_position <= row.position <= seq_len:
+            raise StepRejected(
+                "bad-step",
+                f"request {row.request} has {seq_len} positions, the step begins at {row.position}",
+                (row.request,),
+            )
+        if row.num_samples > row.count:
+            raise StepRejected(
+                "bad-step",
+                f"{row.num_samples} samples from {row.count} positions of request {row.request}",
+                (row.request,),
+            )
+        seq_lens[row.request] = row.position + row.count
+        seen.add(row.request)
+        if row.num_samples:
+            sampled.add(row.request)
+    num_samples = sum(row.num_samples for row in step.rows)
+    if num_samples > MAX_SAMPLES:
+        raise StepRejected("bad-step", f"{num_samples} samples in one step", requests_of(step.rows))
+    return seq_lens
+
+
+def _check_new_requests(step: Step, requests: Mapping[int, RequestState]) -> None:
+    opened = [new_request.request for new_request in step.new_requests]
+    again = tuple({number for number in opened if number in requests or opened.count(number) > 1})
+    if again:
+        raise StepRejected("bad-step", f"requests {again} are opened twice", again)
+
+
+def check_copies(step: Step, *, has_offload: bool) -> None:
+    """Check that this stage can start the step's offloading copies."""
+    for copy in filter(None, (step.store, step.load)):
+        if not has_offload:
+            raise StepRejected("bad-step", "this stage has no KV offloading")
+        if len(copy.blocks) != len(copy.slots):
+            raise StepRejected("bad-step", f"{len(copy.blocks)} blocks for {len(copy.slots)} slots")
+    if step.store is not None and len(step.store.hashes) != len(step.store.slots):
+        raise StepRejected("bad-step", "blocks to store without hashes")
+
+
+def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: CacheSpec) -> None:
+    """Check that draft tokens can be rolled back and verified. Call this after `check_rows`."""
+    states = dict(requests)
+    states |= {new.request: RequestState.of(new) for new in step.new_requests}
+    draft_rows = tuple(
+        row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored)
+    )
+    if draft_rows and not cache.capabilities.can_rollback:
+        reason = "this model's caches cannot roll back draft tokens"
+        raise StepRejected("bad-step", reason, requests_of(draft_rows))
+    has_ids = len(step.token_ids) == sum(row.count for row in step.rows)
+    needs_ids = step.mtp_tokens is not None or any(
+        states[row.request].needs_history for row in draft_rows
+    )
+    if not has_ids and (step.token_ids or needs_ids):
+        raise StepRejected("bad-step", "the step lacks its token ids", requests_of(step.rows))
+    if step.mtp_tokens is not None and len(step.rows) != 1:
+        raise StepRejected("bad-step", "an MTP head takes one row", requests_of(step.rows))
+
+
+def check_images(
+    step: Step,
+    requests: Mapping[int, RequestState],
+    config: RunnerConfig,
+    encoded: Mapping[bytes, ImageEmbeddings],
+) -> None:
+    """Check that this stage can run the step's images, and that a first stage has `encoded` them.
+
+    Call this after `check_rows`.
+    """
+
+    def rejection(request: int, reason: str) -> StepRejected:
+        return StepRejected("bad-step", f"request {request} {reason}", (request,))
+
+    opened = {new.request: new.images for new in step.new_requests}
+    for request, spans in opened.items():
+        if spans and not config.takes_images:
+            raise rejection(request, "has images, which this stage cannot take")
+        if not in_order(spans):
+            raise rejection(request, "has images that overlap or are out of order")
+    for row in step.rows:
+        spans = opened[row.request] if row.request in opened else requests[row.request].images
+        end = row.position + row.count
+        if not spans or row.position >= spans[-1].end:
+            continue
+        if bidirectional_around(spans, end):
+            raise rejection(row.request, "has a row that ends inside a bidirectional image")
+        if not config.first:
+            continue
+        for span in spans:
+            if span.start < end and row.position < span.end:
+                embeddings = encoded.get(span.digest)
+                if embeddings is None or embeddings.shape[1:2] != (span.count,):
+                    raise rejection(row.request, f"has no encoding of the image at {span.start}")
+
+
+def check_max_len(seq_lens: Mapping[int, int], max_model_len: int) -> None:
+    """Check that no request would outgrow the model's context."""
+    too_long = tuple(request for request, seq_len in seq_lens.items() if seq_len > max_model_len)
+    if too_long:
+        reason = f"requests {too_long} are longer than the model's context of {max_model_len}"
+        raise StepRejected("bad-step", reason, too_long)
+
+
+def check_capacity(step: Step, seq_lens: Mapping[int, int], kv_tokens: int) -> None:
+    """Check that the `seq_lens` after the step add up to at most `kv_tokens`."""
+    total = sum(seq_lens.values())
+    if total > kv_tokens:
+        raise StepRejected(
+            "bad-step",
+            f"the step needs {total} positions of KV cache, but this stage has {kv_tokens}",
+            requests_of(step.rows),
+        )
+
+
+def check_tokens(step: Step, body: Buffer, vocab_size: int) -> None:
+    """Check that a first stage gets int32 ``(tokens,)``. A token id out of range would read memory
+    out of bounds."""
+    count = sum(row.count for row in step.rows)
+    if step.tensor.dtype != "i32" or step.tensor.shape != (count,):
+        raise StepRejected(
+            "bad-step", f"expected {count} token ids, got {step.tensor}", requests_of(step.rows)
+        )
+    tokens = np.frombuffer(body, "<i4")
+    start = 0
+    for row in step.rows:
+        chunk = tokens[start : start + row.count]
+        start += row.count
+        if chunk.min() < 0 or chunk.max() >= vocab_size:
+            raise StepRejected(
+                "bad-step",
+                f"request {row.request} has token ids beyond the vocabulary of {vocab_size}",
+                (row.request,),
+            )
+
+
+def check_output(step: Step, hidden_bytes: int) -> None:
+    """Check that hidden states of `hidden_bytes` for each position fit into one frame."""
+    size = sum(row.count for row in step.rows) * hidden_bytes
+    if size > FRAME_BYTES:
+        # The remedy is the same as for too little memory: a smaller step.
+        raise StepRejected(
+            "out-of-memory",
+            f"{size >> 20} MiB of hidden states are more than the {FRAME_BYTES >> 20} MiB that fit "
+            "into one frame",
+            requests_of(step.rows),
+        )
+
+
+def check_hidden(step: Step, hidden_size: int) -> None:
+    """Check that a later stage gets float ``(tokens, hidden_size)``. The wire has checked the
+    length of the body."""
+    count = sum(row.count for row in step.rows)
+    if step.tensor.dtype == "i32" or step.tensor.shape != (count, hidden_size):
+        raise StepRejected(
+            "bad-step",
+            f"expected hidden states of shape ({count}, {hidden_size}), got {step.tensor}",
+            requests_of(step.rows),
+        )
+
+
+def check_finite(rows: Iterable[Row], tensor: Tensor, body: Buffer) -> None:
+    """Check outgoing hidden states, float ``(tokens, hidden)``. Raises `NotFinite`.
+
+    They are on the host by now, so this does not wait for the device.
+    """
+    size, infinity = _INFINITY_BITS[tensor.dtype]
+    sign_bit = 1 << (8 * size - 1)
+    signed = np.frombuffer(body, f"<i{size}").reshape(tensor.shape)
+    unsigned = np.frombuffer(body, f"<u{size}").reshape(tensor.shape)
+    # As integers, infinity and NaN are above all finite values of the same sign.
+    bad = signed.max(axis=1) >= infinity
+    bad |= unsigned.max(axis=1) >= sign_bit + infinity
+    if bad.any():
+        owners = np.array([row.request for row in rows for _ in range(row.count)])
+        raise NotFinite("the hidden states", tuple(np.unique(owners[bad]).tolist()))
+
+
+def sample_positions(rows: Iterable[Row]) -> list[tuple[int, int]]:
+    """Return the request and position of each sampled token, in the order of a `Sampled`."""
+    return [
+        (row.request, row.position + row.count - behind)
+        for row in rows
+        for behind in reversed(range(row.num_samples))
+    ]
+
+
+def requests_of(rows: tuple[Row, ...]) -> tuple[int, ...]:
+    return tuple(dict.fromkeys(row.request for row in rows))
+
+
+def draft_tokens_before(step: Step, requests: Mapping[int, RequestState]) -> list[int | None]:
+    """Return the draft token before each of `sample_positions`; None if none is known."""
+    tokens: list[int | None] = []
+    end = 0
+    for row in step.rows:
+        end += row.count
+        count = row.num_draft_tokens(requests[row.request].num_scored) if step.token_ids else 0
+        tokens += [None] * (row.num_samples - count)
+        tokens += step.token_ids[end - count : end]
+    return tokens

@@ -1,0 +1,79 @@
+"""Finds out how large a step may be, so that it stays within the stage's working memory.
+
+One half of that memory is for what grows with a step's tokens: activations and frames, or later
+logits. The other half is scratch space for what could grow without bounds: attention over long
+contexts, and sampling. Both work in pieces that fit into it.
+"""
+
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+
+from pxd.executors.checks.cached_results import once
+from pxd.executors.protocol import StepRejected
+from pxd.executors.runner import ModelRunner
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
+from pxd.wire import MAX_DRAFT_TOKENS
+
+log = logging.getLogger("pxd.executors")
+
+FIRST_TRIAL = 16
+"""The tokens of the first trial step."""
+GROWTH = 4
+"""Each trial is up to this many times as long as the one before."""
+CPU_TRIAL_S = 0.05
+"""On a CPU, trials stop once one takes this long: there, time limits the steps anyway."""
+FRAME_COPIES = 8
+"""How many copies of a step's hidden states the daemon and the executor may hold."""
+UNMEASURED_COPIES = 64
+"""Where memory cannot be measured, a token is assumed to need this many hidden states."""
+LOGIT_BYTES = 10
+"""A logit in float32, its copy, and the same in the model's dtype."""
+
+
+def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], None]) -> int:
+    """Measure how many tokens of a step fit in `budget` bytes. `prefill(n)` runs n tokens.
+
+    A trial's whole peak is charged to its tokens, so a longer one gives a closer bound.
+    """
+    if runner.config.step_tokens:
+        return runner.config.step_tokens
+    hidden_bytes = runner.config.hidden_bytes
+    tokens = FIRST_TRIAL
+    capacity = min(runner.kv_cache.spec.capabilities.kv_tokens, runner.config.max_model_len)
+    if capacity < tokens:
+        return BLOCK_TOKENS
+
+    def trial(count: int) -> tuple[int, float]:
+        began = time.monotonic()
+        peak = runner.ops.peak_bytes(partial(prefill, count))
+        return peak, time.monotonic() - began
+
+    while True:
+        try:
+            peak, seconds = once(f"{tokens} tokens", tuple[int, float], partial(trial, tokens))
+        except StepRejected as error:
+            if error.code != "out-of-memory":
+                raise
+            # Other programs may free memory, and the head makes steps smaller if they do not.
+            return max(BLOCK_TOKENS, tokens // GROWTH)
+        is_slow = runner.ops.on_cpu and seconds > CPU_TRIAL_S
+        token_bytes = peak // tokens or UNMEASURED_COPIES * hidden_bytes
+        max_tokens = budget // (token_bytes + FRAME_COPIES * hidden_bytes)
+        next_tokens = min(GROWTH * tokens, max(max_tokens, BLOCK_TOKENS), capacity)
+        if is_slow or max_tokens >= MAX_STEP_TOKENS or next_tokens < 2 * tokens:
+            break
+        tokens = next_tokens
+    if peak > 2 * budget:
+        log.warning("a step of %d tokens takes %d MiB, more than was planned", tokens, peak >> 20)
+    return min(max(max_tokens // BLOCK_TOKENS, 1) * BLOCK_TOKENS, MAX_STEP_TOKENS)
+
+
+def max_step_samples(vocab_size: int, budget: int) -> int:
+    """Return how many rows of logits fit in `budget` bytes.
+
+    The minimum covers one decode with all its draft tokens, and one more row.
+    """
+    return max(budget // (LOGIT_BYTES * vocab_size), MAX_DRAFT_TOKENS + 2)

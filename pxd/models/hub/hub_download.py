@@ -1,0 +1,137 @@
+"""Downloads one large file into the hub's cache, and resumes a download that was interrupted.
+
+The hub's client deletes a partial file when it gives up, and never reuses one. Everything here
+blocks, and raises whatever that client raises.
+"""
+
+import hashlib
+import logging
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from pxd.models.hub.hub_cache import repository_directory, with_receipts, write_receipt
+from pxd.patches import download_in_chunks_of
+
+log = logging.getLogger("pxd.models")
+
+Progress = Callable[[float], None]
+
+BUFFER_BYTES = 256 << 10
+"""A broken connection loses at most this much."""
+
+_SHA256 = re.compile(r"[0-9a-f]{64}")
+_ETAG = re.compile(r"[\w-]{1,128}")
+
+
+def download(name: str, commit: str, file: str, progress: Progress) -> Path:
+    """Return the path of a repository's file in the cache. `progress` gets the fraction done,
+    0 to 1; if it raises, the download stops and can be resumed."""
+    from huggingface_hub import (
+        get_hf_file_metadata,
+        hf_hub_download,
+        hf_hub_url,
+        try_to_load_from_cache,
+    )
+    from huggingface_hub.utils import WeakFileLock
+
+    if isinstance(cached := try_to_load_from_cache(name, file, revision=commit), str):
+        return Path(cached)
+    url = hf_hub_url(name, file, revision=commit)
+    meter = _meter(progress)
+    metadata = get_hf_file_metadata(url)
+    if metadata.size and _ETAG.fullmatch(metadata.etag or ""):
+        blobs = _blobs(name)
+        lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{metadata.etag}.lock"
+        for directory in (blobs, lock.parent):
+            directory.mkdir(parents=True, exist_ok=True)
+        with WeakFileLock(lock):
+            blob = blobs / metadata.etag
+            if not blob.exists():
+                write_receipt(name, blob, f"{commit}/{file}")
+                _complete(url, blob, metadata.size, meter)
+                write_receipt(name, blob, f"{commit}/{file}")
+    # If the blob is there, this only links it into the snapshot.
+    with with_receipts(name, [file]):
+        return Path(hf_hub_download(name, file, revision=commit, tqdm_class=meter))
+
+
+def sizes_of(name: str, commit: str, file: str) -> tuple[int, int]:
+    """Return the bytes of a repository's file, and how many of them the cache has; zeros if it has
+    all."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
+
+    if isinstance(try_to_load_from_cache(name, file, revision=commit), str):
+        return 0, 0
+    metadata = get_hf_file_metadata(hf_hub_url(name, file, revision=commit))
+    size = metadata.size or 0
+    names = (metadata.etag, f"{metadata.etag}.incomplete")
+    cached_sizes = (path.stat().st_size for path in _blobs(name).glob("*") if path.name in names)
+    return size, min(size, max(cached_sizes, default=0))
+
+
+def _blobs(name: str) -> Path:
+    return repository_directory(name) / "blobs"
+
+
+def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
+    """Fetch the rest of a blob. Its name is its digest, so the part that is here belongs to it."""
+    from huggingface_hub.file_download import http_get
+    from huggingface_hub.utils import build_hf_headers
+
+    download_in_chunks_of(BUFFER_BYTES)
+    headers = build_hf_headers() | {"Accept-Encoding": "identity"}
+    partial = blob.with_name(f"{blob.name}.incomplete")
+    # The hub's client leaves these when it is killed.
+    for stale in blob.parent.glob(f"{blob.name}.*.incomplete"):
+        stale.unlink(missing_ok=True)
+    with partial.open("ab") as file:
+        resume_offset = file.tell()
+        if resume_offset < size:
+            # If it is told the size, the client refuses to begin a file beyond 50 GB.
+            expected = size if resume_offset else None
+            http_get(
+                url,
+                file,
+                resume_size=resume_offset,
+                headers=headers,
+                expected_size=expected,
+                tqdm_class=meter,
+            )
+        if file.tell() < size:
+            raise OSError(f"only {file.tell():,} of {size:,} bytes arrived")
+    # After a power failure, the old part may have other bytes than were written.
+    if resume_offset and not _is_intact(partial, blob.name, size):
+        log.warning("%s is damaged, and is being downloaded from the start", partial)
+        partial.unlink()
+        _complete(url, blob, size, meter)
+    else:
+        partial.replace(blob)
+
+
+def _is_intact(path: Path, etag: str, size: int) -> bool:
+    if path.stat().st_size != size:
+        return False
+    if not _SHA256.fullmatch(etag):
+        return True
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest() == etag
+
+
+def _meter(report: Progress) -> Any:
+    """A progress bar class that shows nothing and calls `report` with the fraction done."""
+    from huggingface_hub.utils import tqdm
+
+    class Meter(tqdm):  # type: ignore[misc]
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            self._total = kwargs.get("total") or 0
+            self._done = kwargs.get("initial") or 0
+            super().__init__(*args, **{**kwargs, "disable": True})
+
+        def update(self, n: float | None = 1) -> None:
+            self._done += n or 0
+            if self._total:
+                report(min(self._done / self._total, 1.0))
+
+    return Meter

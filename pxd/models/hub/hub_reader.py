@@ -1,0 +1,92 @@
+"""Reads parts of a file on the hub with HTTP range requests. Everything here blocks."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+from pxd.models.errors import HubUnavailable, ModelError
+from pxd.models.gguf.origin import HubFile
+from pxd.models.hub.hugging_face import hub_errors
+
+
+class HubReader:
+    """Reads one file from front to back, and may skip parts. The caller closes it."""
+
+    def __init__(self, repository: str, file: HubFile) -> None:
+        self._repository = repository
+        self._file = file
+        self._response = ExitStack()
+        self._body: Iterator[bytes] = iter(())
+        self._buffer = bytearray()
+        self._position = 0  # of the buffer, in the file
+        self._end = 0  # of the response, in the file
+        self.supports_ranges = True
+        """Some mirrors answer every request with the whole file."""
+
+    def read(self, offset: int, size: int, read_ahead_to: int = 0) -> bytes:
+        """Return `size` bytes at `offset`. The caller will go on reading up to `read_ahead_to`.
+
+        Raises:
+            HubUnavailable: Another try may succeed.
+            ModelError: The hub refuses the file.
+        """
+        data = bytearray()
+        with hub_errors(self._repository):
+            while len(data) < size:
+                start = offset + len(data)
+                if not self._position <= start < self._end:
+                    self._request(start, max(offset + size, read_ahead_to))
+                if not self._buffer:
+                    self._buffer += next(self._body, b"")
+                if not self._buffer:
+                    raise HubUnavailable("the connection to Hugging Face broke off")
+                wanted_end = min(offset + size, self._end)
+                consumed = min(len(self._buffer), wanted_end - self._position)
+                data += self._buffer[start - self._position : consumed]
+                del self._buffer[:consumed]
+                self._position += consumed
+                if self._position == self._end:
+                    next(self._body, None)  # A finished response keeps its connection open.
+        return bytes(data)
+
+    def close(self) -> None:
+        self._response.close()
+        self._buffer.clear()
+        self._end = 0
+
+    def _request(self, start: int, end: int) -> None:
+        from huggingface_hub import constants, hf_hub_url
+        from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status
+
+        self.close()
+        file = self._file
+        url = hf_hub_url(self._repository, file.path, revision=file.commit)
+        headers = build_hf_headers()
+        headers |= {"Accept-Encoding": "identity", "Range": f"bytes={start}-{end - 1}"}
+        timeout = constants.HF_HUB_DOWNLOAD_TIMEOUT
+        stream = get_session().stream("GET", url, headers=headers, timeout=timeout)
+        response = self._response.enter_context(stream)
+        # The hub describes the file, and then redirects to its CDN.
+        described = (response.history or [response])[0].headers
+        etag = described.get("x-linked-etag") or described.get("etag", "")
+        has_moved_on = described.get("x-repo-commit", file.commit) != file.commit
+        if response.status_code == 404 or (has_moved_on and etag and file.digest not in etag):
+            raise ModelError(
+                f"Hugging Face no longer has this revision of {file.path}; pull or pin the model "
+                "again to get the latest one"
+            )
+        hf_raise_for_status(response)
+        self.supports_ranges = response.status_code == 206
+        if self.supports_ranges:
+            is_right = (
+                response.headers.get("content-range") == f"bytes {start}-{end - 1}/{file.size}"
+            )
+        else:
+            start, end = 0, file.size
+            is_right = response.headers.get("content-length") == str(file.size)
+        if not is_right:
+            raise HubUnavailable(
+                f"Hugging Face sent something other than {file.path}; check any proxy or mirror"
+            )
+        self._body = response.iter_bytes()
+        self._position = start
+        self._end = end

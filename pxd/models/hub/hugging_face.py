@@ -1,0 +1,372 @@
+"""Finds a model's directory by its name: the bundled demo, a local path, or a hub id.
+
+Everything here blocks, so call it in a worker thread. The hub client's settings apply: HF_HOME,
+HF_ENDPOINT, HF_TOKEN, HF_HUB_OFFLINE.
+"""
+
+import errno
+import logging
+import os
+import re
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from pxd.cluster.model_names import full_name, gguf_commit, is_gguf_source
+from pxd.models.describe import describe_files, indexed_files, missing_numbered
+from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
+from pxd.models.hub.hub_cache import cache_root, delete_downloads, with_receipts
+from pxd.models.hub.hub_download import Progress, download, sizes_of
+from pxd.models.hub.mtp_repository import add_head, check_head, head_repositories
+from pxd.models.hub.running_downloads import tracked
+from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.models.store.containment import check_directory
+from pxd.models.store.disk_space import IN_HUB_CACHE, reserve_disk
+from pxd.models.store.integrity import damaged_metadata, discard_blob, is_damaged_blob
+from pxd.models.store.local_models import DEFAULT_QUANTIZATION
+from pxd.models.store.manifest import METADATA
+
+log = logging.getLogger("pxd.models")
+
+ASK_TIMEOUT_S = 10.0
+DEMO = "demo"
+DEMO_DIRECTORY = Path(__file__).parents[1] / "demo"
+
+_SECRET_IN_URL = re.compile(r"(?<=://)[^/\s@]+@|(?<=\w)\?[^\s'\"]+=[^\s'\"]+")
+_HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}")
+_WEIGHTS = "model*.safetensors"
+
+
+def fetch_metadata(
+    name: str, progress: Progress = lambda _: None, revision: str = "", *, code: bool = False
+) -> Path:
+    """Return a directory with at least the model's configuration, tokenizer and index. For a hub
+    id, use the main branch unless a `revision` is given. `code` asks for its remote code as well.
+
+    Also fetches the weights if there is no index or it belongs to another copy: only they show the
+    layout then, and usually they are one file that every node needs anyway. Raises `ModelError`.
+    """
+    directory = local_directory(name)
+    if directory is not None:
+        return directory
+    with hub_errors(name):
+        if code and revision:
+            _check_merged(name, revision)
+        directory = fetch_files(name, (*METADATA, "*.py") if code else METADATA, revision)
+        _repair(name, directory)
+        if not (directory / "config.json").is_file():
+            raise ModelError(
+                f"{name} on Hugging Face has no config.json; is this a language model? If it has "
+                f"GGUF files, name one: {name}:{DEFAULT_QUANTIZATION}"
+            )
+        if not _has_index(name, directory):
+            _fetch_files(name, directory.name, _weight_files(name, directory), progress)
+    return directory
+
+
+def latest_commit(name: str) -> str:
+    """Ask the hub where a repository's main branch is. Raises `ModelError`."""
+    with hub_errors(name):
+        from huggingface_hub import HfApi
+
+        return str(HfApi().model_info(name, timeout=ASK_TIMEOUT_S).sha)
+
+
+def _repair(name: str, directory: Path) -> None:
+    """Fetch a snapshot's damaged small files again, and delete weights with a damaged header."""
+    from huggingface_hub import hf_hub_download
+
+    for file in damaged_metadata(directory):
+        # Somebody may have edited it on purpose.
+        kept = shutil.copyfile(directory / file, directory / f"{file}.damaged")
+        log.warning(
+            "%s of %s differs from the file on Hugging Face; it is kept as %s", file, name, kept
+        )
+        hf_hub_download(name, file, revision=directory.name, force_download=True)
+    if files := damaged_metadata(directory):
+        raise ModelError(f"{files[0]} of {name} on Hugging Face does not match its digest")
+    try:
+        describe_files(directory)
+    except ModelError:
+        for path in filter(is_damaged_blob, list(directory.glob(_WEIGHTS))):
+            log.warning("%s of %s is damaged, and is being downloaded again", path.name, name)
+            discard_blob(path)
+
+
+def fetch_files(name: str, patterns: Collection[str], revision: str = "") -> Path:
+    """Return a directory with the hub's files that match any of `patterns`. Raises `ModelError`."""
+    with hub_errors(name), with_receipts(name, patterns):
+        from huggingface_hub import snapshot_download
+        from huggingface_hub.utils import disable_progress_bars
+
+        disable_progress_bars()
+        directory = snapshot_download(
+            name,
+            revision=revision or None,
+            allow_patterns=list(patterns),
+            ignore_patterns=[f"{SIDE_DIRECTORY}/*"],
+        )
+        return checked_directory(Path(directory))
+
+
+def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
+    """Add those of `files` that the hub has to the snapshot `directory`, unless one of them is
+    there. Raises `ModelError`."""
+    if not any((directory / file).is_file() for file in files):
+        with hub_errors(name):
+            wanted = sorted({*files} & {*_files_of(name, directory)})
+            _fetch_files(name, directory.name, wanted, lambda _: None)
+
+
+def fetch_layers(
+    name: str,
+    start: int,
+    end: int | None,
+    progress: Progress = lambda _: None,
+    revision: str = "",
+    vision: bool = False,
+) -> Path:
+    """Return a directory with at least the files for a stage of layers [start, end), and those of
+    the `vision` encoder for a first one. None as `end` means the last layer.
+
+    `progress` gets the fraction done, 0 to 1. If it raises, fetching stops. Raises
+    `ModelError`.
+    """
+    directory = fetch_metadata(name, progress, revision)
+    model_files = describe_files(directory)
+    last = model_files.layers if end is None else end
+    needed = model_files.files_for(start, last, vision=vision)
+    wanted = [file for file in needed if file in model_files.missing]
+    if wanted:
+        with hub_errors(name):
+            _fetch_files(name, directory.name, wanted, progress)
+        if last == model_files.layers:
+            fetch_mtp_head(name, directory)
+    progress(1.0)
+    return directory
+
+
+def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: None) -> None:
+    """Add the MTP head to a snapshot, if the hub has it as a repository of its own. Models run
+    without one, so a failure is only logged."""
+    for repository in head_repositories(name, directory):
+        try:
+            try:
+                head = fetch_files(repository, ["config.json"])
+                check_head(head, directory)
+                with hub_errors(repository):
+                    [file] = _fetch_files(repository, head.name, ["model.safetensors"], progress)
+                add_head(file, name, directory)
+            finally:
+                delete_downloads(repository)  # or it would be listed as a model
+        except NoSuchModel:
+            continue
+        except (ModelError, OSError) as error:
+            log.warning("%s stays without the MTP head in %s: %s", name, repository, error)
+        return
+
+
+def cached_directory(name: str, revision: str = "") -> Path | None:
+    """Return where a model's files are on this machine, whole or in part; None for a hub id with no
+    files here. Never contacts the hub. Raises `ModelError` like `local_directory`."""
+    directory = local_directory(name)
+    if directory is not None:
+        return directory
+    from huggingface_hub import try_to_load_from_cache
+
+    # The hub client refuses some names that look like hub ids.
+    with hub_errors(name):
+        config = try_to_load_from_cache(name, "config.json", revision=revision or None)
+    return checked_directory(Path(config).parent) if isinstance(config, str) else None
+
+
+def is_hub_id(name: str) -> bool:
+    """Return whether a name has the form of a hub id."""
+    return name != DEMO and _HUB_ID.fullmatch(name) is not None and ".." not in name
+
+
+def hub_gguf_source(source: str) -> str:
+    """Return OWNER/REPO:TAG if a source is a GGUF file on the hub or in its cache; else empty."""
+    if gguf_commit(source):
+        path = source.rpartition("/snapshots/")[2].partition("/")[2]
+        source = f"{full_name(source).partition(':')[0]}:{path}"
+    repository, _, tag = source.partition(":")
+    return source if tag and is_hub_id(repository) else ""
+
+
+def local_directory(name: str) -> Path | None:
+    """Return the directory of a model that needs no hub; None for a hub id. A relative path is no
+    directory: a caller who may only give names could use it to pick a directory. Raises
+    `ModelError`."""
+    if name == DEMO:
+        return DEMO_DIRECTORY
+    # The name may come from another machine, and its path need not be readable here.
+    try:
+        path = Path(name).expanduser()
+        is_directory = path.is_absolute() and path.is_dir()
+        has_config = is_directory and (path / "config.json").is_file()
+    except (OSError, RuntimeError, ValueError) as error:
+        raise ModelError(f"{name!r} cannot be read on this machine: {error}") from error
+    if is_directory:
+        if not has_config:
+            raise ModelError(
+                f"{path} has no config.json, so it is not a model in Hugging Face layout"
+            )
+        return checked_directory(path.resolve())
+    if is_hub_id(name):
+        return None
+    if path.is_absolute() and is_gguf_source(name):
+        raise NoSuchModel(
+            f"there is no file {name} on this machine; if it was moved, `pxd pull` its new path"
+        )
+    raise NoSuchModel(
+        f"there is no model {name!r}: it is neither a name from `pxd search`, nor a directory on "
+        "this machine, nor a Hugging Face ID such as Qwen/Qwen3-0.6B"
+    )
+
+
+def checked_directory(directory: Path) -> Path:
+    """Return a directory that pxd has not filled itself. Raises `ModelError` if its files are not
+    its own, or if it has a label: that would be believed instead of its content."""
+    check_directory(directory)
+    if os.path.lexists(directory / SIDE_DIRECTORY):
+        raise ModelError(
+            f"{directory} has {SIDE_DIRECTORY}, so it is a node's own copy of a model: refer to "
+            f"that model by name, or copy a complete one without {SIDE_DIRECTORY}"
+        )
+    return directory
+
+
+def _check_merged(name: str, revision: str) -> None:
+    """Raise `ModelError` unless a commit is on the main branch. The hub also has the commits of
+    pull requests, and another node may have named one of those."""
+    from huggingface_hub import HfApi
+
+    here = cached_directory(name, revision)
+    if here is not None and any(here.glob("*.py")):
+        return  # It was checked before; the hub may be out of reach now.
+    if revision not in {commit.commit_id for commit in HfApi().list_repo_commits(name)}:
+        raise ModelError(
+            f"{revision} of {name} is not on its main branch, so its code will not be run"
+        )
+
+
+def _has_index(name: str, directory: Path) -> bool:
+    """Return whether there is an index, and the hub has the files that it names."""
+    indexed = indexed_files(directory)
+    if not indexed or any(directory.glob(_WEIGHTS)):
+        return bool(indexed)
+    return indexed <= set(_files_of(name, directory))
+
+
+def _files_of(name: str, directory: Path) -> list[str]:
+    from huggingface_hub import HfApi
+
+    return list(HfApi().list_repo_files(name, revision=directory.name))
+
+
+def _weight_files(name: str, directory: Path) -> list[str]:
+    present = [path.name for path in directory.glob(_WEIGHTS)]
+    if present:
+        return [*present, *missing_numbered(present)]
+    files = _files_of(name, directory)
+    weights = [file for file in files if Path(file).match(_WEIGHTS) and "/" not in file]
+    if not weights:
+        raise ModelError(
+            f"{name} on Hugging Face has no {_WEIGHTS}; choose a repository with safetensors "
+            "weights"
+        )
+    return weights
+
+
+def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -> list[Path]:
+    """Fetch large files; a download that was interrupted goes on."""
+    for file in files:
+        if any(part in ("", "..") for part in f"{commit}/{file}".split("/")):
+            raise ModelError(
+                f"{name} on Hugging Face names {file!r}, which is outside the repository"
+            )
+    sizes = [sizes_of(name, commit, file) for file in files]
+    total = sum(size for size, _ in sizes)
+    paths = []
+    missing = total - sum(cached for _, cached in sizes)
+    with (
+        reserve_disk(name, cache_root(), missing, IN_HUB_CACHE) as written,
+        tracked(name, total, total - missing) as running,
+    ):
+        for index, file in enumerate(files):
+            log.info("fetching %s of %s (%d of %d)", file, name, index + 1, len(files))
+
+            def report(fraction: float, index: int = index) -> None:
+                later_bytes = sum(size - cached for size, cached in sizes[index + 1 :])
+                remaining = round((1 - fraction) * sizes[index][0]) + later_bytes
+                running.advance(total - remaining)
+                written(1 - remaining / max(1, missing))
+                progress(1 - remaining / max(1, total))
+
+            running.advance(running.done)
+            paths.append(download(name, commit, file, report))
+    return paths
+
+
+@contextmanager
+def hub_errors(name: str) -> Iterator[None]:
+    """Turn whatever the hub client raises into a `ModelError` that says what to do."""
+    from huggingface_hub import errors
+    from huggingface_hub.utils import httpx
+
+    try:
+        yield
+    except ModelError:
+        raise
+    except errors.GatedRepoError as error:
+        raise ModelError(
+            f"{name} is gated: accept its terms on Hugging Face, then set HF_TOKEN to a token "
+            "for that account"
+        ) from error
+    except errors.RepositoryNotFoundError as error:
+        raise NoSuchModel(
+            f"Hugging Face has no model {name}, or it is private: check the spelling, or set "
+            "HF_TOKEN to a token with access to it"
+        ) from error
+    except (errors.LocalEntryNotFoundError, errors.OfflineModeIsEnabled) as error:
+        if isinstance(cause := error.__cause__, errors.HfHubHTTPError):
+            raise ModelError(
+                f"Hugging Face responded with HTTP status {cause.response.status_code} for "
+                f"{name}: check HF_TOKEN and any proxy or mirror, or try again later"
+            ) from error
+        if isinstance(cause, Exception) and not isinstance(cause, errors.OfflineModeIsEnabled):
+            raise _unreachable(cause) from error
+        raise ModelError(f"HF_HUB_OFFLINE is set; unset it to download {name}") from error
+    except (httpx.ConnectError, httpx.ProxyError, httpx.TimeoutException) as error:
+        raise _unreachable(error) from error
+    except httpx.RequestError as error:
+        raise HubUnavailable("the connection to Hugging Face broke off") from error
+    except errors.HfHubHTTPError as error:
+        status = error.response.status_code
+        kind = HubUnavailable if status >= 500 or status in (408, 429) else ModelError
+        raise kind(
+            f"{name} could not be downloaded: Hugging Face responded with HTTP status {status}"
+        ) from error
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise ModelError(f"no space left for {name}: {IN_HUB_CACHE}") from error
+        raise ModelError(f"{name} could not be downloaded: {without_secrets(error)}") from error
+    except errors.HFValidationError as error:
+        raise ModelError(f"{name} is not a Hugging Face ID: {error}") from error
+    except Exception as error:
+        # The client may raise anything, and a broken download must not end the daemon.
+        reason = f"{type(error).__name__}: {without_secrets(error)}"
+        raise ModelError(f"{name} could not be downloaded: {reason}") from error
+
+
+def _unreachable(error: Exception) -> ModelError:
+    why = re.sub(r"\[Errno -?\d+\] ", "", without_secrets(error)) or type(error).__name__
+    return HubUnavailable(f"Hugging Face cannot be reached ({why}); check the internet connection")
+
+
+def without_secrets(error: Exception) -> str:
+    """Return an error's text without credentials and queries in URLs. Every node and client can
+    read why a model is missing, and a URL may contain a mirror's password or a signature."""
+    return _SECRET_IN_URL.sub("", str(error))

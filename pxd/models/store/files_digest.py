@@ -1,0 +1,41 @@
+"""Computes a model's files digest: it covers the checkpoint's fingerprint and the tokenizer."""
+
+import hashlib
+from pathlib import Path
+
+from pxd.models.describe import INDEX_NAME, describe_files, revision_of
+from pxd.models.errors import ModelError
+from pxd.models.store.manifest import metadata_files, read_label
+from pxd.models.store.stamps import cached_by_files
+
+HEX_DIGITS = 32
+MAX_FILE_BYTES = 256 << 20
+"""Larger metadata files are left out."""
+
+
+@cached_by_files
+def digest_files(directory: Path) -> str:
+    """Return a shortened SHA-256 of everything that affects the output. For files from the hub or
+    other nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
+    if label := read_label(directory):
+        return label.files_digest
+    return digest_metadata(directory, describe_files(directory).fingerprint)
+
+
+def digest_metadata(directory: Path, fingerprint: str) -> str:
+    """Combine a fingerprint with the small files in `directory`. Raises `ModelError`."""
+    digest = hashlib.sha256(fingerprint.encode())
+    try:
+        # A hub commit identifies all files, and programs may fetch more small files later.
+        paths = () if revision_of(directory) else metadata_files(directory)
+        for path in paths:
+            if path.name != INDEX_NAME and path.stat().st_size <= MAX_FILE_BYTES:
+                _add(digest, path.name, path.read_bytes())
+    except OSError as error:
+        raise ModelError(f"{directory} cannot be read: {error}") from error
+    return digest.hexdigest()[:HEX_DIGITS]
+
+
+def _add(digest: "hashlib._Hash", name: str, data: bytes) -> None:
+    for part in (name.encode(), data):
+        digest.update(len(part).to_bytes(8, "big") + part)

@@ -1,0 +1,124 @@
+"""Opens a model's files to send them to other nodes."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from pxd.models.describe import describe_files, revision_of
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import weight_files
+from pxd.models.store.chunks import (
+    SIDE_DIRECTORY,
+    ChunkedFile,
+    DamagedChunk,
+    MissingData,
+    digest_of,
+)
+from pxd.models.store.containment import check_file, is_linked
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.integrity import discard_blob, is_damaged_blob
+from pxd.models.store.manifest import (
+    MAX_CHANGED,
+    MAX_METADATA_BYTES,
+    Manifest,
+    MetadataFile,
+    MetadataName,
+    WeightsFile,
+    metadata_files,
+    read_label,
+)
+
+Stamp = tuple[tuple[str, int, int], ...]
+
+
+class SharedFiles:
+    """A model's files as they were when this object was made. Blocks."""
+
+    def __init__(self, directory: Path, digests: Path, revision: str = "") -> None:
+        """`digests` is the directory for digests of files that pxd did not create. Raises
+        `ModelError`."""
+        self.directory = directory
+        self.stamp = stamp_of(directory)
+        self._intact: set[str] = set()
+        model_files = describe_files(directory)
+        label = read_label(directory)
+        try:
+            self._weights = {
+                file: ChunkedFile(directory / file, digests) for file in model_files.present
+            }
+            self.manifest = Manifest(
+                fingerprint=model_files.fingerprint,
+                files_digest=digest_files(directory),
+                revision=revision,
+                source=label.source if label else "",
+                files=tuple(_list_metadata(directory)),
+                weights=tuple(map(_list_weights, self._weights.values())),
+            )
+        except (OSError, MissingData) as error:
+            raise ModelError(f"{directory} cannot be read: {error}") from error
+
+    def digests(self, file: str, first: int, count: int) -> bytes:
+        """See `ChunkedFile.digests`."""
+        if file not in self._weights:
+            raise MissingData(f"{file} is not here")
+        path = self.directory / file
+        if file not in self._intact and (revision_of(self.directory) or is_linked(path)):
+            # The digests of chunks are computed from the file, damaged or not.
+            if is_damaged_blob(path):
+                if not is_linked(path):
+                    discard_blob(path)
+                raise DamagedChunk(f"{file} in the Hugging Face cache")
+            self._intact.add(file)
+        return self._weights[file].digests(first, count)
+
+    def read(self, file: str, offset: int, size: int) -> bytes:
+        """Read bytes of any file in the manifest. Raises `MissingData` and OSError."""
+        if file in self._weights:
+            return self._weights[file].read_verified(offset, size)
+        if all(file != small.name for small in self.manifest.files):
+            raise MissingData(f"{file} is not here")
+        try:
+            check_file(self.directory / file, self.directory)
+        except ModelError as error:
+            raise MissingData(f"{file} was replaced") from error
+        with (self.directory / file).open("rb") as opened:
+            opened.seek(offset)
+            data = opened.read(size)
+        if len(data) < size:
+            raise MissingData(f"{file} has no bytes [{offset}, {offset + size})")
+        return data
+
+
+def _list_metadata(directory: Path) -> Iterator[MetadataFile]:
+    total = 0
+    for path in metadata_files(directory):
+        total += path.stat().st_size
+        if total > MAX_METADATA_BYTES:
+            raise ModelError(f"{directory} has over {MAX_METADATA_BYTES >> 20} MiB of small files")
+        try:
+            name = msgspec.convert(path.relative_to(directory).as_posix(), MetadataName)
+        except msgspec.ValidationError:
+            continue  # models have no files with such names
+        data = path.read_bytes()
+        yield MetadataFile(name, len(data), digest_of(data))
+
+
+def _list_weights(file: ChunkedFile) -> WeightsFile:
+    digest = digest_of(file.read(0, file.header_size))
+    changed = min(max(0, file.path.stat().st_mtime_ns), MAX_CHANGED)
+    return WeightsFile(
+        file.path.name, file.size, file.header_size, digest, tuple(file.held()), changed
+    )
+
+
+def stamp_of(directory: Path) -> Stamp:
+    """Return a value that changes whenever a model's files do. Raises `ModelError`."""
+    try:
+        paths = [*metadata_files(directory), *weight_files(directory)]
+        paths += sorted((directory / SIDE_DIRECTORY).glob("*.chunks"))
+        stats = ((path.name, path.stat()) for path in paths)
+        # Use the inode's change time: `cp -p` and others set back the modification time.
+        return tuple((name, stat.st_size, stat.st_ctime_ns) for name, stat in stats)
+    except OSError as error:
+        raise ModelError(f"{directory} cannot be read: {error}") from error

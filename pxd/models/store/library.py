@@ -1,0 +1,251 @@
+"""Finds models on this machine. Everything here blocks."""
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pxd.cluster.model_names import gguf_commit, is_gguf_source, split_adapter
+from pxd.cluster.model_spec import Revision
+from pxd.models.describe import ModelFiles, describe_files, revision_of
+from pxd.models.errors import ModelError
+from pxd.models.gguf.linked_directory import linked_directory
+from pxd.models.hub import hugging_face
+from pxd.models.hub.hub_cache import cached_files, delete_downloads, repository_directory
+from pxd.models.hub.running_downloads import cancel_downloads
+from pxd.models.store.disk_usage import files_below, freeable_bytes
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.integrity import damaged_metadata
+from pxd.models.store.local_models import gguf_of, parts_of, projectors_of
+from pxd.models.store.manifest import TOKENIZERS, metadata_files, read_label
+from pxd.models.store.model_store import ModelStore
+
+CANCEL_TIMEOUT_S = 5.0
+
+
+class FilesOnDisk(NamedTuple):
+    """The files of a model that pxd put on this machine, and those that came from elsewhere."""
+
+    own: set[Path]
+    external: set[Path]
+
+
+class Deleted(NamedTuple):
+    """The bytes that removing a model has freed, and where external files remain."""
+
+    freed: int
+    left: list[str]
+
+
+class ModelLibrary:
+    """Finds models in the user's directories, in the Hugging Face cache, and under `root`, which
+    holds those from other nodes and GGUF downloads."""
+
+    def __init__(
+        self,
+        root: Path,
+        sources: Callable[[str], tuple[str, ...]] = lambda name: (name,),
+        report: Callable[[str, str], None] = lambda _name, _reason: None,
+    ) -> None:
+        """`sources` lists the directories and hub ids that the user gave for a model's name.
+        `report` gets a model's name and what is damaged about its files, from any thread."""
+        self._report = report
+        self._damage: dict[str, str] = {}
+        self._sources = sources
+        self.store = ModelStore(root / "models")
+        self.digests = root / "digests"
+        self.checks = root / "checks"
+        self._links = root / "gguf"
+
+    def clean_up(self) -> None:
+        """Delete what an earlier run has left and is not needed. Call this before anything else."""
+        self.store.discard_unfinished()
+        shutil.rmtree(self._links, ignore_errors=True)
+
+    def find(
+        self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
+    ) -> Path | None:
+        """Return a directory with at least the model's configuration, tokenizer and layout. A
+        fingerprint or files digest must match. Among the hub's commits, `revision` is preferred."""
+        for directory in self._candidates(name, fingerprint, revision, files_digest):
+            if (
+                self._is_intact(name, directory)
+                and _model_files(directory, fingerprint) is not None
+                and _has_tokenizer(directory)
+                and (not files_digest or digest_files(directory) == files_digest)
+            ):
+                return directory
+        return None
+
+    def current(self, name: str, revision: Revision) -> Path | None:
+        """Return a directory with that revision or, if there is none, with any."""
+        directory = None
+        if revision.files_digest:
+            directory = self.find(
+                name, revision.fingerprint, revision.commit, revision.files_digest
+            )
+        return directory or self.find(name)
+
+    def identify(self, name: str, directory: Path) -> Revision:
+        """Return the revision of a model in `directory`. Raises `ModelError`."""
+        fingerprint = describe_files(directory).fingerprint
+        return Revision(fingerprint, self.revision(name, directory), digest_files(directory))
+
+    def own(self, name: str) -> Path | None:
+        """Return the directory where the user keeps the model here; None for the demo and for hub
+        models."""
+        directory = self.elsewhere(name) if name != hugging_face.DEMO else None
+        if directory is None or revision_of(directory) or self.revision(name, directory):
+            return None
+        return directory
+
+    def linked(self, source: str) -> Path | None:
+        """Return the directory for a GGUF file here, or for Ollama's manifest of one; None for any
+        other source. Raises `ModelError`."""
+        is_file = os.path.isabs(source) and os.path.isfile(source)
+        return linked_directory(Path(source), self._links) if is_file else None
+
+    def find_layers(
+        self,
+        name: str,
+        fingerprint: str,
+        start: int,
+        end: int | None,
+        revision: str = "",
+        vision: bool = False,
+    ) -> Path | None:
+        """Return a directory with all that a stage needs; see `ModelFiles.tensors_for`."""
+        for directory in self._candidates(name, fingerprint, revision):
+            model_files = _model_files(directory, fingerprint)
+            if (
+                self._is_intact(name, directory)
+                and model_files is not None
+                and model_files.has_data(model_files.tensors_for(start, end, vision=vision))
+            ):
+                return directory
+        return None
+
+    def _is_intact(self, name: str, directory: Path) -> bool:
+        if files := damaged_metadata(directory):
+            self.damaged(name, ", ".join(files))
+        return not files
+
+    def damaged(self, name: str, what: str) -> None:
+        """Note that `what`, a part of a model's files, differs from its digest."""
+        self._damage[name] = f"{what} did not match its digest on this node's disk"
+        self._report(name, self._damage[name])
+
+    def repaired(self, name: str) -> None:
+        self._damage.pop(name, None)
+
+    def advice(self, name: str) -> str:
+        """Return what to say first if a model's files cannot be fetched; often nothing."""
+        copy = self.store.find(name)
+        label = read_label(copy) if copy else None
+        clauses = [self._damage.get(name, "")]
+        if label is not None and label.source:
+            clauses.append(
+                f"to recreate this copy: `pxd stop {name}`, `pxd rm {name}`, and `pxd pull` as "
+                "before"
+            )
+        return "".join(f"{clause}; " for clause in clauses if clause)
+
+    def _candidates(
+        self, name: str, fingerprint: str, revision: str, files_digest: str = ""
+    ) -> Iterator[Path]:
+        sources = self._sources(name)
+        for source in sources:
+            for wanted in dict.fromkeys((revision, "")):
+                if (path := self._cached(source, wanted)) is not None:
+                    yield path
+        if (kept := self.store.find(name, fingerprint, files_digest)) is not None:
+            yield kept
+
+    def elsewhere(self, name: str) -> Path | None:
+        """Return where a model's files are, except for copies from other nodes."""
+        paths = (self._cached(source) for source in self._sources(name))
+        return next((path for path in paths if path is not None), None)
+
+    def files_of(self, name: str) -> FilesOnDisk:
+        """Return all that a model takes on this machine: copies of any revision, finished or not,
+        downloads, and the user's files. Raises `OSError`."""
+        copies = [*self.store.directories(name), self.store.staging_directory(name)]
+        files = FilesOnDisk({path for copy in copies for path in files_below(copy)}, set())
+        for source in self._own_sources(name):
+            downloaded, others = cached_files(source)
+            files.own.update(downloaded)
+            files.external.update(others if downloaded or others else _users_files(source))
+        return files
+
+    def _own_sources(self, name: str) -> list[str]:
+        """Return a model's sources. With an adapter, that is only the adapter, because the base is
+        a separate model."""
+        return [split_adapter(source)[1] or source for source in self._sources(name)]
+
+    def remove(self, name: str) -> Deleted:
+        """Delete all that pxd has fetched, downloaded or made of a model. Raises `OSError`."""
+        sources = self._own_sources(name)
+        for source in sources:
+            cancel_downloads(hugging_face.hub_gguf_source(source) or source, CANCEL_TIMEOUT_S)
+        freed = freeable_bytes(self.files_of(name).own)
+        self.store.remove(name)
+        for source in sources:
+            delete_downloads(source)
+        left = [
+            str(repository_directory(source)) if hugging_face.is_hub_id(source) else source
+            for source in sources
+            if cached_files(source).others or _users_files(source)
+        ]
+        return Deleted(freed, left)
+
+    def source(self, name: str) -> str:
+        """Return where to fetch a model that is on no other node."""
+        sources = self._sources(name)
+        usable = (
+            source for source in sources if hugging_face.is_hub_id(source) or self._cached(source)
+        )
+        return next(usable, sources[0] if is_gguf_source(sources[0]) else sources[-1])
+
+    def revision(self, name: str, directory: Path) -> str:
+        """Return the hub's commit for what is in `directory`, if known."""
+        if label := read_label(directory):
+            return label.revision
+        if directory.parent == self._links:
+            files = (source for source in self._sources(name) if self._cached(source) == directory)
+            return gguf_commit(next(files, ""))
+        from_hub = any(map(hugging_face.is_hub_id, self._sources(name)))
+        return revision_of(directory) if from_hub else ""
+
+    def _cached(self, source: str, revision: str = "") -> Path | None:
+        try:
+            return self.linked(source) or hugging_face.cached_directory(source, revision)
+        except ModelError:
+            return None
+
+
+def _users_files(source: str) -> list[Path]:
+    """Return the files of a model's directory, or the parts of a GGUF file, with links followed."""
+    path = Path(source)
+    files = []
+    if path.is_absolute() and os.path.isdir(path):
+        files = [*metadata_files(path), *path.glob("*.safetensors")]
+    elif path.is_absolute() and os.path.isfile(path):
+        with suppress(ModelError):  # It is no model, so it takes no model's space.
+            files = [*parts_of(gguf_of(path)), *projectors_of(path)[:1]]
+    return [file.resolve() for file in files]
+
+
+def _has_tokenizer(directory: Path) -> bool:
+    """Return whether the tokenizer is there: other programs may put single files into the hub's
+    cache."""
+    return not revision_of(directory) or any(any(directory.glob(pattern)) for pattern in TOKENIZERS)
+
+
+def _model_files(directory: Path, fingerprint: str) -> ModelFiles | None:
+    try:
+        model_files = describe_files(directory)
+    except ModelError:
+        return None
+    return model_files if fingerprint in ("", model_files.fingerprint) else None

@@ -1,0 +1,222 @@
+"""Keeps models from other nodes and GGUF models from the hub, each in a directory of its own.
+
+Weight files have their full size from the start, with holes for missing data. Everything here
+blocks.
+"""
+
+import hashlib
+import os
+import re
+import shutil
+from collections.abc import Container, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from pxd.models.describe import describe_files
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import weight_files
+from pxd.models.gguf.origin import ORIGIN
+from pxd.models.store.chunks import (
+    SIDE_DIRECTORY,
+    Chunk,
+    ChunkedFile,
+    digest_of,
+    journal_path,
+    tensor_spans,
+)
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.integrity import CHUNKS_AT_A_TIME, HEADER_DIGESTS, MAX_THREADS, HeaderDigests
+from pxd.models.store.manifest import (
+    LABEL,
+    Manifest,
+    MetadataFile,
+    ModelLabel,
+    WeightsFile,
+    metadata_files,
+    read_label,
+)
+
+
+class ModelStore:
+    """The models below `root`."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+
+    def directory_of(self, name: str, model: Manifest | ModelLabel) -> Path:
+        """Return the directory for exactly this model, whether it exists or not."""
+        content = msgspec.json.encode((name, model.fingerprint, model.files_digest))
+        slug = re.sub(r"[^A-Za-z0-9.-]+", "-", name.rstrip("/").rpartition("/")[2]).strip("-.")
+        return self.root / f"{slug[:60] or 'model'}-{hashlib.sha256(content).hexdigest()[:16]}"
+
+    def staging_directory(self, name: str) -> Path:
+        """Return where a copy is made before `adopt` stores it."""
+        return self.root / f".{hashlib.sha256(name.encode()).hexdigest()[:16]}.part"
+
+    def adopt(self, name: str, source: str) -> None:
+        """Store the copy in the staging directory of `name`; `source` is the original's
+        fingerprint."""
+        directory = self.staging_directory(name)
+        model_files = describe_files(directory)
+        label = ModelLabel(name, model_files.fingerprint, digest_files(directory), source=source)
+        # Open all files first: once there is a journal, chunks without a digest count as missing.
+        files = open_weights(directory)
+        with ThreadPoolExecutor(MAX_THREADS) as pool:
+            jobs: list[Future[Any]] = [pool.submit(_sync, file.path) for file in files]
+            for file in files:
+                for first in range(0, file.count, CHUNKS_AT_A_TIME):
+                    count = min(CHUNKS_AT_A_TIME, file.count - first)
+                    jobs.append(pool.submit(file.digests, first, count))
+        for job in jobs:
+            job.result()
+        write_label(directory, label)
+        target = self.directory_of(name, label)
+        shutil.rmtree(target, ignore_errors=True)
+        directory.rename(target)
+
+    def find(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path | None:
+        """Return the directory of a model, the latest if there are several. It may be
+        incomplete."""
+        copies = [
+            (changed, directory)
+            for changed, directory, label in self._labels()
+            if label.name == name
+            and fingerprint in ("", label.fingerprint)
+            and files_digest in ("", label.files_digest)
+        ]
+        return max(copies)[1] if copies else None
+
+    def names(self) -> list[str]:
+        return sorted({label.name for _, _, label in self._labels()})
+
+    def directories(self, name: str) -> list[Path]:
+        """Return the directories of all stored copies of a model."""
+        return [directory for _, directory, label in self._labels() if label.name == name]
+
+    def remove(self, name: str) -> int:
+        """Delete all stored copies of a model; returns how many there were."""
+        directories = self.directories(name)
+        for directory in directories:
+            _delete(directory)
+        return len(directories)
+
+    def discard_outdated(self, name: str, wanted: Container[str]) -> bool:
+        """Delete the fetched copies of a model whose files digests are not `wanted`, and return
+        whether there were any."""
+        outdated = [
+            directory
+            for _, directory, label in self._labels()
+            if label.name == name and label.files_digest not in wanted
+            if not label.source
+        ]
+        for directory in outdated:
+            _delete(directory)
+        return bool(outdated)
+
+    def discard_unfinished(self) -> None:
+        """Delete what a killed node left of copies. Call this before any copy is made."""
+        for directory in self.root.glob(".*.part"):
+            shutil.rmtree(directory, ignore_errors=True)
+
+    def _labels(self) -> Iterator[tuple[int, Path, ModelLabel]]:
+        """Yield each label with the time when it was written."""
+        for path in sorted(self.root.glob(f"*/{LABEL}")):
+            directory = path.parents[1]
+            try:
+                if label := read_label(directory):
+                    yield path.stat().st_mtime_ns, directory, label
+            except (ModelError, FileNotFoundError):
+                continue  # from another release, or being deleted now
+
+
+def make_directory(directory: Path) -> None:
+    """Make a directory that pxd fills."""
+    (directory / SIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
+
+
+def make_empty(directory: Path) -> None:
+    """Make the directory for a copy, unless the sandbox has. Raises `FileExistsError` if it has
+    files."""
+    directory.mkdir(parents=True, exist_ok=True)
+    if any(directory.iterdir()):
+        raise FileExistsError(f"{directory} is not empty")
+
+
+def open_weights(directory: Path) -> list[ChunkedFile]:
+    return [ChunkedFile(path) for path in weight_files(directory)]
+
+
+def missing_chunks(files: Iterable[ChunkedFile], tensors: Container[str]) -> dict[Chunk, int]:
+    """Return the chunks of `tensors` that are not here, in order and with their sizes."""
+    return {
+        chunk: file.span(chunk.number, 1)[1]
+        for file in files
+        for chunk in file.chunks_of(tensors)
+        if not file.has(chunk.number)
+    }
+
+
+def missing_bytes(directory: Path, tensors: Container[str]) -> int:
+    return sum(missing_chunks(open_weights(directory), tensors).values())
+
+
+def tensor_bytes(directory: Path, tensors: Container[str]) -> int:
+    spans = (span for path in weight_files(directory) for span in tensor_spans(path).items())
+    return sum(end - begin for name, (begin, end) in spans if name in tensors)
+
+
+def write_label(directory: Path, label: ModelLabel) -> None:
+    """Write a copy's label, and the digests of its small files and headers as they are now. Call
+    this last: a directory without a label counts as incomplete."""
+    content = msgspec.json.encode(label)
+    headers: HeaderDigests = {LABEL: (len(content), digest_of(content))}
+    for path in metadata_files(directory):
+        data = path.read_bytes()
+        headers[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
+    headers.pop(ORIGIN, None)  # It follows the hub's commits.
+    for file in open_weights(directory):
+        headers[file.path.name] = file.header_size, digest_of(file.read(0, file.header_size))
+    _replace(directory / HEADER_DIGESTS, msgspec.msgpack.encode(headers))
+    _replace(directory / LABEL, content)
+
+
+def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
+    """Return whether a file's header is here, or all of a small file."""
+    path = directory / file.name
+    if not path.is_file() or path.stat().st_size != file.size:
+        return False
+    with path.open("rb") as opened:
+        return digest_of(opened.read(file.header_size)) == file.digest
+
+
+def write_header(directory: Path, file: MetadataFile | WeightsFile, header: bytes) -> None:
+    """Create a file that begins with `header`, followed by holes."""
+    (directory / file.name).parent.mkdir(exist_ok=True)
+    # A journal of an earlier file with this name is no longer valid.
+    journal_path(directory / file.name).unlink(missing_ok=True)
+    _replace(directory / file.name, header, file.size)
+
+
+def _delete(directory: Path) -> None:
+    # Without its label, a half-deleted directory is never found.
+    (directory / LABEL).unlink()
+    shutil.rmtree(directory)
+
+
+def _sync(path: Path) -> None:
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+
+
+def _replace(path: Path, data: bytes, size: int = 0) -> None:
+    """Write a file of at least `size` bytes, completely or not at all."""
+    temporary = path.with_name(f".{path.name}.part")
+    with temporary.open("wb") as file:
+        file.write(data)
+        file.truncate(max(size, len(data)))
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)

@@ -1,0 +1,89 @@
+"""Defines what the choice of TP groups depends on, and its result."""
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from pxd.planning.model import MAX_REFUSAL, NodeId
+from pxd.planning.result import Basis
+from pxd.planning.tensor_parallel.groups import Group
+from pxd.wire import MAX_RANKS, CollectiveKind, Count
+
+MAX_FAILURES = 16
+Detail = Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)]
+Ids = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MAX_RANKS)]
+
+NoGroupCode = Literal[
+    # These pass by themselves: stages are `loading`, or requests keep the model `busy`.
+    "loading",
+    "busy",
+    # The model rules out groups, for its executor's reason in `detail`, if any.
+    "unsharded",
+    # The link between the two `nodes` rules out a group.
+    "indirect",
+    "wireless",
+    # It has `failed`, for the reason in `detail`.
+    "failed",
+    # `--tp` asks for `ranks`. The heads could be divided among `count`; `nodes` have only `count`
+    # devices; these are unlike; or the model does not fit into such groups, or their `--layers`.
+    "tp-heads",
+    "tp-devices",
+    "tp-unlike",
+    "tp-memory",
+    "tp-layers",
+]
+
+
+class NoGroup(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Why devices are in no group: a code with its arguments. `pxd/views/groups.py` words it."""
+
+    code: NoGroupCode
+    nodes: Ids = ()
+    ranks: Count = 0
+    count: Count = 0
+    detail: Detail = ""
+
+
+class GroupFailure(msgspec.Struct, frozen=True):
+    """The group of these sorted `devices` has failed so many `times` with this `collective`. Once
+    that has `expired`, it may be formed again."""
+
+    devices: Ids
+    collective: CollectiveKind
+    detail: Detail
+    times: Count = 1
+    expired: bool = False
+
+
+class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
+    """What groups depend on beside a plan's `Basis`."""
+
+    waits: Literal["", "loading", "busy"] = ""
+    """Why the pipelines are to stay as they are for now, if they are."""
+    failures: tuple[GroupFailure, ...] = ()
+    without_backends: frozenset[str] = frozenset()
+    """The offers whose groups use TLS, even on a trusted link."""
+
+    @property
+    def given_up(self) -> list[GroupFailure]:
+        """The groups that did not even work over TLS, and are not to be tried again yet."""
+        return [
+            failure
+            for failure in self.failures
+            if failure.collective == "tls" and not failure.expired
+        ]
+
+    @property
+    def why_failed(self) -> NoGroup | None:
+        return NoGroup("failed", detail=self.given_up[-1].detail) if self.given_up else None
+
+    def has_failed(self, group: Group) -> bool:
+        devices = tuple(sorted(offer for offer, _ in group.ranks))
+        return any(failure.devices == devices for failure in self.given_up)
+
+
+class GroupingChoice(msgspec.Struct, frozen=True):
+    """`basis` has the groups and the context."""
+
+    basis: Basis
+    why_no_group: NoGroup | None = None

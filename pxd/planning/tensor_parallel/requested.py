@@ -1,0 +1,115 @@
+"""Forms the groups that `--tp` asks for, whether or not they pay.
+
+The rest of the planner then treats each as one device. A device that finds no partners serves
+alone, and so do all if the model does not fit into groups. Partners have the same `--layers`.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from pxd.planning.context import holds_model
+from pxd.planning.fixed_layers import has_fixed
+from pxd.planning.model import NodeOffer
+from pxd.planning.replan import with_kept_context
+from pxd.planning.result import Basis, PlanInputs
+from pxd.planning.tensor_parallel.candidates import Candidates
+from pxd.planning.tensor_parallel.goal import GroupingChoice, GroupingGoal, NoGroup
+from pxd.planning.tensor_parallel.groups import Group, ranks_of
+from pxd.wire import MAX_RANKS
+
+
+def asks_for_groups(inputs: PlanInputs) -> bool:
+    return not inputs.model.encoder and any(offer.ranks > 1 for offer in inputs.offers)
+
+
+def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
+    """Decide on the groups and the context. Groups of the previous pipelines stay as they are."""
+    inputs = basis.inputs
+    if not asks_for_groups(inputs):
+        return GroupingChoice(with_kept_context(basis))
+    asking = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
+    candidates = Candidates(inputs, asking, goal.without_backends)
+    before = (ranks_of(name) for placement in basis.previous for name, _, _ in placement)
+    kept = (
+        candidates.linked(ranks)
+        for ranks in before
+        if all(id in asking and asking[id].ranks == len(ranks) for id, _ in ranks)
+        and len({asking[id].fixed_layers for id, _ in ranks}) == 1
+    )
+    groups: list[Group] = []
+    free = dict(asking)
+    for group in filter(None, kept):
+        _take(group, groups, free, goal)
+    serving = {offer for placement in basis.previous for offer, _, _ in placement}
+    for alike in candidates.alike():
+        for members in _partner_sets([offer for offer in alike if offer.id in free], candidates):
+            # A node that returns would have the others drop what they load, while nothing answers.
+            if goal.waits == "loading" and len({offer.node for offer in members}) > 1:
+                continue
+            if goal.waits == "busy" and (
+                basis.max_pipelines or any(offer.id in serving for offer in members)
+            ):
+                continue
+            if new := candidates.of(members):
+                _take(new, groups, free, goal)
+    grouped = replace(inputs, groups=tuple(groups))
+    why = _why_ungrouped(inputs, goal, [*free.values()]) if free else None
+    if groups and holds_model(grouped):
+        basis = replace(basis, inputs=grouped)
+    elif groups:
+        why = NoGroup("tp-layers" if has_fixed(inputs) else "tp-memory")
+    return GroupingChoice(with_kept_context(basis), why_no_group=why)
+
+
+def _take(
+    group: Group, groups: list[Group], free: dict[str, NodeOffer], goal: GroupingGoal
+) -> None:
+    """Add `group` to `groups` and claim its offers, unless one is taken or the group has failed."""
+    if all(id in free for id, _ in group.ranks) and not goal.has_failed(group):
+        groups.append(group)
+        for id, _ in group.ranks:
+            del free[id]
+
+
+def _partner_sets(offers: Sequence[NodeOffer], candidates: Candidates) -> Iterator[list[NodeOffer]]:
+    """Divide offers into sets of the size that they ask for: within nodes, and then across."""
+    left = sorted(offers, key=lambda offer: (offer.node, offer.device))
+    for across_nodes in (False, True):
+        for first in list(left):
+            if first not in left:
+                continue
+            members: list[NodeOffer] = []
+            for other in left[left.index(first) :]:
+                suits = (other.ranks, other.fixed_layers) == (first.ranks, first.fixed_layers)
+                is_near = across_nodes or other.node == first.node
+                if suits and is_near and all(candidates.joins(other, peer) for peer in members):
+                    members.append(other)
+            members = members[: first.ranks]
+            if len(members) == first.ranks:
+                left = [offer for offer in left if offer not in members]
+                yield members
+
+
+def _why_ungrouped(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer]) -> NoGroup:
+    """Why these offers are in no group."""
+    [(ranks, count)] = Counter(offer.ranks for offer in left).most_common(1)
+    sharding = inputs.model.sharding_on(left[0].executor)
+    units = sharding.units
+    if units < 2:
+        return NoGroup("unsharded", detail=sharding.refusal)
+    possible = [n for n in range(2, units + 1) if not (sharding.equal_only and units % n)]
+    if ranks not in possible:
+        return NoGroup("tp-heads", ranks=ranks, count=min(possible, key=lambda n: abs(n - ranks)))
+    if count < ranks:
+        nodes = tuple(dict.fromkeys(offer.node for offer in left if offer.ranks == ranks))
+        return NoGroup("tp-devices", nodes[:MAX_RANKS], ranks=ranks, count=count)
+    candidates = Candidates(inputs, [offer.id for offer in left])
+    if why := goal.why_failed or candidates.why_unlinked():
+        return why
+    if goal.waits and any(
+        next(_partner_sets(alike, candidates), None) for alike in candidates.alike()
+    ):
+        return NoGroup(goal.waits)
+    return NoGroup("tp-unlike", ranks=ranks)

@@ -1,0 +1,163 @@
+"""Builds the steps that a head sends down its pipeline."""
+
+from array import array
+from collections.abc import Iterable
+from collections.abc import Sequence as Items
+from dataclasses import dataclass, field
+
+from pxd.scheduler.requests import Sequence
+from pxd.wire import (
+    MAX_CONTEXT,
+    MAX_VECTORS,
+    BlockCopy,
+    CacheLimits,
+    Embed,
+    EncoderPass,
+    History,
+    NewBlocks,
+    NewRequest,
+    Row,
+    StateCheckpoint,
+    Step,
+    Tensor,
+    scored_tokens,
+)
+
+MAX_NEW_REQUEST_BYTES = 1 << 17
+"""Once a step's new requests take this many bytes, no more are added. The largest one on top of
+them still fits in the header."""
+
+DOUBLING_CONTEXT = 4096
+"""At this context length, a token takes about twice as long to compute as the first one."""
+
+
+def work_at(position: int) -> float:
+    """Return the cost of the token at `position`, relative to a prompt's first token."""
+    return 1 + position / DOUBLING_CONTEXT
+
+
+def work_of(rows: Iterable[Row]) -> float:
+    """Return the cost of computing `rows`, relative to a prompt's first token."""
+    return sum(row.count * work_at(row.position) for row in rows)
+
+
+@dataclass(slots=True)
+class PlannedStep:
+    """A step being planned or in flight. `pxd.wire.Step` explains its fields."""
+
+    number: int
+    rows: list[Row] = field(default_factory=list)
+    tokens: list[int] = field(default_factory=list)  # the rows' tokens, one row after the other
+    new_requests: list[NewRequest] = field(default_factory=list)
+    new_blocks: list[NewBlocks] = field(default_factory=list)
+    releases: list[int] = field(default_factory=list)
+    store: BlockCopy | None = None
+    load: BlockCopy | None = None
+    restores: list[StateCheckpoint] = field(default_factory=list)
+    saves: list[StateCheckpoint] = field(default_factory=list)
+    cache_limits: CacheLimits | None = None
+    evicted: tuple[int, ...] = ()
+    moves: tuple[tuple[int, int], ...] = ()
+    mtp_tokens: int | None = None
+    max_tokens: int = MAX_CONTEXT  # its budget, which a row that cannot be divided may exceed
+    new_request_bytes: int = 0
+    num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
+    num_vectors: int = 0
+
+    def accepts(self, sequence: Sequence) -> bool:
+        """Whether the headers can hold the sequence's `NewRequest` and embedding, if it has any."""
+        if self.num_vectors >= MAX_VECTORS and _gives_vector(sequence):
+            return False
+        return sequence.announced or self.new_request_bytes < MAX_NEW_REQUEST_BYTES
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.rows and self.store is None and self.load is None
+
+    def announce(self, sequence: Sequence) -> None:
+        """Send the stages what they do not know yet: the request, and its new blocks."""
+        number = sequence.number
+        if not sequence.announced:
+            sequence.announced = True
+            request = sequence.request
+            new_request = NewRequest(
+                number,
+                request.sampling,
+                cached=sequence.num_sent,
+                hits=sequence.hits,
+                history=sequence.history(),
+                task=request.task,
+                state_blocks=tuple(sequence.restore_from) if sequence.must_load_checkpoint else (),
+                images=sequence.images,
+            )
+            self.new_requests.append(new_request)
+            self.new_request_bytes += _max_bytes(new_request)
+        if sequence.num_announced_blocks < len(sequence.blocks):
+            blocks = tuple(sequence.blocks[sequence.num_announced_blocks :])
+            self.new_blocks.append(NewBlocks(number, blocks))
+            sequence.num_announced_blocks = len(sequence.blocks)
+
+    def add_row(self, sequence: Sequence, count: int, draft_tokens: Items[int] = ()) -> None:
+        """Add a row with the next `count` tokens of an announced sequence, then `draft_tokens`.
+
+        A row that reaches the sequence's last token samples after it, and after each draft token.
+        """
+        start = sequence.num_sent
+        total = count + len(draft_tokens)
+        reaches_end = start + count == len(sequence.tokens)
+        num_samples = 1 + len(draft_tokens) if reaches_end else 0
+        if sequence.unscored:
+            self.num_scored += num_samples
+        if _gives_vector(sequence):
+            self.num_vectors += num_samples
+        self.rows.append(Row(sequence.number, start, total, num_samples))
+        self.tokens += sequence.tokens[start : start + count]
+        self.tokens += draft_tokens
+        sequence.num_sent += total
+        sequence.draft_tokens = list(draft_tokens)
+        sequence.awaiting_token = num_samples > 0
+
+    def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
+        """Return the message for the first stage, and its payload: the token ids as int32."""
+        needs_ids = self.mtp_tokens is not None or any(row.num_samples > 1 for row in self.rows)
+        step = Step(
+            pipeline=pipeline,
+            session=session,
+            step=self.number,
+            rows=tuple(self.rows),
+            tensor=Tensor("i32", (len(self.tokens),)),
+            new_requests=tuple(self.new_requests),
+            new_blocks=tuple(self.new_blocks),
+            releases=tuple(self.releases),
+            store=self.store,
+            load=self.load,
+            restores=tuple(self.restores),
+            saves=tuple(self.saves),
+            cache_limits=self.cache_limits,
+            evicted=self.evicted,
+            moves=self.moves,
+            token_ids=tuple(self.tokens) if needs_ids else (),
+            mtp_tokens=self.mtp_tokens,
+        )
+        return step, array("i", self.tokens).tobytes()
+
+
+def _gives_vector(sequence: Sequence) -> bool:
+    return isinstance(sequence.request.task, Embed | EncoderPass)
+
+
+def _max_bytes(new_request: NewRequest) -> int:
+    """Return an upper bound on the msgpack size of a `NewRequest`'s variable-length fields."""
+    sampling = new_request.sampling
+    history = new_request.history or History()
+    int_lists = (
+        new_request.hits,
+        new_request.state_blocks,
+        sampling.suppressed,
+        scored_tokens(new_request.task),
+        history.prompt,
+        history.output,
+    )
+    int_bytes = 5 * sum(map(len, int_lists))
+    struct_bytes = 15 * len(sampling.logit_bias) + 56 * len(new_request.images)
+    return int_bytes + struct_bytes + len(sampling.grammar)

@@ -1,0 +1,54 @@
+"""Divides the memory of a stage's KV cache between blocks and the state of running requests.
+
+Live state lies outside the pool of blocks, on every executor. Checkpoints of it take free blocks,
+except on llama.cpp, which divides the memory beyond its context by itself.
+"""
+
+from typing import NamedTuple
+
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+
+MAX_RUNNING = 255
+"""The max requests that a pipeline runs at once."""
+
+
+class CacheSizes(NamedTuple):
+    """The sizes that determine how much cache memory a stage's layers need."""
+
+    token_bytes: int  # KV for each token
+    state_bytes: int  # recurrent or sliding-window state for each request, whatever its length
+    hidden_size: int
+
+    @property
+    def block_bytes(self) -> int:
+        """The size of one block.
+
+        A stage without attention has no KV, but needs blocks for checkpoints. It counts a token as
+        a 16-bit hidden state, roughly one layer's KV, so that its state fills about as many blocks
+        as that of other stages.
+        """
+        return BLOCK_TOKENS * (self.token_bytes or 2 * self.hidden_size)
+
+    def bytes_for(self, tokens: int) -> int:
+        """Return the cache memory needed for `tokens`. If there is state, it gets at least 1/5."""
+        paged_bytes = blocks_for(tokens) * self.block_bytes
+        if not self.state_bytes:
+            return paged_bytes
+        return paged_bytes + max(self.state_bytes, paged_bytes // 4)
+
+    def tokens_for(self, kv_bytes: int) -> int:
+        """Invert `bytes_for`. `num_blocks` may give more, since it reserves only whole states."""
+        if self.state_bytes:
+            kv_bytes = min(kv_bytes - self.state_bytes, kv_bytes * 4 // 5)
+        return max(0, kv_bytes) // self.block_bytes * BLOCK_TOKENS
+
+    def max_requests(self, kv_bytes: int) -> int:
+        """How many states a fifth of `kv_bytes` holds, but at least one; 0 if there is no state."""
+        if not self.state_bytes:
+            return 0
+        return min(max(1, kv_bytes // 5 // self.state_bytes), MAX_RUNNING)
+
+    def num_blocks(self, kv_bytes: int) -> int:
+        """Return how many blocks fit in `kv_bytes` beside the states of `max_requests` requests."""
+        reserved_bytes = self.max_requests(kv_bytes) * self.state_bytes
+        return max(0, kv_bytes - reserved_bytes) // self.block_bytes

@@ -1,0 +1,89 @@
+"""Chooses which requests to preempt when KV blocks or slots run out.
+
+Sources (tenants) get max-min fair shares: one that holds more gives way to one that holds less. It
+always keeps its first sequence, since computing a long prompt again costs more than the wait.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from collections.abc import Sequence as Items
+
+from pxd.scheduler.requests import Sequence
+
+
+def rank(sequence: Sequence) -> tuple[int, int]:
+    """Return the sort key for preemption: the highest rank goes first.
+
+    Every preemption lowers a sequence's rank, so that urgent requests cannot starve it.
+    """
+    return sequence.request.priority - sequence.preemptions, sequence.admission_order
+
+
+def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence | None:
+    """Choose a sequence to preempt so that `sequence` gets another block; perhaps itself.
+
+    Returns None if it has to wait for steps in flight. One sequence is always spared, so the
+    pipeline makes progress.
+    """
+    sources = _by_source(running)
+    largest = max(sources.values(), key=_count_blocks)
+    if len(sources) > 1 and len(largest) > 1:
+        candidates = largest[1:]
+    else:
+        candidates = [seq for seq in running if rank(seq) >= rank(sequence)]
+    return max((seq for seq in candidates if seq.is_idle), key=rank, default=None)
+
+
+def victims_for_admission(
+    running: Iterable[Sequence],
+    source: str,
+    blocks: int,
+    *,
+    missing_blocks: int,
+    missing_slots: int,
+    ref_count: Callable[[int], int],
+) -> list[Sequence]:
+    """Choose sequences to preempt for a new sequence of `source` that needs `blocks` blocks.
+
+    Returns none unless they free all that is missing. A slot is a place among the running
+    sequences. `ref_count` says how many sequences share a block.
+    """
+    sources = _by_source(running)
+    same_source = sources.pop(source, [])
+    chosen: list[Sequence] = []
+    while missing_blocks > 0 or missing_slots > 0:
+        # Shares are measured in whichever resource is missing.
+        share_of: Callable[[Items[Sequence]], int]
+        if missing_slots > 0:
+            share_of = len
+            wanted_share = len(same_source) + 1
+        else:
+            share_of = _count_blocks
+            wanted_share = _count_blocks(same_source) + blocks
+        candidates: list[tuple[int, Sequence]] = []
+        for sequences in sources.values():
+            share = share_of(sequences)
+            if share > wanted_share:
+                candidates += [(share, seq) for seq in sequences[1:] if seq.is_idle]
+        if not candidates:
+            return []
+        _, victim = max(candidates, key=lambda pair: (pair[0], rank(pair[1])))
+        sources[victim.request.source].remove(victim)
+        chosen.append(victim)
+        num_freed = sum(1 for block in victim.blocks if ref_count(block) == 1)
+        # Admission also leaves one block for each running sequence.
+        missing_blocks -= num_freed + 1
+        missing_slots -= 1
+    return chosen
+
+
+def _by_source(running: Iterable[Sequence]) -> dict[str, list[Sequence]]:
+    """Each source's sequences, by rank."""
+    sources = defaultdict(list)
+    for sequence in sorted(running, key=rank):
+        sources[sequence.request.source].append(sequence)
+    return sources
+
+
+def _count_blocks(sequences: Items[Sequence]) -> int:
+    return sum(len(sequence.blocks) for sequence in sequences)

@@ -1,0 +1,583 @@
+"""Schedules the steps of a pipeline: continuous batching with chunked prefill and preemption.
+
+Each step takes an even share of the running requests' decodes and fills up with prefill chunks
+(Sarathi-Serve, Agrawal et al. 2024), so that every pipeline stage stays busy.
+
+A request is admitted once its prompt fits in the KV cache. When blocks run out, the lowest-ranked
+request is preempted and recomputed later. A prefill pauses at an image until the image is encoded.
+The scheduler is a state machine without I/O or a clock.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from collections.abc import Sequence as Items
+
+import msgspec
+
+from pxd.scheduler import fair_share, preemption
+from pxd.scheduler.batch import PlannedStep, work_of
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.scheduler.chunked_prefill import aligned, prefill_chunks
+from pxd.scheduler.deadlines import Deadlines
+from pxd.scheduler.image_cache import ImageCache, ImageJob, keyed_spans
+from pxd.scheduler.kv_cache import KVCacheManager
+from pxd.scheduler.memory_pressure import MemoryPressure
+from pxd.scheduler.prompt_lookup import PromptLookup
+from pxd.scheduler.requests import EngineRequest, Generated, Sequence
+from pxd.scheduler.scheduler_config import SchedulerConfig, StepLimits
+from pxd.scheduler.speculation import Proposer, Speculator
+from pxd.scheduler.waiting_queue import WaitingQueue
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_SCORED, CacheLimits, EncoderPass, Generate, SampledToken
+
+NO_LIMITS = StepLimits()
+MIN_ENCODER_TOKENS = 512
+"""An encoder's step may have this many tokens, however little is known of its speed."""
+
+
+class NeverFits(Exception):
+    """The prompt leaves no KV capacity for any output, even when it runs alone."""
+
+
+class Scheduler:
+    """Plans steps with `schedule`, and learns their outcome from `step_done` or `step_failed`.
+
+    Every added request ends exactly once: by a `Generated` with a finish or a failure, by `cancel`
+    returning True, or by being listed by `expire`, `resize` or `step_failed`. To abort all requests
+    at once, discard the scheduler. A new one starts a new session, which makes every stage drop its
+    requests and KV cache.
+    """
+
+    def __init__(
+        self, config: SchedulerConfig, proposer: Callable[[], Proposer] = PromptLookup
+    ) -> None:
+        self.config = config
+        self.kv_cache = KVCacheManager(config)
+        self.image_cache = ImageCache(config.image_cache_bytes)
+        self.pressure = MemoryPressure(config.step_tokens, config.max_running)
+        self._speculator = Speculator(proposer)
+        self._credit = fair_share.PromptCredit()
+        self._deadlines = Deadlines()
+        self._waiting = WaitingQueue(config.max_waiting)
+        # By request number, in the order in which to serve them.
+        self._running: dict[int, Sequence] = {}
+        self._in_flight: dict[int, PlannedStep] = {}
+        self._releases: list[int] = []  # the requests that the next step tells the stages to free
+        self._lost_releases: list[int] = []  # releases that were in a failed step
+        # After a stage ran out of memory: the requests that restarted, the steps in flight that
+        # include them and must fail, and whether to wait until nothing is in flight.
+        self._restarted: set[int] = set()
+        self._stale_steps: set[int] = set()
+        self._draining = False
+        self._force_step = False  # whether to send the next step even if it is empty
+        # Sent with every step. After `resize`, the limits drop only once the requests are in them.
+        self._cache_limits = CacheLimits(self.kv_cache.pool.capacity, config.max_running)
+        self._resized = False
+        self._num_steps = self._num_admitted = 0
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waiting)
+
+    @property
+    def running(self) -> int:
+        """The number of admitted requests, including those that are loading offloaded blocks."""
+        return len(self._running)
+
+    @property
+    def requests(self) -> list[int]:
+        """Numbers of all requests that have not ended."""
+        return [*self._running, *self.queued]
+
+    @property
+    def queued(self) -> list[int]:
+        """Numbers of the waiting requests, in order of arrival."""
+        return self._waiting.numbers
+
+    @property
+    def prefill_progress(self) -> tuple[int, int]:
+        """The total tokens to prefill, without cached prefixes, and the furthest position reached.
+
+        This covers the running requests, or else the next waiting one. Both numbers are 0 if any of
+        these requests has left prefill.
+        """
+        sequences = list(self._running.values())
+        if not sequences and (next_waiting := self._waiting.first()):
+            sequences = [next_waiting]
+        if not sequences or any(seq.prefill_left <= 0 for seq in sequences):
+            return 0, 0
+        tokens = sum(seq.num_sent + seq.prefill_left - seq.num_cached for seq in sequences)
+        return tokens, max(seq.num_sent for seq in sequences)
+
+    @property
+    def next_deadline(self) -> float:
+        """When `expire` will next have something to do; infinity if never."""
+        return self._deadlines.earliest
+
+    def announce_session(self) -> None:
+        """Send the next step even if it is empty, so that the stages drop the previous session."""
+        self._force_step = True
+
+    def add(self, request: EngineRequest) -> None:
+        """Queue a request. It ends with "length" after `max_new` tokens, or on filling the cache.
+
+        Raises:
+            QueueFull: Too many requests are waiting.
+            NeverFits: The prompt alone fills the KV cache.
+        """
+        if not request.tokens or request.max_new < 1:
+            raise ValueError("a request needs at least one token, and must allow one more")
+        hashes = self.kv_cache.hashes(request.cache_salt, request.images)
+        sequence = Sequence(request, hashes, keyed_spans(request), self.image_cache.sizes)
+        known = sequence.num_known
+        capacity = self.kv_cache.capacity
+        if known >= capacity:
+            raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
+        sequence.limit_to(capacity)
+        self._waiting.push(sequence)
+        self._deadlines.add(request)
+
+    def cancel(self, number: int) -> bool:
+        """Drop a request in any state; returns False if it has already ended."""
+        if number in self._running:
+            self._finish(self._running[number])
+            return True
+        sequence = self._waiting.remove(number)
+        if sequence is not None:
+            self._forget(sequence)
+        return sequence is not None
+
+    def expire(self, now: float) -> list[int]:
+        """End the requests whose deadline has passed; returns their numbers."""
+        expired = self._deadlines.due(now)
+        for number in expired:
+            self.cancel(number)
+        return expired
+
+    def resize(self, kv_tokens: int, max_requests: int) -> list[int]:
+        """Adapt to a change of the stages' capacity.
+
+        Ends the requests that no longer fit even alone, and returns their numbers. Others are
+        preempted only if they do not fit together.
+        """
+        capabilities = msgspec.structs.replace(
+            self.config.capabilities, kv_tokens=kv_tokens, max_requests=max_requests
+        )
+        self.config = msgspec.structs.replace(self.config, capabilities=capabilities)
+        max_running = self.config.max_running
+        self.kv_cache.resize(kv_tokens // BLOCK_TOKENS, self._running.values())
+        self.pressure.configure(max_running)
+        self._cache_limits = CacheLimits(
+            max(self._cache_limits.num_blocks, self.kv_cache.pool.capacity),
+            max(self._cache_limits.max_running, max_running),
+        )
+        self._resized = True
+        ended = []
+        capacity = self.kv_cache.capacity
+        for sequence in (*self._running.values(), *self._waiting.sequences):
+            sequence.limit_to(capacity)
+            if sequence.num_known >= capacity:
+                self.cancel(sequence.number)
+                ended.append(sequence.number)
+        return ended
+
+    def _vacate(self) -> bool:
+        """Preempt what exceeds the capacity after `resize`, and then let the stages know. Returns
+        False if steps in flight have to come back first."""
+        ranked = sorted(self._running.values(), key=preemption.rank)
+        over_capacity = [seq for seq in ranked if self.kv_cache.holds_excess(seq)]
+        remaining = [seq for seq in ranked if seq not in over_capacity]
+        victims = over_capacity + remaining[self.config.max_running :]
+        # A sequence that is loading is preempted later, once the load is done.
+        victims = [seq for seq in victims if not seq.loading]
+        if victims and self._in_flight:
+            return False
+        for victim in reversed(victims):
+            self._preempt(victim)
+        pool = self.kv_cache.pool
+        if not pool.excess and len(self._running) <= self.config.max_running:
+            self._cache_limits = CacheLimits(pool.capacity, self.config.max_running)
+            self._resized = False
+            self._force_step = True
+        return True
+
+    def schedule(self, limits: StepLimits = NO_LIMITS) -> PlannedStep | None:
+        """Return the next step to send; None if there is nothing to do or enough is in flight.
+
+        A step without rows only carries block copies and releases (the requests to free). It still
+        goes through all stages, in order.
+        """
+        max_in_flight = self.config.max_in_flight + limits.spare_steps
+        if len(self._in_flight) >= max_in_flight or (self._draining and self._in_flight):
+            return None
+        self._draining = False
+        if self.kv_cache.unsent_moves:
+            return self._send(self._move_blocks())
+        if self._resized and not self._vacate():
+            return None
+        step = PlannedStep(self._num_steps, cache_limits=self._cache_limits)
+        step.max_tokens = self.pressure.max_tokens
+        self.kv_cache.begin_step(step, self._running.values(), limits.stores)
+        # The stages answer a session's first step with the blocks that they have offloaded.
+        if not (self._force_step and self.kv_cache.offload.restoring):
+            self._admit()
+        for sequence in self.kv_cache.start_loads(step):
+            self._preempt(sequence)
+            self._force_step = True  # or `schedule` might never run again to readmit it
+        self._fill(step, limits, max_in_flight)
+        is_idle = limits.stores == "all" and not (self._running or self._in_flight)
+        self.kv_cache.end_step(step, idle=is_idle)
+        if step.is_empty and not self._releases and not self._force_step:
+            return None
+        return self._send(step)
+
+    def next_image(self) -> ImageJob | None:
+        """The image to encode now, if any. Ask once the steps of `schedule` are sent, and tell
+        `image_cache` the result."""
+        with_images = (seq for seq in self._running.values() if seq.images and seq.images_left)
+        ready = [seq for seq in with_images if self.kv_cache.knows_start(seq)]
+        return self.image_cache.next_job(ready)
+
+    def prefilled(self, number: int) -> int:
+        """How many tokens of a request's prompt are computed or cached: at least 1 once it runs,
+        and 0 again once all are."""
+        sequence = self._running.get(number)
+        if sequence is None or sequence.num_computed >= len(sequence.request.tokens):
+            return 0
+        return max(1, sequence.num_computed)
+
+    def awaited_image(self, number: int) -> int:
+        """Return which of its images a request is waiting for, counted from 1; 0 if none."""
+        sequence = self._running.get(number)
+        if sequence is None or sequence.loading or sequence.prefill_left:
+            return 0
+        span = sequence.missing_image
+        return sequence.images.index(span) + 1 if span else 0
+
+    def _move_blocks(self) -> PlannedStep:
+        """Plan a step that only moves blocks.
+
+        No step follows until it is back, because a stage that missed it would use the wrong blocks.
+        """
+        sources = self.kv_cache.unsent_moves
+        self.kv_cache.unsent_moves = {}
+        self._draining = True
+        moves = tuple((source, target) for target, source in sources.items())
+        return PlannedStep(self._num_steps, cache_limits=self._cache_limits, moves=moves)
+
+    def survives_loss_of(self, number: int) -> bool:
+        """Whether the session can go on, with `step_failed`, if a stage has missed this step."""
+        return number not in self._in_flight or not self._in_flight[number].moves
+
+    def _send(self, step: PlannedStep) -> PlannedStep:
+        self._force_step = False
+        releases = self._releases
+        self._releases = []
+        if not step.is_empty:
+            # Resend these only with other work: a stage in trouble would fail them again at once.
+            releases += self._lost_releases
+            self._lost_releases = []
+        step.releases = list(dict.fromkeys(releases))
+        self.kv_cache.add_evicted(step)
+        self._num_steps += 1
+        self._in_flight[step.number] = step
+        return step
+
+    def step_done(self, number: int, sampled: Iterable[SampledToken]) -> list[Generated]:
+        """Accept a step's tokens, and return the results. Ignores unexpected steps and tokens."""
+        step = self._in_flight.pop(number, None)
+        if step is None:
+            return []
+        by_request: dict[int, list[SampledToken]] = {}
+        for sample in sampled:
+            by_request.setdefault(sample.request, []).append(sample)
+        results = []
+        for row in step.rows:
+            sequence = self._running.get(row.request)
+            if sequence is None or row.position != sequence.num_computed:
+                continue
+            result = None
+            num_rejected = 0
+            if row.num_samples:
+                samples = by_request.get(row.request, [])
+                result, num_rejected = self._speculator.verify(sequence, samples)
+                self.kv_cache.rollback(sequence, num_rejected)
+            self.kv_cache.commit(sequence, row.position + row.count - num_rejected)
+            if result is not None:
+                results.append(result)
+                if result.finish is not None or result.failure:
+                    self._finish(sequence)
+        self._stale_steps.discard(number)
+        self._restarted = {n for n in self._restarted if n in self._running or n in self._waiting}
+        if not self._restarted:
+            self.pressure.ease()
+        return results
+
+    def step_failed(
+        self, number: int, also: Iterable[int] = (), *, out_of_memory: bool = False
+    ) -> list[int]:
+        """End the requests of step `number`, which a stage did not run, and those in `also`.
+
+        If the stage was `out_of_memory`, they return to the queue instead and restart in smaller
+        steps, as long as steps can get smaller. Returns the requests that have ended.
+        """
+        lost = list(also)
+        step = self._in_flight.pop(number, None)
+        if step is not None:
+            lost += [row.request for row in step.rows]
+            lost += self.kv_cache.step_lost(step)
+            # Stages after the failed one missed these. Resending a release is harmless, unless the
+            # request has been resubmitted since. Those stages reject it as a duplicate, so it fails
+            # too.
+            self._lost_releases += step.releases
+            lost += [n for n in step.releases if n in self._running and self._running[n].announced]
+        sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
+        num_tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
+        can_restart = number in self._stale_steps
+        if not can_restart and out_of_memory and num_tokens:
+            can_restart = self.pressure.shrink(num_tokens, len(self._running))
+        if can_restart:
+            self._restart(number, sequences)
+            return []
+        for sequence in sequences:
+            self.kv_cache.invalidate(sequence)
+            self._finish(sequence)
+        return [sequence.number for sequence in sequences]
+
+    def copy_done(self, event: int, stage: int, failed: Iterable[int] = ()) -> None:
+        """Record that a stage has finished an offloading copy, except for the slots `failed`.
+
+        Requests whose load failed are preempted and recomputed.
+        """
+        for sequence in self.kv_cache.copy_done(event, stage, failed):
+            self._preempt(sequence)
+
+    def _admit(self) -> None:
+        """Move waiting requests to running, as long as their prompts fit."""
+        while (first := self._waiting.first()) is not None:
+            sequence = first
+            if not self._allocate(first):
+                if self.kv_cache.awaits_store:
+                    return
+                # A tenant whose request does not fit must not block one that was served less.
+                sequence = self._waiting.least_served(first)
+                victims = self._victims_for(sequence)
+                for victim in victims:
+                    self._preempt(victim)
+                nothing_changed = sequence is first and not victims
+                if nothing_changed or not self._allocate(sequence):
+                    return
+            self._waiting.take(sequence, in_turn=sequence is first)
+            self._num_admitted += 1
+            sequence.admission_order = self._num_admitted
+            self._running[sequence.number] = sequence
+
+    def _allocate(self, sequence: Sequence) -> bool:
+        # Leave a block for each running request, or admitting this one would soon preempt another.
+        return self._free_states > 0 and self.kv_cache.allocate(sequence, len(self._running))
+
+    @property
+    def _free_states(self) -> int:
+        """How many more requests may run. A snapshot for draft tokens takes as much as one."""
+        num_free = self.pressure.max_running - len(self._running)
+        if self.config.capabilities.state_blocks:
+            num_free -= sum(1 for seq in self._running.values() if seq.has_snapshot)
+        return num_free
+
+    def _victims_for(self, sequence: Sequence) -> list[Sequence]:
+        """Choose sequences to preempt for `sequence`, among sources over their fair share."""
+        num_blocks = blocks_for(sequence.num_known)
+        num_running = len(self._running)
+        return preemption.victims_for_admission(
+            self._running.values(),
+            sequence.request.source,
+            num_blocks,
+            missing_blocks=num_blocks + num_running - self.kv_cache.pool.free,
+            missing_slots=num_running + 1 - self.pressure.max_running,
+            ref_count=self.kv_cache.pool.ref_count,
+        )
+
+    def _fill(self, step: PlannedStep, limits: StepLimits, max_in_flight: int) -> None:
+        """Add decodes to a step, and then prefill chunks."""
+        sequences = list(self._running.values())
+        if any(isinstance(seq.request.task, EncoderPass) for seq in sequences):
+            self._add_whole_prompts(step, sequences, limits)
+            return
+        token_budget = self.pressure.max_tokens
+        if any(sequence.prompt_left > 0 for sequence in sequences):
+            # However many requests decode, prompts get their part of each step.
+            token_budget -= token_budget // 2
+        num_decoding = sum(1 for seq in sequences if seq.awaiting_token or seq.can_decode)
+        max_decodes = min(math.ceil(num_decoding / max_in_flight), token_budget)
+        # Logits for one token are left for prompts that are scored.
+        max_decodes = min(max_decodes, self.config.step_samples - 1)
+        if limits.shared:
+            sequences = self._select_fair_share(sequences)
+        for sequence in sequences:
+            if len(step.rows) >= max_decodes:
+                break
+            if self._can_decode(sequence, step) and self._grow(sequence):
+                # Speculate only in a step with one decode, so that draft tokens delay no other.
+                spare = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
+                draft_tokens = self._propose(sequence, spare, limits)
+                sequence.has_snapshot = bool(draft_tokens)
+                self._add_row(step, sequence, 1, draft_tokens)
+        self._add_prefills(step, sequences, limits)
+        if self.config.capabilities.has_mtp and limits.max_draft_tokens and len(step.rows) == 1:
+            self._speculator.plan_mtp(step, self._running[step.rows[0].request], limits)
+
+    def _select_fair_share(self, sequences: Items[Sequence]) -> list[Sequence]:
+        """Return the sequences that may run in a step that several sources share."""
+        debtors = self._credit.debtors(sequences)
+        eligible = []
+        for sequence in sequences:
+            if self.kv_cache.awaits_prefix(sequence):
+                continue
+            if sequence.prompt_left and sequence.request.source in debtors:
+                continue
+            eligible.append(sequence)
+        return fair_share.for_shared_step(eligible)
+
+    def _propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
+        """Return up to `budget` draft tokens, and give them KV slots that no request needs."""
+        if not budget or not self._can_snapshot(sequence):
+            return []
+        pool = self.kv_cache.pool
+        free_slots = len(sequence.blocks) * BLOCK_TOKENS - len(sequence.tokens)
+        if self._waiting or pool.free < len(self._running):
+            budget = min(budget, free_slots)
+        draft_tokens = self._speculator.propose(sequence, min(budget, MAX_DRAFT_TOKENS), limits)
+        if len(draft_tokens) > free_slots:
+            sequence.blocks += pool.allocate(1)
+        return draft_tokens
+
+    def _add_whole_prompts(
+        self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
+    ) -> None:
+        """Fill an encoder's step. Its tokens attend to later ones, so no prompt is chunked, and the
+        first is taken whatever its length."""
+        budget = min(self.pressure.max_tokens, max(limits.work_budget, MIN_ENCODER_TOKENS))
+        waiting = [seq for seq in sequences if not seq.num_sent]
+        if limits.shared:
+            waiting = fair_share.for_shared_step(waiting)
+        for sequence in waiting:
+            count = len(sequence.tokens)
+            fits = not step.rows or len(step.tokens) + count <= budget
+            if fits and step.accepts(sequence):
+                self._add_row(step, sequence, count)
+
+    def _can_snapshot(self, sequence: Sequence) -> bool:
+        """Whether the stages can snapshot a sequence's state without blocking a waiting request."""
+        if not self.config.capabilities.state_blocks:
+            return True
+        num_free = self._free_states
+        if sequence.has_snapshot:
+            num_free += 1  # The new snapshot replaces the old one.
+        num_reserved = 1 if self._waiting else 0
+        return num_free > num_reserved
+
+    def _can_decode(self, sequence: Sequence, step: PlannedStep) -> bool:
+        ready = sequence.can_decode and not sequence.unscored and step.accepts(sequence)
+        return ready and sequence.number in self._running
+
+    def _add_prefills(
+        self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
+    ) -> None:
+        prompts = [
+            seq
+            for seq in sequences
+            if seq.number in self._running
+            and not self.kv_cache.awaits_prefix(seq)
+            and seq.prompt_left > 0
+        ]
+        work = limits.work_budget - work_of(step.rows)
+        tokens = self.pressure.max_tokens - len(step.tokens)
+        num_decodes = len(step.rows)
+        max_scored = min(MAX_SCORED, self.config.step_samples - len(step.tokens))
+        for sequence, count in prefill_chunks(prompts, work, tokens, self.config.prefill_chunk):
+            if not step.accepts(sequence) or self.kv_cache.awaits_checkpoint_room(sequence, count):
+                continue
+            if sequence.prefill_left > 0 and len(self._running) == 1:
+                self._add_row(step, sequence, self._lone_chunk(sequence, count))
+            elif sequence.prefill_left > 0:
+                self._add_row(step, sequence, count)
+            elif (num_scored := min(count, max_scored - step.num_scored)) > 0:
+                # Prompt tokens that need logprobs run like draft tokens that are always accepted.
+                self._add_row(step, sequence, 1, sequence.unscored[: num_scored - 1])
+        if limits.shared and step.rows:
+            spent: defaultdict[str, float] = defaultdict(float)
+            for row in step.rows[num_decodes:]:
+                spent[self._running[row.request].request.source] += work_of([row])
+            self._credit.charge(spent, limits.work_budget)
+
+    def _lone_chunk(self, sequence: Sequence, count: int) -> int:
+        """Return the size of a chunk that runs alone. It may include the prompt's last token."""
+        end = sequence.num_sent + count
+        includes_last_token = (
+            self.config.capabilities.samples_with_prefill
+            and end == len(sequence.tokens) - 1
+            and isinstance(sequence.request.task, Generate)
+            and end / BLOCK_TOKENS not in sequence.save_at
+            and count < self.pressure.max_tokens
+        )
+        return count + 1 if includes_last_token else aligned(sequence, count)
+
+    def _add_row(
+        self, step: PlannedStep, sequence: Sequence, count: int, draft_tokens: Items[int] = ()
+    ) -> None:
+        self.kv_cache.announce(sequence, step)
+        step.add_row(sequence, count, draft_tokens)
+        self.kv_cache.add_checkpoints(sequence, step)
+        # Sequences that were not served come first next time.
+        self._running[sequence.number] = self._running.pop(sequence.number)
+
+    def _grow(self, sequence: Sequence) -> bool:
+        """Get a slot for the next token, preempting others if need be. Returns False if the
+        sequence must wait or was preempted itself."""
+        while not self.kv_cache.append_slot(sequence):
+            if self.kv_cache.offload.copying:
+                # That copy will free blocks.
+                return False
+            victim = preemption.victim_for_growth(sequence, list(self._running.values()))
+            if victim is None:
+                return False
+            self._preempt(victim)
+            if victim is sequence:
+                return False
+        return True
+
+    def _preempt(self, sequence: Sequence) -> None:
+        """Free a sequence's blocks and requeue it; its output so far becomes part of its prompt."""
+        self._stop_running(sequence)
+        sequence.preemptions += 1
+        sequence.reset()
+        self._waiting.put_back(sequence)
+
+    def _restart(self, failed: int, sequences: Items[Sequence]) -> None:
+        """Requeue sequences, and send nothing until all steps after `failed` have come back: a
+        stage no longer knows these requests, and must not see them announced again before that."""
+        self._stale_steps.discard(failed)
+        self._draining = True
+        numbers = {sequence.number for sequence in sequences}
+        for sequence in sequences:
+            self.kv_cache.invalidate(sequence)
+            self._preempt(sequence)
+        self._restarted |= numbers
+        for step in self._in_flight.values():
+            if step.number > failed and any(row.request in numbers for row in step.rows):
+                self._stale_steps.add(step.number)
+
+    def _finish(self, sequence: Sequence) -> None:
+        self._stop_running(sequence)
+        self._forget(sequence)
+
+    def _stop_running(self, sequence: Sequence) -> None:
+        """Free a sequence's blocks. The stages get its release after the steps now in flight."""
+        del self._running[sequence.number]
+        self.kv_cache.free(sequence)
+        if sequence.announced:
+            self._releases.append(sequence.number)
+
+    def _forget(self, sequence: Sequence) -> None:
+        self._deadlines.remove(sequence.request)
+        self._speculator.forget(sequence.number)

@@ -1,0 +1,61 @@
+"""Defines what a scheduler is given: `SchedulerConfig` once, and `StepLimits` for each step."""
+
+import math
+from typing import Literal
+
+import msgspec
+
+from pxd.scheduler.cache_sizes import MAX_RUNNING
+from pxd.scheduler.capabilities import Capabilities, lowest_limit
+from pxd.scheduler.speculation_policy import SpeculationPolicy
+from pxd.wire import MAX_SAMPLES
+
+MAX_STEP_TOKENS = 4096
+
+Stores = Literal["nothing", "evicted", "all"]
+"""Which blocks KV offloading may write now."""
+
+
+class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
+    capabilities: Capabilities
+    """The combined capabilities of all stages."""
+    max_in_flight: int = 1
+    """Steps in the pipeline at once."""
+    max_waiting: int = 16384
+    prefill_chunk: int = 2048
+    """The max tokens of one prompt in a step."""
+    root: bytes = b""
+    """The root of all block hashes; it names the model and revision."""
+    stages: int = 1
+    image_cache_bytes: int = 0
+    """The host memory for image encodings on the first stage, not counting the newest one."""
+
+    @property
+    def max_running(self) -> int:
+        return lowest_limit((self.capabilities.max_requests, MAX_RUNNING))
+
+    @property
+    def step_tokens(self) -> int:
+        """The token budget of a step, as vLLM's `max_num_batched_tokens`."""
+        return lowest_limit((self.capabilities.step_tokens, MAX_STEP_TOKENS))
+
+    @property
+    def step_samples(self) -> int:
+        """The max tokens that a step samples or scores."""
+        return lowest_limit((self.capabilities.step_samples, MAX_SAMPLES))
+
+
+class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
+    """Limits for the next step, which the head derives from its timings."""
+
+    work_budget: float = math.inf
+    """Prefill chunks fill the step up to this much work, in the unit of `batch.work_of`."""
+    spare_steps: int = 0
+    """How many steps may be in flight beyond `SchedulerConfig.max_in_flight`."""
+    shared: bool = False
+    """Whether to keep the step short because several tenants use the pipeline."""
+    max_draft_tokens: int = 0
+    """The max draft tokens of a request; 0 unless all stages can roll back."""
+    speculation: SpeculationPolicy | None = None
+    """Decides how many draft tokens pay. Without it, all are verified."""
+    stores: Stores = "all"

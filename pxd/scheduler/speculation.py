@@ -1,0 +1,161 @@
+"""Speculative decoding: who proposes draft tokens, and how they are verified.
+
+Draft tokens come from `prompt_lookup`, or from the model's MTP head (`pxd.executors.worker.mtp`).
+The model samples at every draft position in one step. A sample depends only on its seed, its
+position and the tokens before it, which are right if all earlier draft tokens were. So draft tokens
+are verified by equality, and the output is that of as many plain decode steps, unless rounding
+decides.
+"""
+
+from collections.abc import Callable, Iterable
+from collections.abc import Sequence as Items
+from itertools import takewhile
+from typing import Protocol
+
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.finish_reason import finish_reason
+from pxd.scheduler.requests import Generated, Sequence
+from pxd.scheduler.scheduler_config import StepLimits
+from pxd.scheduler.speculation_policy import AcceptanceRate
+from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Finish, Generate, SampledToken
+
+INITIAL_MTP_RATE = 0.75
+
+
+class Proposer(Protocol):
+    """Proposes draft tokens for one request, from its tokens alone."""
+
+    def propose(self, tokens: Items[int], max_tokens: int) -> list[int]:
+        """Up to `max_tokens` draft tokens to follow `tokens`, which extend those of earlier
+        calls."""
+
+    def acceptance_rates(self, count: int) -> list[float]:
+        """For each of the first `count` tokens that were last proposed, the chance that it is
+        accepted if those before it are."""
+
+
+class Speculator:
+    """Proposes and verifies the draft tokens of a scheduler's requests."""
+
+    def __init__(self, new_proposer: Callable[[], Proposer]) -> None:
+        self._new_proposer = new_proposer
+        self._proposers: dict[int, Proposer] = {}
+        self._mtp_rates = [AcceptanceRate(INITIAL_MTP_RATE) for _ in range(MAX_MTP_TOKENS)]
+        # The expected cost of an output token with the proposer's latest draft, in plain steps.
+        self._lookup_cost = 1.0
+
+    def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
+        """Up to `budget` draft tokens: the proposer's or the MTP head's, whichever save more."""
+        number = sequence.number
+        policy = limits.speculation
+        self._lookup_cost = 1.0
+        until_max_length = sequence.max_length - len(sequence.tokens) - 1
+        budget = min(budget, limits.max_draft_tokens, until_max_length)
+        if budget <= 0 or (policy is not None and not policy.allows(number)):
+            return []
+        if number not in self._proposers:
+            self._proposers[number] = self._new_proposer()
+        proposer = self._proposers[number]
+        eos = sequence.request.eos
+        lookup = _cut_at_eos(proposer.propose(sequence.tokens, budget), eos)
+        mtp = _cut_at_eos(sequence.mtp_tokens[:budget], eos)
+        if policy is None:
+            return mtp or lookup
+        lookup_count, self._lookup_cost = policy.best(proposer.acceptance_rates(len(lookup)))
+        mtp_count, mtp_cost = policy.best([rate.value for rate in self._mtp_rates[: len(mtp)]])
+        return mtp[:mtp_count] if mtp_cost < self._lookup_cost else lookup[:lookup_count]
+
+    def plan_mtp(self, step: PlannedStep, sequence: Sequence, limits: StepLimits) -> None:
+        """Set `step.mtp_tokens`, how many tokens the MTP head drafts, for a step with one row."""
+        [row] = step.rows
+        policy = limits.speculation
+        # The MTP head's context holds only the end of a long prompt, and the output.
+        is_far_back = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
+        if is_far_back or not isinstance(sequence.request.task, Generate):
+            return
+        count = min(MAX_MTP_TOKENS, limits.max_draft_tokens) if row.num_samples else 0
+        if policy is not None:
+            rates = [rate.value for rate in self._mtp_rates[:count]]
+            count, cost = policy.best(rates, from_mtp=True)
+            beats_lookup = policy.allows(row.request) and cost < self._lookup_cost
+            if not beats_lookup:
+                count = 0
+        step.mtp_tokens = count
+
+    def _rate_mtp(self, drafted: Items[int], output: Items[SampledToken]) -> None:
+        """Learn from the MTP head's draft tokens, also from those that no step has verified."""
+        for rate, token, sample in zip(self._mtp_rates, drafted, output, strict=False):
+            rate.add(token == sample.token)
+            if token != sample.token:
+                break
+        for rate in self._mtp_rates[len(drafted) :]:
+            rate.fade()
+
+    def verify(
+        self, sequence: Sequence, sampled: Iterable[SampledToken]
+    ) -> tuple[Generated | None, int]:
+        """Append sampled tokens up to and including the first that differs from its draft token.
+
+        Returns the result, None if no sample was due, and how many draft tokens were rejected. A
+        plain decode is the case without draft tokens.
+        """
+        draft_tokens = sequence.draft_tokens
+        sequence.draft_tokens = []
+        output: list[SampledToken] = []
+        finish: Finish | None = None
+        failure = None
+        num_accepted = 0
+        start = len(sequence.tokens)
+        for sample in sampled:
+            if sample.position != start + num_accepted:
+                continue
+            sequence.awaiting_token = False
+            if sample.failure:
+                failure = sample.failure
+                break
+            finish = finish_reason(sequence, sample.token)
+            if finish != "stop":
+                output.append(sample)
+                sequence.tokens.append(sample.token)
+            if (
+                finish
+                or num_accepted == len(draft_tokens)
+                or draft_tokens[num_accepted] != sample.token
+            ):
+                break
+            num_accepted += 1
+        else:
+            # Samples are missing, so the last token must be fed again.
+            num_accepted = max(num_accepted - 1, 0)
+        num_rejected = len(draft_tokens) - num_accepted
+        if sequence.awaiting_token:
+            return None, num_rejected
+        self._rate_mtp(sequence.mtp_tokens, output)
+        drafts = output[-1].drafts if output else None
+        sequence.mtp_tokens = drafts.tokens if drafts else ()
+        tokens = tuple(sample.token for sample in output)
+        logprobs = tuple(sample.logprobs for sample in output if sample.logprobs is not None)
+        cached = sequence.num_cached
+        sequence.num_cached = 0
+        vector = output[0].vector if output else b""
+        result = Generated(
+            request=sequence.number,
+            tokens=tokens,
+            finish=finish,
+            logprobs=logprobs,
+            cached=cached,
+            failure=failure,
+            vector=vector,
+            drafts=drafts,
+        )
+        return result, num_rejected
+
+    def forget(self, request: int) -> None:
+        self._proposers.pop(request, None)
+        for rate in self._mtp_rates:
+            rate.lower_confidence()
+
+
+def _cut_at_eos(tokens: Iterable[int], eos: frozenset[int]) -> list[int]:
+    """Return the tokens before the first EOS. Nothing follows it, so running it is pointless."""
+    return list(takewhile(lambda token: token not in eos, tokens))

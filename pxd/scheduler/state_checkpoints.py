@@ -1,0 +1,79 @@
+"""Decides where a prompt's state is saved, and names the blocks of such a checkpoint.
+
+With recurrent layers or sliding windows, a request can start only from a checkpoint. One may be as
+large as the KV of thousands of tokens, so they are saved only where later prompts are likely to
+diverge from this one. Positions are counted in blocks here.
+"""
+
+import hashlib
+from collections.abc import Collection, Sequence
+from itertools import islice
+
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
+from pxd.wire import ImageSpan, bidirectional_around
+
+TAIL_TOKENS = 32
+"""The next turn may differ in this many last tokens of a prompt. They open the assistant's message,
+which templates render differently once they drop its reasoning."""
+
+MIN_GAP = 4
+"""A checkpoint within a prompt must be this many blocks after the one before."""
+
+MIN_INTERVAL = 32
+"""A long prompt also gets checkpoints at regular intervals of at least this many blocks."""
+INTERVAL_STATES = 8
+"""The interval is also at least this many times the size of a checkpoint."""
+
+
+def checkpoint_hashes(prefix: BlockHash, state_blocks: int, count: int = 0) -> list[BlockHash]:
+    """The hashes of the blocks of the checkpoint after `prefix`, or of the first `count`."""
+    return [
+        hashlib.sha256(b"pxd state %d of %d " % (index, state_blocks) + prefix).digest()
+        for index in range(count or state_blocks)
+    ]
+
+
+def first_message_end(tokens: Sequence[int], ends: Collection[int]) -> int:
+    """Return the position at which the system prompt and tools end; 0 if they do not.
+
+    `ends` are the token ids that close a message. Short messages at the beginning do not count:
+    gpt-oss has one with the date there.
+    """
+    for index in range(MIN_GAP * BLOCK_TOKENS, len(tokens)):
+        if tokens[index] in ends:
+            return index // BLOCK_TOKENS
+    return 0
+
+
+def save_positions(
+    tokens: Sequence[int], ends: Collection[int], *, start: int, matched: int, state_blocks: int
+) -> list[int]:
+    """Return the ascending positions to save at, while a prompt is computed from `start` on.
+
+    They lie after its first message, before its last one, where it diverges from the `matched`
+    blocks of earlier prompts, at regular intervals, and just before its end.
+    """
+    end = (len(tokens) - TAIL_TOKENS) // BLOCK_TOKENS
+    if end <= start:
+        return []
+    backwards = reversed(range(start * BLOCK_TOKENS, len(tokens)))
+    message_ends = (index for index in backwards if tokens[index] in ends)
+    # The last message begins where the second to last ends.
+    last_message = next(islice(message_ends, 1, None), 0) // BLOCK_TOKENS
+    interval = max(MIN_INTERVAL, INTERVAL_STATES * state_blocks)
+    wanted = {first_message_end(tokens, ends), last_message, matched, *range(0, end, interval)}
+    chosen = [start]
+    for position in sorted(wanted):
+        if chosen[-1] + MIN_GAP <= position < end:
+            chosen.append(position)
+    return [*chosen[1:], end]
+
+
+def outside_images(positions: Sequence[int], images: Sequence[ImageSpan], start: int) -> list[int]:
+    """Move positions back out of images that a row cannot split. Keeps only those after `start`."""
+    moved = []
+    for position in positions:
+        while span := bidirectional_around(images, position * BLOCK_TOKENS):
+            position = span.start // BLOCK_TOKENS
+        moved.append(position)
+    return [position for position in dict.fromkeys(moved) if position > start]

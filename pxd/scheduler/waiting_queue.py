@@ -1,0 +1,187 @@
+"""Orders waiting requests: urgent ones first, fairly among sources.
+
+Within a source, the lowest `priority` goes first, and clients of equal priority take turns. Among
+the slots that become free,
+
+- every second goes to the lowest priority of all sources,
+- the others go to the source that has received least, whatever its priorities,
+- and every `OLDEST_EVERY`-th goes to the request that has waited longest.
+
+So priority matters, but no source can use it to shut out another, and no request starves. Turns
+follow start-time fair queuing (Goyal, Vin, Cheng 1996): whoever has received the least work goes
+first, and nobody is compensated for time spent away.
+"""
+
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from typing import NamedTuple
+
+from pxd.scheduler.requests import Sequence
+
+OLDEST_EVERY = 8
+CHARGED_TOKENS = 4096
+"""The max output tokens charged to a request. Many clients set no limit, but few need more."""
+_SLACK = 64
+
+
+class QueueFull(Exception):
+    """The queue is full."""
+
+
+class _Key(NamedTuple):
+    """Sorts waiting requests; the smallest key goes first."""
+
+    priority: int
+    tag: float  # the client's start tag
+    arrival: int
+    number: int
+
+
+class _Candidate(NamedTuple):
+    """The next request of one source."""
+
+    source_tag: float  # the source's start tag
+    key: _Key
+
+
+def _work(sequence: Sequence) -> int:
+    return min(sequence.max_length, len(sequence.request.tokens) + CHARGED_TOKENS)
+
+
+class _Shares:
+    """Start-time fair queuing: tags count work, on a clock that advances as work starts."""
+
+    def __init__(self) -> None:
+        self._virtual_time = 0.0
+        self._ends: dict[str, float] = {}
+
+    def start(self, name: str) -> float:
+        """Return the start tag of the next request of the source or client `name`."""
+        return max(self._virtual_time, self._ends.get(name, 0.0))
+
+    def charge(self, name: str, work: int) -> None:
+        self._ends[name] = self.start(name) + work
+
+    def advance(self, tag: float) -> None:
+        self._virtual_time = max(self._virtual_time, tag)
+
+    def prune(self, wanted: int) -> None:
+        """Drop entries that no longer matter once there are many more than `wanted`."""
+        if len(self._ends) > wanted + _SLACK:
+            self._ends = {name: end for name, end in self._ends.items() if end > self._virtual_time}
+
+
+class _SourceQueue:
+    """The waiting requests of one source, in order."""
+
+    def __init__(self, source: str) -> None:
+        self.source = source
+        self.clients = _Shares()
+        self.keys: list[_Key] = []
+
+
+class _Entry(NamedTuple):
+    sequence: Sequence
+    queue: _SourceQueue
+    key: _Key
+
+
+class WaitingQueue:
+    """Accepts new requests up to `limit`; preempted ones may always return."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._entries: OrderedDict[int, _Entry] = OrderedDict()
+        self._queues: dict[str, _SourceQueue] = {}
+        self._preempted = _SourceQueue("")
+        self._sources = _Shares()
+        self._num_turns = 0
+        self._num_arrivals = 0
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._entries
+
+    @property
+    def numbers(self) -> list[int]:
+        """The numbers of the waiting requests, in order of arrival."""
+        return list(self._entries)
+
+    @property
+    def sequences(self) -> list[Sequence]:
+        return [entry.sequence for entry in self._entries.values()]
+
+    def push(self, sequence: Sequence) -> None:
+        """Queue a new request. Raises `QueueFull` at the limit."""
+        if len(self._entries) >= self._limit:
+            raise QueueFull(f"{self._limit} requests are already waiting")
+        request = sequence.request
+        queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
+        tag = queue.clients.start(request.client)
+        queue.clients.charge(request.client, _work(sequence))
+        self._num_arrivals += 1
+        self._put(sequence, queue, _Key(request.priority, tag, self._num_arrivals, request.number))
+
+    def put_back(self, sequence: Sequence) -> None:
+        """Requeue a preempted request ahead of all others of its priority."""
+        self._num_arrivals += 1
+        key = _Key(sequence.request.priority, -1.0, -self._num_arrivals, sequence.number)
+        self._put(sequence, self._preempted, key)
+        self._entries.move_to_end(sequence.number, last=False)
+
+    def first(self) -> Sequence | None:
+        """The request to admit next; the same until the queue changes."""
+        if not self._entries:
+            return None
+        turn = self._num_turns % OLDEST_EVERY
+        if turn == OLDEST_EVERY - 1:
+            return next(iter(self._entries.values())).sequence
+        candidates = [
+            _Candidate(self._sources.start(queue.source), queue.keys[0])
+            for queue in self._queues.values()
+        ]
+        if self._preempted.keys:
+            candidates.append(_Candidate(-1.0, self._preempted.keys[0]))
+        if turn % 2:
+            chosen = min(candidates, key=lambda c: (c.source_tag, c.key.arrival))
+        else:
+            chosen = min(candidates, key=lambda c: (c.key.priority, c.source_tag, c.key.arrival))
+        return self._entries[chosen.key.number].sequence
+
+    def least_served(self, first: Sequence) -> Sequence:
+        """The next request of the source that has received least; `first` if that is its source."""
+        keys = [*self._preempted.keys, *(queue.keys[0] for queue in self._queues.values())]
+        sequences = [first, *(self._entries[key.number].sequence for key in keys)]
+        return min(sequences, key=lambda sequence: self._sources.start(sequence.request.source))
+
+    def take(self, sequence: Sequence, *, in_turn: bool = True) -> None:
+        """Remove a request that is now admitted: the `first` one, or one that overtakes it."""
+        if in_turn:
+            self._num_turns += 1
+        entry = self._entries[sequence.number]
+        queue = entry.queue
+        if queue is not self._preempted:
+            queue.clients.advance(entry.key.tag)
+            self._sources.advance(self._sources.start(queue.source))
+            self._sources.charge(queue.source, _work(sequence))
+        self.remove(sequence.number)
+
+    def remove(self, number: int) -> Sequence | None:
+        """Remove a request; returns None if it was not waiting."""
+        entry = self._entries.pop(number, None)
+        if entry is None:
+            return None
+        queue = entry.queue
+        del queue.keys[bisect_left(queue.keys, entry.key)]
+        if queue is not self._preempted:
+            queue.clients.prune(len(queue.keys))
+            if not queue.keys:
+                del self._queues[queue.source]
+                self._sources.prune(len(self._queues))
+        return entry.sequence
+
+    def _put(self, sequence: Sequence, queue: _SourceQueue, key: _Key) -> None:
+        insort(queue.keys, key)
+        self._entries[sequence.number] = _Entry(sequence, queue, key)

@@ -1,0 +1,58 @@
+"""Reads what a model can do from its files, without loading it or its tokenizer. Blocks."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+
+from pxd.chat.reasoning import markers_of
+from pxd.models.config import ModelConfig
+from pxd.models.gguf.directory import is_gguf
+from pxd.models.infill_templates import infill_template
+from pxd.models.pooling import read_embedding
+from pxd.models.store.files_digest import MAX_FILE_BYTES
+from pxd.models.template_files import DEFAULT, TOKENIZER_CONFIG, read_templates
+from pxd.models.vision import read_vision
+from pxd.wire import DECODE_ERRORS
+
+
+class _AddedToken(msgspec.Struct):
+    content: str
+
+
+class _Tokenizer(msgspec.Struct):
+    added_tokens: list[_AddedToken] = []
+    added_tokens_decoder: dict[str, _AddedToken] = {}
+
+
+def read_capabilities(directory: Path) -> tuple[str, ...]:
+    """Return a model's capabilities under Ollama's names. Raises `ModelError` and `OSError`."""
+    if task := read_embedding(directory).task:
+        return (task,)
+    template = read_templates(directory).get(DEFAULT)
+    added_tokens = _added_tokens(directory)
+    reasoning_markers = markers_of(
+        SimpleNamespace(get_vocab=lambda: added_tokens, chat_template=template)
+    )
+    fim_template = infill_template(added_tokens, ModelConfig.read(directory).infill_template)
+    vision = read_vision(directory)
+    optional = {
+        "thinking": reasoning_markers is not None or "reasoning_content" in (template or ""),
+        "insert": bool(fim_template),
+        "vision": vision is not None and not vision.refusal,
+    }
+    return "completion", "tools", *(name for name, is_supported in optional.items() if is_supported)
+
+
+def _added_tokens(directory: Path) -> set[str]:
+    path = directory / (TOKENIZER_CONFIG if is_gguf(directory) else "tokenizer.json")
+    if not path.is_file() or path.stat().st_size > MAX_FILE_BYTES:
+        return set()
+    try:
+        tokenizer = msgspec.json.decode(path.read_bytes(), type=_Tokenizer)
+    except DECODE_ERRORS:
+        return set()  # Loading the model says what is wrong with it.
+    return {
+        token.content
+        for token in (*tokenizer.added_tokens, *tokenizer.added_tokens_decoder.values())
+    }

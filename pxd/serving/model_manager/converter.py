@@ -1,0 +1,201 @@
+"""Runs the processes that make copies of models, within this node's memory and disk."""
+
+import math
+import os
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+import trio
+
+from pxd import hardware
+from pxd.cluster.plan_memory import all_reservations, usable_bytes
+from pxd.models.errors import ConversionError
+from pxd.models.lora.copy_jobs import (
+    COMMAND,
+    CopyJob,
+    Failed,
+    Needs,
+    Progress,
+    Threads,
+    report_decoder,
+)
+from pxd.models.store.disk_space import reserve_disk
+from pxd.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
+from pxd.serving.cluster import Cluster
+from pxd.wire import WireError, encode, read_frame
+
+STALL_TIMEOUT_S = 1800.0
+"""The longest wait for progress; the process limits its processor time, as machines may be busy."""
+SHRINK_TIMEOUT_S = 120.0
+"""How long to wait for KV caches to give memory back."""
+LEND_TIMEOUT_S = 15.0
+POLL_S = 0.02
+START_BYTES = 1 << 30
+"""The memory reserved, if available, for reading a model's settings and tokenizer. Most models need
+a third of it."""
+THREAD_BYTES = 32 << 20
+"""What a thread takes for a slice of `pxd.models.lora.copy_tasks`."""
+MAX_THREADS = 32
+
+
+class Converter:
+    """Runs one process at a time, since each uses all cores.
+
+    If the host's memory is `limited` by `--memory`, a process gets at most what the stages do not
+    reserve, and is killed if it takes more. The node's record asks the KV caches for that memory,
+    and `shrunk` waits until they are as small as the plan in force says.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        shrunk: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        on_start: Callable[[], None] = lambda: None,
+        *,
+        limited: bool = False,
+    ) -> None:
+        self._cluster = cluster
+        self._shrunk = shrunk
+        self._limited = limited
+        self._on_start = on_start
+        self._lock = trio.Lock()
+
+    async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
+        """Run `job` in a child process. A failure may leave files in the job's target.
+
+        Args:
+            doing: Names the job in errors, such as "merging its adapter".
+            progress: Gets the fraction done.
+
+        Raises `ConversionError`, `DiskFull` and `OSError`.
+        """
+        async with self._lock:
+            try:
+                await self._reserve(START_BYTES)
+                self._on_start()
+                await self._run(job, progress)
+            except (ConversionError, ExceptionGroup) as caught:
+                error = caught.exceptions[0] if isinstance(caught, ExceptionGroup) else caught
+                if isinstance(error, ConversionError):
+                    raise ConversionError(f"{doing} failed: {error}") from None
+                raise error from None
+            finally:
+                self._cluster.update(copy_bytes=0)
+
+    @asynccontextmanager
+    async def lend(self, wanted: int) -> AsyncIterator[None]:
+        """Borrow up to `wanted` bytes from the KV caches during the block, for a short-lived
+        process. That process must run in any case, so this waits only briefly, and never for a
+        running copy."""
+        if self._lock.locked():
+            yield
+            return
+        async with self._lock:
+            try:
+                with trio.move_on_after(LEND_TIMEOUT_S):
+                    await self._reserve(wanted)
+                yield
+            finally:
+                self._cluster.update(copy_bytes=0)
+
+    async def _run(self, job: CopyJob, progress: Callable[[float], None]) -> None:
+        # The child has its own thread pool.
+        environment = worker_environment() | {"OPENBLAS_NUM_THREADS": "1"}
+        child = await ChildProcess.start(COMMAND, "copy", environment)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(child.read_output)
+                if self._limited:
+                    nursery.start_soon(self._enforce_memory_limit, child)
+                with suppress(EOFError, ConnectionError, trio.BrokenResourceError, WireError):
+                    await self._drive_job(child, job, progress)
+                with trio.move_on_after(REAP_TIMEOUT_S):
+                    await child.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            with trio.CancelScope(shield=True):
+                await child.reap()
+        if child.exit_code != 0:
+            raise ConversionError(child.explain())
+
+    async def _drive_job(
+        self, child: ChildProcess, job: CopyJob, progress: Callable[[float], None]
+    ) -> None:
+        """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
+        it ends."""
+        await child.stream.send_all(encode(job, 0))
+        report_written = None
+        with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
+            while True:
+                match (await read_frame(child.read_exactly, report_decoder))[0]:
+                    case Needs(disk, memory) if not report_written:
+                        reserve = reserve_disk("the copy", Path(job.target).parent, disk)
+                        report_written = stack.enter_context(reserve)
+                        num_threads = await self._choose_num_threads(child.resident, memory)
+                        await child.stream.send_all(encode(Threads(num_threads), 0))
+                    case Progress(done) if report_written:
+                        scope.deadline = trio.current_time() + STALL_TIMEOUT_S
+                        report_written(done)
+                        progress(done)
+                    case Failed(reason):
+                        raise ConversionError(reason)
+        raise ConversionError(f"no progress for {STALL_TIMEOUT_S:g} s")
+
+    async def _choose_num_threads(self, resident_bytes: int, extra_bytes: int) -> int:
+        """Return how many threads fit beside the memory that the child has and still needs."""
+        num_cores = min(_count_cores(), MAX_THREADS)
+        if not self._limited:
+            spare_bytes = hardware.memory_available() - extra_bytes
+            return max(1, min(num_cores, spare_bytes // THREAD_BYTES))
+        await self._reserve(resident_bytes + extra_bytes + (num_cores + 1) * THREAD_BYTES)
+        spare_bytes = self._cluster.record.copy_bytes - resident_bytes - extra_bytes
+        if spare_bytes < THREAD_BYTES:
+            raise self._out_of_memory_error(resident_bytes + extra_bytes + THREAD_BYTES)
+        return min(num_cores, spare_bytes // THREAD_BYTES)
+
+    async def _reserve(self, wanted: int) -> None:
+        """Take `wanted` bytes from the KV caches, or as many as they can spare."""
+        if not self._limited:
+            return
+        cluster = self._cluster
+
+        def obtainable_bytes() -> int:
+            return min(wanted, self._unreserved_bytes(whole_cache=False))
+
+        cluster.update(copy_bytes=obtainable_bytes())
+        with trio.move_on_after(SHRINK_TIMEOUT_S):
+            while self._unreserved_bytes(whole_cache=True) < obtainable_bytes():
+                await cluster.changed.event.wait()
+            await self._shrunk()
+            return
+        raise ConversionError("running requests are using the memory it needs: try again later")
+
+    def _unreserved_bytes(self, *, whole_cache: bool) -> int:
+        """Return the bytes that the plan in force leaves; see `reservations_of`."""
+        record = self._cluster.record
+        plan = self._cluster.plan
+        reservations = all_reservations(plan.models if plan else (), whole_cache=whole_cache)
+        return (usable_bytes([record]) - reservations)[record.id]
+
+    async def _enforce_memory_limit(self, child: ChildProcess) -> None:
+        while not child.ended:
+            if (resident := child.resident) > self._cluster.record.copy_bytes:
+                raise self._out_of_memory_error(resident)
+            await trio.sleep(POLL_S)
+
+    def _out_of_memory_error(self, needed: int) -> ConversionError:
+        return ConversionError(
+            f"it needs at least {math.ceil(needed / 2**20)} MiB of memory, and got "
+            f"{self._cluster.record.copy_bytes >> 20} MiB of this node's `--memory`: "
+            "`pxd stop` a model first, or raise that limit"
+        )
+
+
+def _count_cores() -> int:
+    if sys.platform == "linux":
+        cores = len(os.sched_getaffinity(0))
+    else:
+        cores = os.cpu_count() or 1
+    return cores

@@ -1,0 +1,266 @@
+"""Downloads the models that users add to this node, even if the cluster does not serve them."""
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterable
+
+import msgspec
+import trio
+
+from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_names import name_for
+from pxd.cluster.model_spec import Revision
+from pxd.cluster.records import MAX_MODELS, NodeRecord
+from pxd.control.inputs import inputs_for
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.models.describe import describe_files
+from pxd.models.errors import ChecksumError, ConversionError, ModelError, NoSuchModel
+from pxd.models.hub.hub_cache import delete_commit
+from pxd.models.store.disk_space import check_disk
+from pxd.models.store.library import Deleted, ModelLibrary
+from pxd.models.store.model_store import missing_bytes
+from pxd.planning.context import MIN_CONTEXT, holds_model
+from pxd.serving.cluster import ChangeSignal, Cluster
+from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.name_resolution import named
+from pxd.serving.model_manager.peers.fetch_chunks import Progress
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs
+from pxd.serving.model_manager.threads import in_thread
+from pxd.views.status_types import AddedView
+
+log = logging.getLogger("pxd.serving.downloads")
+
+RETRY_S = 60.0
+CONVERSION_RETRY_S = 600.0
+"""Time until the next try after merging an adapter failed, which uses the whole machine."""
+
+MAX_ADDED = MAX_MODELS - 8
+"""The node's record must also hold the models that are served."""
+
+SetRevision = Callable[[str, Revision], Awaitable[None]]
+"""Sets the revision that a model's name refers to, for the whole cluster."""
+
+
+class Downloads:
+    """Keeps the models that users added."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        models: ModelSource,
+        specs: ModelSpecs,
+        library: ModelLibrary,
+        inventory: Inventory,
+        set_revision: SetRevision,
+    ) -> None:
+        self._set_revision = set_revision
+        self._pending_revisions = {
+            name: Revision(*fields) for name, fields in cluster.state.updates.items()
+        }
+        """A name keeps its old revision until all of the new one is here."""
+        self._cluster = cluster
+        self._models = models
+        self._specs = specs
+        self._library = library
+        self._inventory = inventory
+        self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
+        self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
+        self._wanted = ChangeSignal()
+        self._retry = ChangeSignal()
+        self._views_changed = ChangeSignal()
+        self._lock = trio.Lock()
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(self._views)
+
+    def views(self) -> list[AddedView]:
+        return [self._views[name] for name in sorted(self._views)]
+
+    async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
+        """Fetch added models that are not here yet, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            task_status.started()
+            while True:
+                event = self._wanted.event
+                for name, view in self._views.items():
+                    if view.state == "fetching" and name not in self._fetching:
+                        self._fetching[name] = trio.CancelScope(), trio.Event()
+                        nursery.start_soon(self._download, name)
+                await event.wait()
+
+    async def add(self, asked: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
+        """Start to fetch a whole model. See `named` for `wanted`, and `located` for `hub_only`."""
+        notes: list[str] = []
+        try:
+            source = await self._models.located(asked, hub_only=hub_only, notes=notes)
+            async with (
+                named(self._cluster, source, wanted, typed=asked) as name,
+                self._inventory.choosing(name),
+            ):
+                revision = await self._models.choose(name, update=True)
+                model = await self._specs.check(name, revision)
+                if name not in self._fetching:  # A running download has reserved its space.
+                    await in_thread(self._check_disk, name, revision)
+                if model:
+                    notes += await in_thread(
+                        _memory_notes, name, model, self._cluster.live_records()
+                    )
+                current = self._cluster.model_settings.revision_of(name)
+                if current.commit and revision.commit and not current.matches(revision):
+                    notes.append(
+                        f"Hugging Face has a newer revision of {name}, which replaces this one."
+                    )
+                    self._pending_revisions[name] = revision
+                    await self._save_state({*self.names})
+                else:
+                    self._pending_revisions.pop(name, None)
+                    await self._set_revision(name, revision)
+        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+            is_named = isinstance(error, NoSuchModel)
+            message = str(error) if is_named else f"{name_for(asked)} is not available: {error}"
+            raise ChoiceError("bad_model", " ".join((*notes, message))) from error
+        async with self._lock:
+            view = await self._start_download(name)
+        return msgspec.structs.replace(view, notes=tuple(notes))
+
+    def _check_disk(self, name: str, revision: Revision) -> None:
+        """Raise `DiskFull` unless the rest of a model fits into its copy here. Blocks."""
+        directory = self._library.current(name, revision)
+        if directory is not None and (absent := describe_files(directory).absent):
+            advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
+            check_disk(name, directory, missing_bytes(directory, absent), advice)
+
+    async def _start_download(self, name: str) -> AddedView:
+        if name not in self._views:
+            if len(self._views) >= MAX_ADDED:
+                message = f"a node keeps {MAX_ADDED} models at most; `pxd rm` one of them"
+                raise ChoiceError("full", message)
+            await self._save_state({*self.names, name})
+            self._views[name] = AddedView(name=name, state="fetching")
+            self._inventory.invalidate(name)
+        elif self._views[name].state != "fetching":
+            # Also if all files were here before: users delete files.
+            self._update_view(name, state="fetching", reason="")
+            self._retry.notify()
+        self._wanted.notify()
+        return self._views[name]
+
+    async def completed(self, name: str) -> None:
+        """Wait until an added model is here. Raises `ChoiceError` if that fails."""
+        while (view := self._views.get(name)) and view.state == "fetching":
+            await self._views_changed.event.wait()
+        if view is None or view.state == "failed":
+            reason = view.reason if view else "it has since been removed"
+            raise ChoiceError("bad_model", f"{name} is not available: {reason}")
+
+    def refuse_in_use(self, name: str) -> None:
+        """Raise `ChoiceError` if this node needs the model's files now."""
+        if any(stage.model == name for stage in self._cluster.record.stages):
+            message = f"it is loaded; `pxd stop {name}` first"
+            raise ChoiceError("in_use", message)
+
+    async def remove(self, name: str) -> Deleted:
+        """Remove the model with exactly that name from this node. Raises `ChoiceError`."""
+        async with self._lock:
+            self.refuse_in_use(name)
+            self._views.pop(name, None)
+            self._pending_revisions.pop(name, None)
+            self._views_changed.notify()
+            if name in self._fetching:
+                scope, ended = self._fetching[name]
+                scope.cancel()
+                await ended.wait()
+            # That gives a download its name, if it has only just begun.
+            await self._inventory.refresh(name)
+            try:
+                deleted = await trio.to_thread.run_sync(self._library.remove, name)
+            except OSError as error:
+                raise ChoiceError("storage", f"its files cannot be deleted: {error}") from error
+            await self._inventory.drop(name)
+            # Only now: deleting the files may be what frees space on a full disk.
+            await self._save_state({*self.names})
+            return deleted
+
+    async def _save_state(self, names: set[str]) -> None:
+        try:
+            sources = dict(self._cluster.local_sources)
+            updates = {
+                name: (revision.fingerprint, revision.commit, revision.files_digest)
+                for name, revision in self._pending_revisions.items()
+            }
+            await self._cluster.save(
+                added=tuple(sorted(names)),
+                updates=updates,
+                local_sources=sources,
+            )
+        except OSError as error:
+            raise ChoiceError("storage", f"this node cannot save the change: {error}") from error
+
+    async def _download(self, name: str) -> None:
+        scope, ended = self._fetching[name]
+        with scope:
+            while pause := await self._fetch(name):
+                event = self._retry.event
+                with trio.move_on_after(pause):
+                    await event.wait()
+        del self._fetching[name]
+        ended.set()
+
+    async def _fetch(self, name: str) -> float:
+        """Fetch a model. Returns the seconds until the next try; 0 if it is complete."""
+
+        def progress(done: float, text: str = "") -> None:
+            self._update_view(name, state="fetching", progress=done, reason=text)
+
+        try:
+            await self._fetch_revision(name, progress)
+        except (ModelError, OSError, ChoiceError) as error:
+            log.error("%s cannot be downloaded: %s", name, error)
+            self._update_view(name, state="failed", reason=str(error))
+            if isinstance(error, ChecksumError):
+                return math.inf  # Each try would read all of it, and only its user can repair it.
+            return CONVERSION_RETRY_S if isinstance(error, ConversionError) else RETRY_S
+        self._update_view(name, state="here", progress=1.0, reason="")
+        return 0.0
+
+    async def _fetch_revision(self, name: str, progress: Progress) -> None:
+        """Fetch the wanted revision, and switch the name to it. Repeat if another pull asks for a
+        different revision in the meantime."""
+        cluster = self._cluster
+        fetched = None
+        while True:
+            wanted = self._pending_revisions.get(name, cluster.model_settings.revision_of(name))
+            if wanted == fetched:
+                break
+            await self._models.verified(
+                name, wanted.fingerprint, 0, None, progress, commit=wanted.commit
+            )
+            fetched = wanted
+        if self._pending_revisions.pop(name, None):
+            replaced = cluster.model_settings.revision_of(name).commit
+            await self._set_revision(name, wanted)
+            await self._save_state({*self.names})
+            if replaced != wanted.commit:
+                await in_thread(delete_commit, cluster.sources_of(name)[0], replaced)
+        await self._inventory.refresh(name)
+
+    def _update_view(self, name: str, **changes: object) -> None:
+        if name in self._views:
+            self._views[name] = msgspec.structs.replace(self._views[name], **changes)
+            self._views_changed.notify()
+
+
+def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord]) -> list[str]:
+    """Warn of a model that cannot be loaded now. It is pulled anyway: more machines may join."""
+    cost = model.cost
+    context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
+    inputs = inputs_for(name, cost, nodes, context)
+    if not inputs.offers or holds_model(inputs):
+        return []
+    unsplit = f", and {model.description.unsupported}" if model.description.unsupported else ""
+    return [
+        f"Warning: {name} does not fit on the machines that are online{unsplit}. "
+        f"`pxd rm {name}` cancels the pull."
+    ]

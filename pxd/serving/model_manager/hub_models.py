@@ -1,0 +1,137 @@
+"""Gets GGUF models from the hub: first their headers, and then the layers that this node needs."""
+
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+
+import trio
+
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.model_spec import Revision
+from pxd.models.describe import describe_files
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MMPROJ
+from pxd.models.gguf.hub_copy import read_headers, store_headers
+from pxd.models.gguf.origin import read_origin
+from pxd.models.hub.hugging_face import hub_gguf_source
+from pxd.models.store.disk_space import disk_errors
+from pxd.models.store.disk_usage import free_bytes
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.model_store import missing_bytes, open_weights
+from pxd.models.store.weight_digests import blob_digest
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.hub_transfer import HubTransfer
+from pxd.serving.model_manager.name_resolution import known_sources
+from pxd.serving.model_manager.peers.fetch_chunks import Progress
+from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
+from pxd.serving.model_manager.threads import in_thread
+
+log = logging.getLogger("pxd.serving.models")
+
+RESTART_S = 120.0
+"""How long a download waits for a node that has its layers, before it gets them a second time."""
+
+
+class HubModels:
+    """Makes and fills this node's sparse copies. Methods raise `ModelError`."""
+
+    def __init__(self, cluster: Cluster, library: ModelLibrary, peers: PeerFetcher) -> None:
+        self._cluster = cluster
+        self._library = library
+        self._peers = peers
+
+    def source_of(self, name: str) -> str:
+        """Return OWNER/REPO:TAG if a model is a GGUF file of the hub; else empty."""
+        return hub_gguf_source(known_sources(self._cluster).get(name, name))
+
+    async def headers(self, name: str, commit: str) -> Path:
+        """Return a directory with the model's headers at `commit`, or else at the latest one."""
+        remotes = await in_thread(read_headers, self.source_of(name), commit)
+        # Another program may have put the same weights into the hub's cache.
+        cached = await in_thread(self._library.elsewhere, name)
+        parts = remotes.keys() - {MMPROJ}
+        if cached and all(
+            blob_digest(cached / part) == remotes[part].file.digest for part in parts
+        ):
+            return cached
+        async with self._peers.lock(name):
+            with disk_errors(name):
+                return await trio.to_thread.run_sync(
+                    store_headers, self._library.store, name, remotes
+                )
+
+    async def fill(
+        self,
+        name: str,
+        directory: Path,
+        revision: Revision,
+        start: int,
+        end: int | None,
+        progress: Progress,
+        *,
+        vision: bool,
+        use_peers: bool,
+    ) -> Path:
+        """Add layers [start, end) to the copy in `directory`, and return the copy."""
+        if not await in_thread(read_origin, directory):
+            # The headers are from a node that has the whole file in the hub's cache.
+            try:
+                return await self._peers.layers(
+                    name, revision.fingerprint, start, end, progress, vision
+                )
+            except ModelError as error:
+                log.warning("using Hugging Face instead of other nodes: %s", error)
+            directory = await self.headers(name, revision.commit)
+        model_files = await in_thread(describe_files, directory)
+        if revision.fingerprint not in ("", model_files.fingerprint):
+            raise ModelError(
+                f"Hugging Face no longer has this revision of {name}; pull or pin the model again "
+                "to get the latest one"
+            )
+        stages = [stage for stage in self._cluster.record.stages if stage.model == name]
+        is_planned = any((stage.start, stage.end) == (start, end) for stage in stages)
+        if is_planned and name not in self._cluster.state.added:
+            needed: set[str] = set()
+            for stage in stages:
+                needed |= model_files.tensors_for(stage.start, stage.end, vision=vision)
+            async with self._peers.lock(name):
+                with disk_errors(name):
+                    await trio.to_thread.run_sync(_evict_unused_layers, directory, needed)
+        layers = range(start, end or model_files.layers)
+        members = dict(self._cluster.members)
+        records = [member.record for member in members.values()]
+        # A model that was already serving recovers without delay.
+        is_arriving = any(load.model == name for record in records for load in record.downloads)
+
+        def awaited_node() -> str:
+            members.update(self._cluster.members)  # The cluster soon drops dead members.
+            return _restarting_holder(members.values(), name, layers) if is_arriving else ""
+
+        transfer = HubTransfer(
+            self._peers, name, self.source_of(name), directory, progress, awaited_node
+        )
+        await transfer.fetch(start, end, vision=vision, use_peers=use_peers)
+        return directory
+
+
+def _restarting_holder(members: Iterable[Member], name: str, layers: range) -> str:
+    """The name of a node that has just gone offline with some of `layers`; else empty."""
+    for member in members:
+        if member.state == "alive" or trio.current_time() > member.since + RESTART_S:
+            continue
+        record = member.record
+        runs = [run for held in record.models if held.name == name for run in held.runs]
+        runs += [(stage.start, stage.end) for stage in record.stages if stage.model == name]
+        if any(start < layers.stop and layers.start < end for start, end in runs):
+            return record.name
+    return ""
+
+
+def _evict_unused_layers(directory: Path, needed: set[str]) -> None:
+    """Delete the layers of earlier plans if the `needed` tensors do not fit beside them."""
+    [free] = free_bytes(directory)
+    if missing_bytes(directory, needed) > free:
+        log.info("deleting the unused layers in %s to make room", directory)
+        unused = describe_files(directory).shards.keys() - needed
+        for file in open_weights(directory):
+            file.evict(unused)

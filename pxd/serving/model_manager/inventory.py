@@ -1,0 +1,312 @@
+"""Publishes the models on this node's disk in its record: their revisions, sizes and parts."""
+
+import logging
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import accumulate
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import trio
+
+from pxd.cluster.model_names import is_same_source, name_for, split_adapter
+from pxd.cluster.model_settings import RevisionEntry
+from pxd.cluster.model_spec import Revision
+from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, HeldModel
+from pxd.models.describe import describe_files
+from pxd.models.errors import ModelError
+from pxd.models.hub.hub_cache import cache_root, downloaded_sources
+from pxd.models.hub.hugging_face import DEMO
+from pxd.models.store.disk_usage import free_bytes, freeable_bytes, used_bytes
+from pxd.models.store.files_digest import digest_files
+from pxd.models.store.files_to_send import Stamp, stamp_of
+from pxd.models.store.library import ModelLibrary
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.capabilities import read_capabilities
+from pxd.serving.model_manager.details import read_details
+from pxd.serving.model_manager.name_resolution import known_sources
+from pxd.serving.model_manager.stored import rival_sources
+from pxd.wire import MAX_COUNT, MAX_NAME
+
+log = logging.getLogger("pxd.serving")
+
+RESCAN_S = 10.0
+"""How often to scan the disk: users add models and replace their files."""
+MAX_BYTES = 12 << 10
+"""How much of a record its models may take."""
+FREE_DISK_TOLERANCE = 0.01
+"""Smaller changes of the free disk are not worth a new record."""
+
+
+class _ScanResult(NamedTuple):
+    """The contents of a directory at the time of `stamp`."""
+
+    held: HeldModel
+    directory: Path | None = None
+    stamp: Stamp = ()
+    is_original: bool = False
+    """Whether the directory is the user's own, rather than a copy or a download."""
+
+
+class Inventory:
+    """Finds files of all models that have or had a name here: those that the cluster serves or
+    served, those added here, and whatever pxd has stored or downloaded."""
+
+    def __init__(self, cluster: Cluster, library: ModelLibrary) -> None:
+        self._cluster = cluster
+        self._library = library
+        self._results: dict[str, _ScanResult] = {}
+        self._scanned_at: dict[str, float] = {}
+        self._revisions: set[RevisionEntry] = set()
+        self._stored: list[str] = []
+        self._listed_at = -math.inf
+        self._stale: set[str] = set()
+        self._scanning = trio.Lock()
+        self._choosing: list[str] = []
+        self._free_disk: tuple[int, ...] = ()
+        self._without_tools: set[str] = set()
+
+    def withdraw_tools(self, files_digest: str) -> None:
+        """Stop listing `tools` for these files. A scan cannot tell, as it runs no chat template."""
+        self._without_tools.add(files_digest)
+        self._cluster.changed.notify()
+
+    def invalidate(self, name: str) -> None:
+        """Scan the disk again, because files of a model were added or deleted."""
+        self._stale.add(name)
+        self._cluster.changed.notify()
+
+    async def refresh(self, name: str) -> None:
+        """Like `invalidate`, but returns when the record is up to date."""
+        self._stale.add(name)
+        await self._scan()
+
+    async def drop(self, name: str) -> None:
+        """Forget the source of a model whose files are deleted."""
+        # A scan that began earlier would name its download again.
+        async with self._scanning:
+            self._cluster.local_sources.pop(name, None)
+        await self.refresh(name)
+
+    @asynccontextmanager
+    async def choosing(self, name: str) -> AsyncIterator[None]:
+        """Keep all copies of a model while a command checks a revision of it. If a new model is
+        refused, delete the headers that were fetched for the check."""
+        store = self._library.store
+        is_new = await trio.to_thread.run_sync(store.find, name) is None
+        self._choosing.append(name)
+        try:
+            yield
+        except Exception:
+            if is_new and self._choosing.count(name) == 1 and name not in self._needed_names():
+                await self._discard_outdated(name, set())
+            raise
+        finally:
+            self._choosing.remove(name)
+
+    def _wanted_digests(self, name: str) -> set[str]:
+        """Return the files digests of a model's revisions that are in use; empty if any may be."""
+        cluster = self._cluster
+        current = cluster.model_settings.revision_of(name).files_digest
+        if not current or name in self._choosing or rival_sources(name, cluster.live_records()):
+            return set()
+        wanted = {current}
+        if update := cluster.state.updates.get(name):
+            wanted.add(Revision(*update).files_digest)
+        if (planned := cluster.planned(name)) and planned.all_pipelines:
+            wanted.add(planned.spec.files_digest)
+        return wanted
+
+    async def _discard_outdated(self, name: str, wanted: set[str]) -> None:
+        try:
+            if await trio.to_thread.run_sync(self._library.store.discard_outdated, name, wanted):
+                log.info("deleted an unused revision of %s", name)
+                self.invalidate(name)
+        except OSError as error:
+            log.warning("cannot delete an unused revision of %s: %s", name, error)
+
+    async def run(self) -> None:
+        """Scan for files at every change, until cancelled."""
+        while True:
+            event = self._cluster.changed.event
+            await self._scan()
+            with trio.move_on_after(RESCAN_S):
+                await event.wait()
+
+    def _needed_names(self) -> list[str]:
+        """Return the models that others may have to fetch now."""
+        choice = self._cluster.choice
+        plan = self._cluster.plan
+        planned = (model.name for model in (plan.models if plan else ()))
+        names = {*choice.names, *planned}
+        return [*sorted(names), *sorted({*self._cluster.state.added} - names)]
+
+    def _other_names(self) -> list[str]:
+        cluster = self._cluster
+        names = {*dict(cluster.choice.sources), *cluster.local_sources, *self._stored}
+        return sorted(
+            {*names, DEMO} - {*self._needed_names()}, key=lambda name: (name == DEMO, name)
+        )
+
+    async def _scan(self) -> None:
+        """Read the models that have changed or are due for a rescan, and publish the result."""
+        async with self._scanning:
+            revisions = {*self._cluster.model_settings.revisions}
+            stale = self._stale | {entry.model for entry in revisions - self._revisions}
+            self._stale = set()
+            self._revisions = revisions
+            for name in stale:
+                self._scanned_at.pop(name, None)
+                if name in self._results:
+                    self._results[name] = self._results[name]._replace(directory=None)
+            if stale or self._listed_at <= trio.current_time() - RESCAN_S:
+                self._listed_at = trio.current_time()
+                await self._list_stores(exact=bool(stale))
+                for name in self._stored:
+                    if wanted := self._wanted_digests(name):
+                        await self._discard_outdated(name, wanted)
+            await self._read_all(self._needed_names())
+            # Models that are served must not wait for the others, of which there may be many.
+            self._publish()
+            await self._read_all(self._other_names())
+            self._publish()
+
+    async def _list_stores(self, *, exact: bool) -> None:
+        """Find the models in pxd's own stores, and the free disk."""
+        store = self._library.store
+        try:
+            self._stored, sources, free = await trio.to_thread.run_sync(
+                lambda: (store.names(), downloaded_sources(), free_bytes(store.root, cache_root())),
+                abandon_on_cancel=True,
+            )
+        except OSError as error:
+            log.info("cannot list the models on this disk: %s", error)
+            return
+        self._name_downloads(sources)
+        published = self._cluster.record.free_disk
+        is_close = len(free) == len(published) and all(
+            math.isclose(new, old, rel_tol=FREE_DISK_TOLERANCE)
+            for new, old in zip(free, published, strict=True)
+        )
+        if exact or not is_close:
+            self._free_disk = free
+
+    def _name_downloads(self, sources: list[str]) -> None:
+        """Name the downloads that have no name here: they broke off, or another node chose them
+        long ago."""
+        cluster = self._cluster
+        for source in sources:
+            if any(is_same_source(other, source) for other in cluster.local_sources.values()):
+                continue
+            known = known_sources(cluster)
+            # For a model with an adapter, the download is the adapter.
+            downloads = {name: split_adapter(other)[1] or other for name, other in known.items()}
+            names = (name for name, other in downloads.items() if is_same_source(other, source))
+            name = next(names, None) or name_for(source, known)
+            if not split_adapter(known.get(name, ""))[1]:
+                cluster.local_sources.setdefault(name, source)
+
+    async def _read_all(self, names: list[str]) -> None:
+        for name in names:
+            now = trio.current_time()
+            if self._scanned_at.get(name, -math.inf) <= now - RESCAN_S:
+                result = await trio.to_thread.run_sync(
+                    self._read, name, self._results.get(name), abandon_on_cancel=True
+                )
+                self._scanned_at[name] = now
+                self._results.pop(name, None)
+                if result is not None:
+                    self._results[name] = result
+
+    def _publish(self) -> None:
+        """Put as many models into the node's record as fit, the needed ones first."""
+        names = [*self._needed_names(), *self._other_names()]
+        # Read a model again when it comes back: its files may have changed.
+        self._results = {name: self._results[name] for name in names if name in self._results}
+        self._scanned_at = {
+            name: self._scanned_at[name] for name in names if name in self._scanned_at
+        }
+        models = [self._record_of(name, result) for name, result in self._results.items()]
+        # Other nodes would reject the whole record. A hub's repository chooses its files' names.
+        models = [model for model in models if max(len(model.name), len(model.source)) <= MAX_NAME]
+        totals = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
+        num_fitting = min(sum(total <= MAX_BYTES for total in totals), MAX_MODELS)
+        published = tuple(sorted(models[:num_fitting]))
+        record = self._cluster.record
+        # The planner adds a model's size to the free space, so both change at once.
+        if (published, self._free_disk) != (record.models, record.free_disk):
+            self._cluster.update(models=published, free_disk=self._free_disk)
+        problem = ""
+        if omitted := [model.name for model in models[num_fitting:] if model.name != DEMO]:
+            problem = (
+                f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
+                f"as {omitted[0]}; `pxd rm` the ones you do not need"
+            )
+        if problem != self._cluster.problem_of("inventory"):
+            self._cluster.report_problem("inventory", problem)
+
+    def _record_of(self, name: str, result: _ScanResult) -> HeldModel:
+        [source, *_] = self._cluster.sources_of(name)
+        source = source if source != name else ""
+        capabilities = result.held.capabilities
+        if result.held.fingerprint in self._without_tools:
+            capabilities = tuple(ability for ability in capabilities if ability != "tools")
+        return msgspec.structs.replace(
+            result.held, capabilities=capabilities, source=source, is_original=result.is_original
+        )
+
+    def _read(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
+        """Describe a model and measure its disk usage. Return None if it has no files. Blocks."""
+        try:
+            result = self._describe(name, previous)
+        except (ModelError, OSError) as error:
+            log.info("cannot read the revision of %s: %s", name, error)
+            result = _ScanResult(HeldModel(name))
+        except Exception:
+            # Every start reads all models, so one of them could keep the node from ever running.
+            log.exception("cannot read %s; this is a bug in pxd", name)
+            result = _ScanResult(HeldModel(name, readable=False))
+        try:
+            files = self._library.files_of(name)
+        except OSError as error:
+            log.info("cannot measure the files of %s: %s", name, error)
+            return result
+        own_bytes = freeable_bytes(files.own)
+        external_bytes = used_bytes(files.own | files.external) - own_bytes
+        if result is None and not files.own:
+            return None
+        result = result or _ScanResult(HeldModel(name, readable=False))
+        return result._replace(
+            held=msgspec.structs.replace(result.held, own=own_bytes, external=external_bytes)
+        )
+
+    def _describe(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
+        if previous and previous.directory and stamp_of(previous.directory) == previous.stamp:
+            return previous
+        directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
+        if directory is None:
+            return None
+        stamp = stamp_of(directory)
+        model_files = describe_files(directory)
+        held = HeldModel(
+            name,
+            digest_files(directory),
+            layers=model_files.layers,
+            runs=model_files.layers_here()[:MAX_LAYER_RUNS],
+            size=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
+            context=model_files.context or 0,
+            capabilities=_capabilities(directory),
+            details=read_details(directory, model_files),
+            lacks_vision=not model_files.has_data(model_files.vision_tensors),
+        )
+        return _ScanResult(held, directory, stamp, directory == self._library.own(name))
+
+
+def _capabilities(directory: Path) -> tuple[str, ...]:
+    try:
+        return read_capabilities(directory)
+    except ModelError as error:
+        log.info("cannot tell what the model in %s can do: %s", directory, error)
+        return ()

@@ -1,0 +1,171 @@
+"""Builds the services that find, fetch and serve a node's models."""
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+import trio
+
+from pxd.cluster.model_spec import Revision
+from pxd.executors.protocol import ExecutorError, ModelDescription
+from pxd.models.errors import ModelError
+from pxd.models.rope_scaling import yarn_for
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.weight_digests import file_digests
+from pxd.p2p.network import Network
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager.download_progress import publish_downloads
+from pxd.serving.model_manager.downloads import Downloads, SetRevision
+from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
+from pxd.serving.model_manager.peers.serve_files import FileServer
+from pxd.serving.model_manager.scrubber import Scrubber
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.specs import ModelSpecs
+from pxd.serving.model_manager.standby import stand_by
+from pxd.serving.model_manager.tokenizers import Tokenizers
+from pxd.serving.model_manager.unsplittable import check_fits_unsplit
+from pxd.settings import DEMO_MODEL
+from pxd.views.causes import explain
+from pxd.wire import ModelOptions, ModelVariant
+
+log = logging.getLogger("pxd.serving.models")
+
+FIRST_SCAN_S = 20.0
+"""How long the start of a node waits for a slow disk."""
+REPLACED_WITHIN_S = 30.0
+"""How long a command waits for the leader to plan with replaced files."""
+
+
+class ModelManager:
+    """Manages this node's models. `cache` holds files from other nodes and merged adapters."""
+
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        cache: Path,
+        describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
+        converter: Converter,
+        set_revision: SetRevision,
+        store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
+        nursery: trio.Nursery,
+    ) -> None:
+        self._cluster = cluster
+        self._set_revision = set_revision
+        self._store_settings = store_settings
+        library = ModelLibrary(
+            cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
+        )
+        self._library = library
+        library.clean_up()
+        file_digests.directory = library.digests
+        self._inventory = Inventory(cluster, library)
+        self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
+        self._server = FileServer(network, cluster, library)
+        self.receiver = self._fetcher.receiver
+        self.models = ModelSource(cluster, library, self._fetcher, converter, self._check)
+        self.specs = ModelSpecs(cluster, self.models, describe, self._inventory.withdraw_tools)
+        self.tokenizers = Tokenizers(cluster, self.models, library, nursery)
+        self.downloads = Downloads(
+            cluster,
+            self.models,
+            self.specs,
+            library,
+            self._inventory,
+            self._adopt,
+        )
+
+    async def _adopt(self, name: str, revision: Revision) -> None:
+        """Point `name` to `revision`. Switch to an 8-bit KV cache if the files were chosen for
+        one."""
+        if name in self.models.wants_8_bit_kv:
+            self.models.wants_8_bit_kv.remove(name)
+            try:
+                await self.check_options(name, ModelOptions(kv_bits=8), revision)
+            except ExecutorError as error:
+                log.warning("%s keeps a KV cache of 16 bits: %s", name, error)
+            else:
+                await self._store_settings(name, {"kv_bits": 8})
+        await self._set_revision(name, revision)
+
+    async def _check(self, name: str, revision: Revision) -> None:
+        await self.specs.check(name, revision)
+
+    @property
+    def sharing(self) -> bool:
+        """Whether this node is receiving or sending model files now."""
+        return self._server.sending or self.receiver.expecting
+
+    async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the services until cancelled. Report the start once the node's record lists the
+        models on disk, or after `FIRST_SCAN_S`."""
+        async with trio.open_nursery() as nursery:
+            with trio.move_on_after(FIRST_SCAN_S):
+                await self._inventory.refresh(DEMO_MODEL)
+            task_status.started()
+            nursery.start_soon(self._inventory.run)
+            nursery.start_soon(self.downloads.run)
+            nursery.start_soon(self.tokenizers.run)
+            nursery.start_soon(stand_by, self._cluster, self.models)
+            nursery.start_soon(publish_downloads, self._cluster)
+
+    async def scrub(self, on_damage: Callable[[str], Awaitable[None]]) -> None:
+        """Run a `Scrubber` until cancelled."""
+        await Scrubber(self._cluster, self._library, self.models, on_damage).run()
+
+    async def check_options(
+        self, name: str, options: ModelOptions, revision: Revision | None = None
+    ) -> None:
+        """Check that a model can be served with `options`. Raises `ModelError` and
+        `ExecutorError`."""
+        model = await self.specs.check(name, revision)
+        native_context = model.description.context if model else 0
+        if options.context > native_context:
+            if model and model.cost.encoder:
+                raise ModelError(
+                    f"--context {options.context} is too long: it reads {native_context:,} tokens"
+                )
+            yarn_for(await self.models.config(name, revision), options.context)
+        try:
+            spec = await self.specs.spec(name, options, revision) if model else None
+            if spec and spec.why_no_images and options.vision == "on":
+                error_type = ExecutorError if spec.has_vision_encoder else ModelError
+                raise error_type(
+                    f"--vision is not possible: {explain(spec.why_no_images, name, {})}"
+                )
+            if spec:
+                check_fits_unsplit(name, spec, options.context, self._cluster.members)
+        except ExecutorError:
+            if not self.specs.has_other_executors:
+                raise
+
+    async def choose(self, name: str, options: ModelOptions) -> None:
+        """Check that a model can be served with `options` and the files that the user has now, and
+        have the name mean these. Raises `ModelError`, and what `ModelSpecs.check` raises."""
+        async with self._inventory.choosing(name):
+            revision = await self.models.choose(name)
+            await self.check_options(name, options, revision)
+            await self.tokenizers.check_code(name, revision)
+            await self._use(name, revision)
+
+    async def choose_at_start(self, name: str) -> None:
+        """Choose the files for `--model` like `choose`, but leave the checks to the leader. A
+        restart with an old copy of a directory does not replace what another machine has. Raises
+        `ModelError`."""
+        current = self._cluster.model_settings.revision_of(name).files_digest
+        originals = self._fetcher.user_directories(name).values()
+        if all(original.fingerprint != current for original in originals):
+            async with self._inventory.choosing(name):
+                await self._use(name, await self.models.choose(name))
+
+    async def _use(self, name: str, revision: Revision) -> None:
+        """Adopt a revision, and wait a while for the plan to stop serving any other."""
+        await self._inventory.refresh(name)
+        await self._adopt(name, revision)
+        with trio.move_on_after(REPLACED_WITHIN_S):
+            while (served := self._cluster.planned(name)) and served.all_pipelines:
+                if revision.matches(served.spec.revision):
+                    return
+                await self._cluster.changed.event.wait()

@@ -1,0 +1,89 @@
+"""Finds the offline machines without which a model cannot run."""
+
+from typing import NamedTuple
+
+from pxd.cluster.records import FormerMember
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.stored import stored_models
+from pxd.settings import DEMO_MODEL
+from pxd.views.causes import explain_offline
+
+
+class MissingMachines(NamedTuple):
+    reason: str
+    """What to say after the model's name, such as "is on desk, which is offline"."""
+    lost_at: float
+    """When the last of them was lost, in seconds since the epoch; 0 if nobody saw it."""
+
+
+def offline_models(cluster: Cluster) -> dict[str, str]:
+    """Return the sources, by name, of the models whose files are on offline machines."""
+    sources = {
+        model.name: model.source or model.name
+        for member in cluster.record.former_members
+        for model in member.models
+        # A model that was removed in the meantime has no revision.
+        if cluster.model_settings.revision_of(model.name).files_digest
+    }
+    if not sources:
+        return {}
+    stored = stored_models(cluster.live_records(), cluster.model_settings)
+    available = {DEMO_MODEL, *(model.name for model in stored if model.complete)}
+    return {name: source for name, source in sources.items() if name not in available}
+
+
+def missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
+    """Return the offline machines whose files or memory a model lacks, if that is its problem."""
+    status = cluster.status(name)
+    may_be_downloading = status.is_coming and name in cluster.choice.names
+    if status.ready or may_be_downloading:
+        return None
+    copies = {
+        member: model
+        for member in cluster.record.former_members
+        for model in member.models
+        if model.name == name
+    }
+    holders = list(copies)
+    if not holders:
+        return None
+    if name in offline_models(cluster):
+        if whole := [member for member in holders if copies[member].whole]:
+            reason = f"is on {explain_offline(whole)}"
+        else:
+            reason = f"has layers on {explain_offline(holders)}"
+    elif _lacks_memory_of(holders, cluster, name):
+        reason = f"does not fit without {explain_offline(holders)}"
+    else:
+        return None
+    lost_at = max((member.at for member in holders if member.state != "unseen"), default=0.0)
+    return MissingMachines(reason, lost_at)
+
+
+def alternatives(cluster: Cluster, name: str) -> list[str]:
+    """List the other chat models that are loaded, or on disk and within the online machines'
+    memory. The largest comes first."""
+    records = cluster.live_records()
+    memory = sum(record.memory for record in records if not record.drained)
+    stored = stored_models(records, cluster.model_settings)
+    names = []
+    for model in sorted(stored, key=lambda model: -model.size):
+        if model.name == name or "completion" not in (model.capabilities or ["completion"]):
+            continue
+        status = cluster.status(model.name)
+        if status.ready or (status.is_coming and model.complete and model.size < memory):
+            names.append(model.name)
+    return names
+
+
+def _lacks_memory_of(machines: list[FormerMember], cluster: Cluster, name: str) -> bool:
+    """Return whether a model is short of memory that `machines` have, with no online node left
+    out."""
+    cause = cluster.status(name).cause
+    if cause is None or cause.code not in ("no-memory", "no-executor"):
+        return False
+    for record in cluster.live_records():
+        if record.drained or any(entry.model == name for entry in record.quarantined):
+            return False
+    missing_bytes = cause.shortage.missing_bytes if cause.shortage else 0
+    return sum(machine.memory for machine in machines) > missing_bytes

@@ -1,0 +1,311 @@
+"""Fetches models that this node lacks from members that have them."""
+
+import logging
+import shutil
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import trio
+
+from pxd.cluster.records import HeldModel
+from pxd.models.describe import ModelFiles, describe_files
+from pxd.models.errors import ModelError
+from pxd.models.store import model_store
+from pxd.models.store.chunks import Chunk, ChunkedFile, digest_of
+from pxd.models.store.disk_space import disk_errors, reserve_disk
+from pxd.models.store.integrity import damaged_metadata
+from pxd.models.store.manifest import (
+    Manifest,
+    MetadataFile,
+    ModelLabel,
+    WeightsFile,
+    layout,
+    one_revision,
+    read_label,
+)
+from pxd.p2p.network import Network, NetworkError
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.peers.chunk_receiver import ChunkReceiver
+from pxd.serving.model_manager.peers.fetch_chunks import ChunkTransfer, Progress
+from pxd.serving.model_manager.peers.protocol import OPEN, FileRef, ManifestRequest
+from pxd.wire import MAX_WEIGHTS_BYTES
+
+log = logging.getLogger("pxd.serving.weights")
+
+OPEN_TIMEOUT_S = 30.0
+
+ResultT = TypeVar("ResultT")
+BytesProgress = Callable[[int, str], None]
+"""Gets about how many bytes have arrived, and what is being done."""
+
+
+class PeerFetcher:
+    """Fetches models from members. If members' files differ and tie on count and modification time,
+    the leader's win. Requests on this node take priority."""
+
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        store: model_store.ModelStore,
+        inventory: Inventory,
+    ) -> None:
+        self._network = network
+        self._cluster = cluster
+        self._store = store
+        self._inventory = inventory
+        self._locks: dict[str, trio.Lock] = {}
+        self.receiver = ChunkReceiver(network)
+
+    def holders(self, name: str) -> list[str]:
+        """Return the members that have files of a model, the leader first."""
+        leader = self._cluster.leader
+        peers = [
+            peer
+            for peer, member in self._cluster.members.items()
+            if member.live and peer != self._network.peer_id and member.record.offers(name)
+        ]
+        return sorted(peers, key=lambda peer: (peer != leader, peer))
+
+    def user_directories(self, name: str) -> dict[str, HeldModel]:
+        """Return the other members on which a user keeps a directory of that name, with its
+        contents."""
+        return {
+            peer: model
+            for peer in self.holders(name)
+            for model in self._cluster.members[peer].record.models
+            if model.name == name and model.is_original
+        }
+
+    async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
+        """Return a directory with everything of a model except its weights. Raises `ModelError`."""
+        with disk_errors(name):
+            async with self.lock(name):
+                return await self._metadata(name, fingerprint, files_digest)
+
+    async def layers(
+        self,
+        name: str,
+        fingerprint: str,
+        start: int,
+        end: int | None,
+        progress: Progress,
+        vision: bool = False,
+    ) -> Path:
+        """Return a directory with what a stage needs; see `ModelFiles.tensors_for`.
+
+        Fetches only what is missing here. Raises `ModelError`.
+        """
+        with disk_errors(name):
+            async with self.lock(name):
+                return await self._layers(name, fingerprint, start, end, progress, vision)
+
+    async def fill_available(
+        self, directory: Path, tensors: frozenset[str], progress: BytesProgress
+    ) -> None:
+        """Fetch those missing chunks of `tensors` that members have now. The caller holds the
+        `lock`. Raises `ModelError` and `OSError`."""
+        label = await _in_thread(_label_of, directory)
+        manifests = await self._sources_of(label)
+        offered = [file for manifest in manifests.values() for file in manifest.weights]
+        files = await _in_thread(model_store.open_weights, directory)
+        missing = await _in_thread(model_store.missing_chunks, files, tensors)
+        available = await _in_thread(_filter_offered, missing, offered)
+        await self._transfer(directory, files, available, progress)
+
+    def announce(self, name: str) -> None:
+        """Tell the members that this node's copy of a model has changed."""
+        self._inventory.invalidate(name)
+
+    def lock(self, name: str) -> trio.Lock:
+        """Return the lock that must be held while writing to a model's copies."""
+        return self._locks.setdefault(name, trio.Lock())
+
+    async def _manifests(self, name: str) -> dict[str, Manifest]:
+        """Return what members have of a model, in any revision; the leader first."""
+        responses: dict[str, Manifest] = {}
+
+        async def find(peer: str) -> None:
+            try:
+                request = ManifestRequest(name)
+                manifest = await self._network.call(peer, OPEN, request, timeout=OPEN_TIMEOUT_S)
+            except NetworkError as error:
+                log.info("%s cannot send %s: %s", peer, name, error)
+                return
+            if flaw := manifest.flaw():
+                log.warning("%s cannot send %s: %s", peer, name, flaw)
+            else:
+                responses[peer] = manifest
+
+        holders = self.holders(name)
+        async with trio.open_nursery() as nursery:
+            for peer in holders:
+                nursery.start_soon(find, peer)
+        return {peer: responses[peer] for peer in holders if peer in responses}
+
+    async def _metadata(self, name: str, fingerprint: str, files_digest: str = "") -> Path:
+        manifests = await self._manifests(name)
+        while sources := one_revision(manifests, fingerprint, files_digest):
+            directory = await self._fetch_metadata(name, sources)
+            if directory is not None:
+                self._inventory.invalidate(name)
+                return directory
+            # These members announced other files than they sent.
+            manifests = {
+                peer: manifest for peer, manifest in manifests.items() if peer not in sources
+            }
+        raise ModelError(f"no reachable node has {name}")
+
+    async def _fetch_metadata(self, name: str, sources: Mapping[str, Manifest]) -> Path | None:
+        """Fetch the small files and headers, and return their directory. Return None if they differ
+        from what the sources announced."""
+        manifest = next(iter(sources.values()))
+        directory = self._store.directory_of(name, manifest)
+        files: list[MetadataFile | WeightsFile] = [*manifest.files, *layout(sources.values())]
+        await _in_thread(model_store.make_directory, directory)
+        files = [f for f in files if not await _in_thread(model_store.has_header, directory, f)]
+        with reserve_disk(name, directory, sum(file.header_size for file in files)):
+            for file in files:
+                header = await self._fetch_header(name, sources, file)
+                await _in_thread(model_store.write_header, directory, file, header)
+        model_files = await _in_thread(describe_files, directory)
+        if model_files.layout != manifest.fingerprint[: len(model_files.layout)]:
+            names = ", ".join(map(self._cluster.name_of, sources))
+            log.error("%s: the fetched files are not those that %s announced", name, names)
+            await _in_thread(shutil.rmtree, directory)
+            return None
+        label = ModelLabel(name, *manifest.identity, manifest.revision, manifest.source)
+        await _in_thread(model_store.write_label, directory, label)
+        return directory
+
+    async def _fetch_header(
+        self, name: str, sources: Mapping[str, Manifest], file: MetadataFile | WeightsFile
+    ) -> bytes:
+        """Fetch a small file, or the header of weights, from the first source whose data has the
+        right digest. Raises `ModelError`."""
+        why = "no node has it"
+        for peer, manifest in sources.items():
+            if all(file.digest != offered.digest for offered in manifest.everything):
+                continue
+            ref = FileRef(name, *manifest.identity, file.name)
+            data = bytearray()
+            try:
+                while len(data) < file.header_size:
+                    size = min(file.header_size - len(data), MAX_WEIGHTS_BYTES)
+                    data += (await self.receiver.read(peer, ref, len(data), size))[0]
+            except NetworkError as error:
+                why = f"{self._cluster.name_of(peer)}: {error}"
+                continue
+            if digest_of(data) == file.digest:
+                return bytes(data)
+            why = f"what {self._cluster.name_of(peer)} sent is damaged"
+            log.error("%s of %s: %s", file.name, name, why)
+        raise ModelError(f"{file.name} of {name} cannot be fetched: {why}")
+
+    async def _layers(
+        self,
+        name: str,
+        fingerprint: str,
+        start: int,
+        end: int | None,
+        progress: Progress,
+        vision: bool,
+    ) -> Path:
+        directory = await _in_thread(self._store.find, name, fingerprint)
+        model_files = await _in_thread(_describe, directory) if directory else None
+        if model_files is None or _missing_files(model_files, start, end, vision):
+            # No node had the headers of these files when the metadata was fetched.
+            progress(0.0, "fetching configuration and tokenizer")
+            known = model_files.fingerprint if model_files else fingerprint
+            directory = await self._metadata(name, known)
+            model_files = await _in_thread(describe_files, directory)
+            if lacking := _missing_files(model_files, start, end, vision):
+                raise ModelError(f"no reachable node has {min(lacking)} of {name}")
+        assert directory is not None
+        tensors = model_files.tensors_for(start, end, vision=vision)
+        await self._fill(directory, tensors, progress)
+        self._inventory.invalidate(name)
+        progress(1.0)
+        return directory
+
+    async def _fill(self, directory: Path, tensors: frozenset[str], progress: Progress) -> None:
+        files = await _in_thread(model_store.open_weights, directory)
+        missing = await _in_thread(model_store.missing_chunks, files, tensors)
+        total = await _in_thread(model_store.tensor_bytes, directory, tensors)
+        present = total - sum(missing.values())
+
+        def report(received: int, step: str) -> None:
+            progress((present + received) / total, step)
+
+        await self._transfer(directory, files, missing, report)
+
+    async def _transfer(
+        self,
+        directory: Path,
+        files: list[ChunkedFile],
+        wanted: dict[Chunk, int],
+        progress: BytesProgress,
+    ) -> None:
+        """Fetch the `wanted` chunks, which are given with their sizes."""
+        if not wanted:
+            return
+        label = await _in_thread(_label_of, directory)
+        size = sum(wanted.values())
+        log.info("fetching %.1f MiB of %s from other nodes", size / (1 << 20), label.name)
+
+        def report(num_missing: int, step: str) -> None:
+            done = 1 - num_missing / len(wanted)
+            written(done)
+            progress(round(done * size), step)
+
+        find = partial(self._sources_of, label)
+        transfer = ChunkTransfer(
+            self._network, self._cluster, self.receiver, label, files, find, report
+        )
+        with reserve_disk(label.name, directory, size) as written:
+            await transfer.fetch(list(wanted))
+        log.info("fetched %d bytes of %s; %d transferred", size, label.name, transfer.received)
+
+    async def _sources_of(self, label: ModelLabel) -> dict[str, Manifest]:
+        manifests = await self._manifests(label.name)
+        return one_revision(manifests, label.fingerprint, label.files_digest)
+
+
+def _label_of(directory: Path) -> ModelLabel:
+    if label := read_label(directory):
+        return label
+    raise ModelError(f"{directory} is being deleted")
+
+
+def _missing_files(model_files: ModelFiles, start: int, end: int | None, vision: bool) -> set[str]:
+    """Return the files that the stage needs and of which not even the header is here."""
+    tensors = model_files.tensors_for(start, end, vision=vision)
+    return {model_files.shards[tensor] for tensor in tensors} & {*model_files.missing}
+
+
+def _filter_offered(chunks: dict[Chunk, int], offered: list[WeightsFile]) -> dict[Chunk, int]:
+    """Return those of `chunks` that any of the `offered` files has."""
+    return {
+        chunk: size
+        for chunk, size in chunks.items()
+        if any(file.name == chunk.file and file.has(chunk.number) for file in offered)
+    }
+
+
+def _describe(directory: Path) -> ModelFiles | None:
+    """Describe a copy, or return None if its files cannot be used. Its valid chunks stay."""
+    if damaged_metadata(directory):
+        return None
+    try:
+        return describe_files(directory)
+    except ModelError as error:
+        log.warning("downloading damaged model files again: %s", error)
+        return None
+
+
+async def _in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
+    # Let it finish: the next writer would mix its data with that of this one.
+    return await trio.to_thread.run_sync(call, *arguments)

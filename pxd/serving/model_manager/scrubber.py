@@ -1,0 +1,95 @@
+"""Verifies the weights on this node's disk periodically. A disk can corrupt a file silently, and
+loading trusts files that look unchanged."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from pxd.cluster.records import HeldModel
+from pxd.models.errors import ChecksumError, ModelError
+from pxd.models.store.integrity import scrub_weights
+from pxd.models.store.library import ModelLibrary
+from pxd.models.store.stamps import DAY_S
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.threads import in_thread
+
+log = logging.getLogger("pxd.serving.models")
+
+SCRUB_AFTER_S = 7 * DAY_S
+POLL_S = 1800.0
+CPU_SHARE = 0.0025
+"""Of one core; enough for some 200 GB a day."""
+BUSY_PAUSE_S = 60.0
+
+
+class Scrubber:
+    """Reports and repairs damaged weights. `on_damage` gets the model's name before the repair."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        library: ModelLibrary,
+        models: ModelSource,
+        on_damage: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._cluster = cluster
+        self._library = library
+        self._models = models
+        self._on_damage = on_damage
+
+    async def run(self) -> None:
+        """Scrub the models on disk, one at a time, until cancelled."""
+        while True:
+            await trio.sleep(POLL_S)
+            for model in self._cluster.record.models:
+                if not model.runs:
+                    continue
+                try:
+                    await self._scrub(model)
+                except ChecksumError as error:
+                    self._cluster.faults.add(model.name, "model-file", str(error))
+                    await self._on_damage(model.name)
+                except ModelError as error:
+                    log.warning("%s could not be verified or repaired: %s", model.name, error)
+
+    async def _scrub(self, model: HeldModel) -> None:
+        await self._pause(model, 0.0)
+        name = model.name
+        library = self._library
+        revision = self._models.revision(name)
+        if (directory := await in_thread(library.current, name, revision)) is None:
+            return
+
+        def scrub() -> str:
+            used = time.thread_time()
+
+            def pace(_done: float) -> None:
+                nonlocal used
+                before = used
+                used = time.thread_time()
+                trio.from_thread.run(self._pause, model, (used - before) / CPU_SHARE)
+
+            since = self._cluster.now() - SCRUB_AFTER_S
+            return scrub_weights(directory, library.digests, since, pace)
+
+        # Cancellation ends the thread at its next pause.
+        if damaged := await trio.to_thread.run_sync(scrub):
+            library.damaged(name, damaged)
+            await self._on_damage(name)
+            for start, end in model.runs:
+                last = None if (start, end) == (0, model.layers) else end
+                await self._models.verified(name, "", start, last, lambda _, __="": None)
+
+    async def _pause(self, model: HeldModel, seconds: float) -> None:
+        """Sleep, then wait until no request runs and no stage loads. Raises `ModelError` if the
+        model has been removed."""
+        await trio.sleep(seconds)
+        cluster = self._cluster
+        while cluster.works or any(stage.state == "loading" for stage in cluster.record.stages):
+            await trio.sleep(BUSY_PAUSE_S)
+        # An open file would keep its space on the disk.
+        if not cluster.record.offers(model.name):
+            raise ModelError("it is no longer here")

@@ -1,0 +1,197 @@
+"""Describes models with this node's executor: whether it runs them, and what they cost."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import trio
+
+from pxd.chat.tokenization.tokenizer import check_tokenizer
+from pxd.cluster.causes import Cause
+from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.executors.protocol import ExecutorError, ModelDescription
+from pxd.models.config import ModelConfig
+from pxd.models.errors import (
+    ModelError,
+)
+from pxd.models.read_cost import read_cost
+from pxd.models.vision import Vision, read_vision, read_vision_cost
+from pxd.planning.model import ModelCost
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.source import ModelSource, Step
+from pxd.serving.model_manager.threads import in_thread
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
+
+log = logging.getLogger("pxd.serving.models")
+
+
+class DescribedModel(NamedTuple):
+    """A model's files, and what this node's executor says of them."""
+
+    path: Path
+    revision: Revision
+    description: ModelDescription
+    cost: ModelCost
+    vision: Vision | None
+
+
+class ModelSpecs:
+    """Describes models one at a time, and caches the results. The `describe` callback asks an
+    executor about a directory. Methods raise `ModelError`."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        source: ModelSource,
+        describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
+        on_tools_refused: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        """`on_tools_refused` gets the digest of a model whose tool calls cannot be read."""
+        self._on_tools_refused = on_tools_refused
+        self._cluster = cluster
+        self._source = source
+        self._describe = describe
+        self._described: dict[str, DescribedModel] = {}
+        self._describing = trio.Lock()
+
+    async def describe(self, name: str, revision: Revision | None = None) -> DescribedModel:
+        """Describe a `revision` of a model, or the cluster's. Check that its tokenizer and template
+        can handle chats; otherwise it cannot be served. Raises `ExecutorError`, too."""
+        path, actual_revision = await self._source.files(name, revision)
+        async with self._describing:
+            model = self._described.get(name)
+            if model is None or (model.path, model.revision) != (path, actual_revision):
+                with self._source.working_on(name) as step:
+                    model = await self._describe_files(name, path, actual_revision, step)
+                    self._described[name] = model
+            return model
+
+    async def check(self, name: str, revision: Revision | None = None) -> DescribedModel | None:
+        """Like `describe`, but None for a model that only other nodes may run."""
+        try:
+            return await self.describe(name, revision)
+        except ExecutorError:
+            if not self.has_other_executors:
+                raise
+            return None
+
+    @property
+    def has_other_executors(self) -> bool:
+        """Whether nodes with other software are there, which may run what this one refuses."""
+        kinds = {record.software for record in self._cluster.live_records() if record.software}
+        return bool(kinds - {self._cluster.record.software})
+
+    async def spec(
+        self, name: str, options: ModelOptions, revision: Revision | None = None
+    ) -> ModelSpec:
+        """Describe a model with `options`: sizes as the executor sees them, arithmetic from the
+        files. Raises `ExecutorError` if the executor refuses it, but not for its vision encoder."""
+        model = await self.describe(name, revision)
+        variant = options.variant(model.description.context)
+        cost = model.cost
+        if variant != DEFAULT_VARIANT:
+            text_variant = _as_text(variant, model.vision)
+            doing = "testing it with its options"
+            cost = merged_cost(await self._describe_variant(name, model, text_variant, doing), cost)
+        spec = ModelSpec(
+            revision=model.revision,
+            context=model.description.context,
+            cost=cost,
+            tools=model.description.tools,
+            why_unsplit=model.description.unsupported[:MAX_REASON],
+        )
+        with_vision = await self._cost_with_vision(name, model, variant)
+        if isinstance(with_vision, Cause):
+            return msgspec.structs.replace(spec, why_no_images=with_vision)
+        return msgspec.structs.replace(spec, cost_with_vision=with_vision, why_no_images=None)
+
+    def tool_support(self, name: str) -> ToolSupport:
+        """Return what the plan, or else this node's last description, says of a model's tools."""
+        if (planned := self._cluster.planned(name)) and planned.spec.is_known:
+            return planned.spec.tools
+        known = self._described.get(name)
+        if known and self._source.revision(name).matches(known.revision):
+            return known.description.tools
+        return ToolSupport()
+
+    def holders(self, name: str) -> list[str]:
+        """Return the members that have files of a model, and so can describe it without a
+        download."""
+        return self._source.holders(name)
+
+    async def _describe_files(
+        self, name: str, path: Path, revision: Revision, step: Step
+    ) -> DescribedModel:
+        await in_thread(check_tokenizer, path)
+        step("testing whether it runs here")
+        vision = await in_thread(read_vision, path)
+        description = await self._describe(path, _as_text(DEFAULT_VARIANT, vision))
+        if description.tools.is_refused:
+            self._on_tools_refused(revision.files_digest)
+        if left_out := (await in_thread(ModelConfig.read, path)).left_out:
+            log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
+        cost = merged_cost(description, await in_thread(_read_cost, path))
+        return DescribedModel(path, revision, description, cost, vision)
+
+    async def _describe_variant(
+        self, name: str, model: DescribedModel, variant: ModelVariant, doing: str
+    ) -> ModelDescription:
+        async with self._describing:
+            with self._source.working_on(name) as step:
+                step(doing)
+                return await self._describe(model.path, variant)
+
+    async def _cost_with_vision(
+        self, name: str, model: DescribedModel, variant: ModelVariant
+    ) -> ModelCost | Cause:
+        """Return the model's cost with its vision encoder, or why it cannot take images."""
+        if model.vision is None:
+            return Cause("text-model")
+        try:
+            if not (why := model.vision.refusal):
+                doing = "testing its vision encoder"
+                description = await self._describe_variant(name, model, variant, doing)
+                why = description.why_no_images
+            if not why:
+                encoder = await in_thread(read_vision_cost, model.path, model.vision)
+                return msgspec.structs.replace(merged_cost(description, model.cost), vision=encoder)
+        except (ExecutorError, ModelError) as error:
+            why = f"its vision encoder cannot be loaded: {error}"
+        return Cause("vision-refused", detail=why[:MAX_REASON])
+
+
+def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelCost:
+    """Combine the executor's sizes with the arithmetic in `read`, if that is known."""
+    sizes: dict[str, Any] = {
+        "layer_bytes": description.layer_bytes,
+        "embedding_bytes": description.embedding_bytes,
+        "lm_head_bytes": description.lm_head_bytes,
+        "mtp_bytes": description.mtp_bytes,
+        "tied": description.tied,
+        "kv_bytes_per_token": description.kv_bytes_per_token,
+        "state_bytes": description.state_bytes,
+        "splits": description.splits,
+        "gguf": description.gguf,
+        "refusals": description.refusals,
+        "shardings": description.shardings or (("", description.sharding),),
+        "hidden_size": description.hidden_size,
+        "context": description.context,
+    }
+    if read is None or read.layers != description.layers:
+        return ModelCost(**sizes)
+    return msgspec.structs.replace(read, **sizes)
+
+
+def _as_text(variant: ModelVariant, vision: Vision | None) -> ModelVariant:
+    """Return `variant` with the model's vision encoder switched off, if it has one."""
+    return msgspec.structs.replace(variant, vision=vision is None)
+
+
+def _read_cost(path: Path) -> ModelCost | None:
+    try:
+        return read_cost(path)
+    except ModelError as error:
+        log.info("plans for %s are based on file sizes only: %s", path, error)
+        return None

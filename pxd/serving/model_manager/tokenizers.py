@@ -1,0 +1,158 @@
+"""Keeps a tokenizer process for each model that this node takes requests for."""
+
+import logging
+from collections import defaultdict
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from pxd.chat.tokenization.tokenizer import has_code
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, start_process
+from pxd.cluster.model_spec import Revision
+from pxd.cluster.records import ModelDemand
+from pxd.models.errors import (
+    CodeRefused,
+    ModelError,
+)
+from pxd.models.hub import hugging_face
+from pxd.models.store.library import ModelLibrary
+from pxd.process.child_process import ChildProcess
+from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.threads import in_thread
+
+log = logging.getLogger("pxd.serving.models")
+
+
+class Tokenizers:
+    """Starts and stops tokenizer processes, which run in `nursery`. Methods raise `ModelError`."""
+
+    def __init__(
+        self, cluster: Cluster, source: ModelSource, library: ModelLibrary, nursery: trio.Nursery
+    ) -> None:
+        self._cluster = cluster
+        self._source = source
+        self._library = library
+        self._nursery = nursery
+        self._tokenizers: dict[tuple[str, Revision], TokenizerProcess] = {}
+        # One lock per model: an untrusted tokenizer may take long to load.
+        self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._spare: ChildProcess | None = None
+
+    async def run(self) -> None:
+        """Follow the plan until cancelled. Start a model's tokenizer while requests wait for the
+        model to load, and stop it when the plan drops its revision. After the last tokenizer has
+        stopped, keep a spare process ready."""
+        cluster = self._cluster
+        awaited = set[str]()
+        try:
+            while True:
+                change = cluster.changed.event
+                had_any = bool(self._tokenizers)
+                for name, revision in list(self._tokenizers):
+                    if self._source.revision(name) != revision or cluster.planned(name) is None:
+                        self._tokenizers.pop((name, revision)).stop()
+                awaited_before = awaited
+                awaited = {
+                    demand.name for demand in cluster.record.demands if self._is_loading(demand)
+                }
+                for name in awaited - awaited_before:
+                    self._nursery.start_soon(self._load_early, name)
+                if had_any and not (self._tokenizers or awaited or self._spare):
+                    await self._start_spare()
+                await change.wait()
+        finally:
+            if self._spare is not None:
+                with trio.CancelScope(shield=True):
+                    await self._spare.reap()
+
+    def _is_loading(self, demand: ModelDemand) -> bool:
+        model = self._cluster.planned(demand.name)
+        return demand.waiting and model is not None and bool(model.pipelines)
+
+    async def _load_early(self, name: str) -> None:
+        try:
+            await self.tokenizer(name)
+        except ModelError as error:
+            log.debug("the tokenizer of %s is not loaded; its request will say so: %s", name, error)
+
+    async def _start_spare(self) -> None:
+        try:
+            self._spare = await start_process()
+        except OSError as error:
+            log.warning("no tokenizer process is kept ready: %s", error)
+
+    async def _take_process(self) -> ChildProcess:
+        spare, self._spare = self._spare, None
+        if spare is not None and spare.ended:
+            await spare.reap()
+        return await start_process() if spare is None or spare.ended else spare
+
+    @property
+    def optional_capabilities(self) -> dict[str, list[str]]:
+        """Which served models can reason and fill in the middle, as Ollama names that."""
+        capabilities: dict[str, list[str]] = {}
+        for (name, _), process in self._tokenizers.items():
+            capabilities[name] = []
+            if process.vocabulary.markers:
+                capabilities[name].append("thinking")
+            if process.vocabulary.infill_eos:
+                capabilities[name].append("insert")
+        return capabilities
+
+    async def tokenizer(self, name: str) -> TokenizerProcess:
+        async with self._tokenizing[name]:
+            revision = self._source.revision(name)
+            if (name, revision) not in self._tokenizers:
+                path = await self._source.metadata(name, revision)
+                self._tokenizers[name, revision] = await self._start_tokenizer(name, path, revision)
+            return self._tokenizers[name, revision]
+
+    async def check_code(self, name: str, revision: Revision | None = None) -> None:
+        """Try out a model's tokenizer if it is remote code: no other process runs it."""
+        path, revision = await self._source.files(name, revision)
+        if await in_thread(has_code, path):
+            # Its user may have just withdrawn their trust.
+            for key in [key for key in self._tokenizers if key[0] == name]:
+                self._tokenizers.pop(key).stop()
+            process = await self._start_tokenizer(name, path, revision)
+            try:
+                await process.probes()
+            finally:
+                process.stop()
+
+    async def _start_tokenizer(self, name: str, path: Path, revision: Revision) -> TokenizerProcess:
+        is_code = await in_thread(has_code, path)
+        allowed = await self._allowed_code(name, path, revision) if is_code else None
+        process = TokenizerProcess(
+            name, allowed or path, run_code=allowed is not None, start=self._take_process
+        )
+        try:
+            await self._nursery.start(process.run)
+        except ModelError as error:
+            if not is_code or allowed:
+                raise
+            raise CodeRefused(
+                f"the tokenizer of {name} runs custom code, which can do anything on this "
+                "machine; if you trust it, allow it on this node: `pxd pin "
+                f"{self._cluster.sources_of(name)[0]} --trust-remote-code`"
+            ) from error
+        return process
+
+    async def _allowed_code(self, name: str, path: Path, revision: Revision) -> Path | None:
+        """Return a directory with the files of `path` and its remote code, if this node's user
+        trusts its source. Other nodes' code is never used."""
+        trusted = self._cluster.state.trusted
+        for source in self._cluster.sources_of(name):
+            if source not in trusted:
+                continue
+            if hugging_face.is_hub_id(source) and (revision.commit or not revision.files_digest):
+                fetch = partial(hugging_face.fetch_metadata, source, revision=revision.commit)
+                return await in_thread(partial(fetch, code=True))
+            # Another node may have named another directory here for the same model.
+            user_directory = await in_thread(self._library.own, name)
+            trusted_path = Path(source)
+            if user_directory == path == await in_thread(trusted_path.resolve):
+                return path
+        return None

@@ -1,0 +1,3 @@
+"""Adapts a request to its model: sampling defaults, reasoning effort, truncation, omitted images
+and texts to embed.
+"""

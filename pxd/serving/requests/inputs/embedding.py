@@ -1,0 +1,138 @@
+"""Checks that a model can do what a request asks for, and tokenizes texts to embed or to rerank."""
+
+from collections.abc import Collection
+from functools import partial
+
+from msgspec.structs import replace
+
+from pxd.chat.embedding_inputs import InputTokens
+from pxd.chat.tokenization.tokenizer import MAX_TOKENS, PromptTooLong
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
+from pxd.models.pooling import EmbeddingConfig
+from pxd.planning.model import EncoderTask, encoder_of
+from pxd.serving.requests.generation import Generation, InvalidRequest, Prompt, TextPair
+from pxd.wire import Embed, EncoderPass, Task
+
+_USES: dict[EncoderTask, str] = {
+    "": "generates text",
+    "embedding": "is an embedding model, for /v1/embeddings and /api/embed",
+    "rerank": "is a reranker, for /v1/rerank",
+}
+_CANNOT: dict[EncoderTask, str] = {
+    "": "It cannot chat or generate text",
+    "embedding": "It does not support embeddings",
+    "rerank": "pxd reranks only with encoders, such as BAAI/bge-reranker-v2-m3",
+}
+
+
+def task_asked(prompt: Prompt, generation: Generation) -> EncoderTask:
+    """Return the kind of encoder that a request needs; empty if the request asks for text."""
+    if isinstance(prompt, TextPair):
+        return "rerank"
+    return "embedding" if generation.embeds else ""
+
+
+def check_task(model: str, task: EncoderTask, asked: EncoderTask) -> None:
+    """Check that a model made for `task` can do what is `asked`. Raises `InvalidRequest`."""
+    embeds_with_decoder = task == "" and asked == "embedding"
+    if task != asked and not embeds_with_decoder:
+        raise InvalidRequest(
+            f"{model} {_USES[task]}. {_CANNOT[asked]}; choose another model",
+            param="model",
+            code="model_not_supported",
+        )
+
+
+def check_capability(model: str, capabilities: Collection[str], asked: str) -> None:
+    """Like `check_task`, for a model on disk, so that it is not loaded in vain."""
+    if capabilities and asked:
+        check_task(model, encoder_of(capabilities), encoder_of([asked]))
+
+
+def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generation) -> None:
+    """Check that the model can give the requested embeddings. Raises `InvalidRequest`."""
+    if embedding.flaw:
+        raise InvalidRequest(
+            f"{model} does not support embeddings: {embedding.flaw}", param="model"
+        )
+    if generation.prompt_name and generation.prompt_name not in embedding.prompts:
+        known = ", ".join(filter(None, embedding.prompts))[:200] or "none"
+        raise InvalidRequest(f"prompt_name: the prompts of {model}: {known}", param="prompt_name")
+    size = embedding.size
+    dimensions = generation.dimensions
+    if dimensions is None or dimensions == size:
+        return
+    if not embedding.shortens or size is None or dimensions > size:
+        others = "longer ones" if embedding.shortens else "others"
+        raise InvalidRequest(
+            f"dimensions: {model} gives vectors of {size} dimensions, and no {others}",
+            param="dimensions",
+        )
+
+
+async def encode_embedded(
+    tokenizer: TokenizerProcess,
+    prompt: Prompt,
+    generation: Generation,
+    max_tokens: int,
+    tenant: str,
+) -> tuple[list[int], Task]:
+    """Return the tokens and the task for an embedding or a rerank, within the model's `max_tokens`.
+
+    Raises `PromptTooLong`, and what `TokenizerProcess.encode` raises.
+    """
+    embedding = tokenizer.vocabulary.embedding
+    truncate = bool(generation.truncate)
+    # A decoder's context can be longer than the texts that its makers embed.
+    max_tokens = min(max_tokens, embedding.max_tokens or max_tokens)
+    max_tokens = min(max_tokens, generation.truncate or max_tokens)
+    prefix = embedding.prompts.get(generation.prompt_name, "")
+    if isinstance(prompt, tuple):
+        ids = [token for token in prompt if isinstance(token, int)]
+        opening, closing = await _special_tokens(tokenizer, tenant)
+        _check_own_ids(ids, opening, closing)
+        if len(ids) > max_tokens:
+            if not truncate:
+                raise PromptTooLong(len(ids))
+            # As in a text that is truncated, the closing special tokens stay.
+            ids[max(0, max_tokens - len(closing)) :] = closing
+        encoded = InputTokens(ids)
+    else:
+        text = prefix + prompt if isinstance(prompt, str) else _prefixed(prefix, prompt)
+        encoded = await tokenizer.encode_input(text, max_tokens, truncate=truncate, tenant=tenant)
+    encoder_pass = EncoderPass(encoded.second_segment, generation.raw_score)
+    task = encoder_pass if embedding.encoder else Embed(embedding.pooling)
+    return encoded.tokens[:max_tokens], task
+
+
+async def _special_tokens(tokenizer: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
+    """Return the tokens that the model's tokenizer puts before each text, and those after it."""
+    encode = partial(tokenizer.encode_input, truncate=False, tenant=tenant)
+    special = (await encode("", MAX_TOKENS)).tokens
+    sample = (await encode("a", MAX_TOKENS)).tokens
+    num_opening = max(n for n in range(len(special) + 1) if special[:n] == sample[:n])
+    return special[:num_opening], special[num_opening:]
+
+
+def _check_own_ids(ids: list[int], opening: list[int], closing: list[int]) -> None:
+    """Check that token ids come from the model's tokenizer. Raises `InvalidRequest`.
+
+    Some clients send the ids of OpenAI's tokenizer, whose embeddings would mean nothing. Only the
+    special tokens around a text tell the two apart.
+    """
+    if not opening and not closing:
+        why = "this model has no special tokens by which pxd could recognise its token ids"
+    elif ids[: len(opening)] != opening:
+        why = f"this model's token ids begin with {opening}, so these come from another tokenizer"
+    elif ids[len(ids) - len(closing) :] != closing:
+        why = f"this model's token ids end with {closing}, so these come from another tokenizer"
+    else:
+        return
+    raise InvalidRequest(
+        f"input: {why}; send texts. In LangChain, set check_embedding_ctx_length=False",
+        param="input",
+    )
+
+
+def _prefixed(prefix: str, pair: TextPair) -> TextPair:
+    return replace(pair, query=prefix + pair.query)

@@ -1,0 +1,119 @@
+"""Decides a request's parameters: the client's values, else the model's settings, else those in its
+files, else the API's."""
+
+import secrets
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.cluster.model_settings import FIELDS, ModelSettings
+from pxd.models.config import RequestDefaults
+from pxd.serving.requests.generation import (
+    Generation,
+    Message,
+    Prompt,
+    Sampling,
+)
+from pxd.serving.requests.inputs.reasoning_effort import reasoning_budget, with_reasoning
+from pxd.wire import (
+    MAX_CONTEXT,
+    SamplingParams,
+)
+
+Number = TypeVar("Number", int, float)
+StructT = TypeVar("StructT", bound=msgspec.Struct)
+
+_SAMPLING = tuple(name for name in Sampling.__struct_fields__ if name in FIELDS)
+
+
+def with_settings(
+    prompt: Prompt, generation: Generation, settings: ModelSettings
+) -> tuple[Prompt, Generation]:
+    """Fill in what a request leaves open. As in Ollama, a chat gets the system prompt unless it
+    begins with one."""
+    if generation.embeds:
+        if generation.truncate is None and settings.truncate:
+            generation = msgspec.structs.replace(generation, truncate=MAX_CONTEXT)
+        return prompt, generation
+    sampling = _fill_unset(
+        generation.sampling, {name: getattr(settings, name) for name in _SAMPLING}
+    )
+    max_tokens = settings.max_tokens
+    if max_tokens:
+        max_tokens = max(max_tokens, generation.min_tokens)
+    generation = msgspec.structs.replace(
+        _fill_unset(generation, {"stop": settings.stop, "max_tokens": max_tokens}),
+        sampling=sampling,
+        template_options=with_reasoning(generation.template_options, settings.reasoning),
+    )
+    first = prompt[0] if isinstance(prompt, tuple) and prompt else None
+    lacks_system = isinstance(first, Message) and first.role not in ("system", "developer")
+    if lacks_system and settings.system is not None:
+        prompt = (Message("system", settings.system), *cast("tuple[Message, ...]", prompt))
+    return prompt, generation
+
+
+def with_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
+    """Fill in what is still unset from the defaults in the model's files."""
+    return _fill_unset(generation, msgspec.structs.asdict(defaults))
+
+
+def with_reasoning_budget(
+    generation: Generation, settings: ModelSettings, vocabulary: Vocabulary
+) -> Generation:
+    budget = reasoning_budget(
+        generation.template_options, settings.reasoning_budget, knows_effort=vocabulary.knows_effort
+    )
+    return _fill_unset(generation, {"reasoning_budget": budget})
+
+
+def _fill_unset(request: StructT, defaults: dict[str, Any]) -> StructT:
+    """Return a copy of `request` in which `defaults` replace the fields that are None."""
+    unset = {name: value for name, value in defaults.items() if getattr(request, name) is None}
+    return msgspec.structs.replace(request, **unset)
+
+
+def sampling_params(
+    generation: Generation,
+    vocabulary: Vocabulary,
+    prompt: list[int],
+    eos: tuple[int, ...],
+    grammar: bytes,
+) -> SamplingParams:
+    """Return the final parameters for the sampler. They fix the seed for all attempts."""
+    asked = generation.sampling
+    seed = secrets.randbits(63) if generation.seed is None else generation.seed
+    return SamplingParams(
+        temperature=_or_default(
+            asked.temperature, _or_default(vocabulary.temperature, asked.default_temperature)
+        ),
+        top_p=_or_default(asked.top_p, vocabulary.top_p),
+        top_k=_or_default(asked.top_k, vocabulary.top_k),
+        min_p=_or_default(asked.min_p, vocabulary.min_p),
+        seed=seed & ((1 << 63) - 1),
+        **_penalties(asked, vocabulary),
+        logit_bias=asked.logit_bias,
+        min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
+        suppressed=eos if generation.min_tokens else (),
+        logprobs=generation.logprobs,
+        grammar=grammar,
+    )
+
+
+def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
+    """Return the fields of `SamplingParams` for penalties; see `Sampling.repeat_last_n`."""
+    windows = asked.repeat_last_n, vocabulary.penalty_window, asked.default_repeat_last_n
+    window = next((size for size in windows if size is not None), None)
+    if window == 0:
+        return {}
+    return {
+        "repetition_penalty": _or_default(asked.repetition_penalty, vocabulary.repetition_penalty),
+        "presence_penalty": asked.presence_penalty or 0.0,
+        "frequency_penalty": asked.frequency_penalty or 0.0,
+        "penalty_window": MAX_CONTEXT if window == -1 else min(window or 0, MAX_CONTEXT),
+    }
+
+
+def _or_default(value: Number | None, default: Number) -> Number:
+    return default if value is None else value

@@ -1,0 +1,124 @@
+"""Turns output tokens into the text that the client sees, up to a stop string."""
+
+from collections import deque
+from collections.abc import Sequence
+
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tools.tool_calls import CallDelta, ToolCallParser
+from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
+from pxd.serving.requests.outputs.stop_strings import StopMatcher
+from pxd.wire import Finish, Logprobs
+
+
+class OutputText:
+    """Turns tokens into deltas, without partial characters or parts of a stop string.
+
+    Stop strings also end reasoning.
+
+    A token's log probabilities come with the text in which the token begins. Tokens that begin in a
+    stop string are left out.
+    """
+
+    def __init__(
+        self,
+        vocabulary: Vocabulary,
+        stops: Sequence[str],
+        prompt: Sequence[int],
+        tools: Sequence[Tool] = (),
+        *,
+        one_call: bool = False,
+    ) -> None:
+        """With `one_call`, the output ends after its first call."""
+        self._vocabulary = vocabulary
+        self._detokenizer = vocabulary.detokenizer()
+        self._stops = StopMatcher(stops)
+        self._reasoning = vocabulary.reasoning_parser(prompt)
+        allowed = [tool for tool in tools if tool.is_allowed]
+        self._calls = ToolCallParser(vocabulary.tool_format, allowed)
+        self._one_call = one_call
+        if allowed:
+            self._reasoning.call = vocabulary.tool_format.outer_markers
+        self._decoded_chars = 0
+        self._emitted_chars = 0
+        self._pending_logprobs: deque[tuple[int, TokenLogprobs]] = deque()
+        """Log probabilities that are not sent yet, each with its token's offset in the text."""
+
+    def add(
+        self, tokens: Sequence[int], logprobs: Sequence[Logprobs], finish: Finish | None
+    ) -> Delta:
+        """Return the delta for `tokens`. `logprobs` has one entry for each, or is empty.
+
+        The delta finishes with "stop", whatever `finish` is, if a stop string was found.
+        """
+        text = ""
+        stopped = False
+        for index, token in enumerate(tokens):
+            if logprobs:
+                scored = with_pieces(self._vocabulary, token, logprobs[index])
+                self._pending_logprobs.append((self._decoded_chars, scored))
+            certain, stopped = self._match_stops(self._detokenizer.add([token]))
+            text += certain
+            if stopped:
+                # Draft tokens accepted after the stop string are not part of the output.
+                tokens = tokens[: index + 1]
+                break
+        if finish is not None and not stopped:
+            certain, _ = self._match_stops(self._detokenizer.finish())
+            text += certain + self._stops.finish()
+            stopped = bool(self._stops.found)
+        self._emitted_chars += len(text)
+        complete = finish is not None and self._emitted_chars == self._decoded_chars
+        ended: Finish | None = "stop" if stopped else finish
+        reasoning, content, calls = self._parse(text, ended)
+        if self._one_call and calls:
+            calls = calls[:1]
+            ended = "stop"
+        return Delta(
+            text=content,
+            tokens=len(tokens),
+            finish=ended,
+            logprobs=self._pop_logprobs(complete),
+            reasoning=reasoning,
+            calls=calls,
+            stopped_by=self._stops.found,
+            token_ids=tuple(tokens),
+        )
+
+    def _parse(self, text: str, finish: Finish | None) -> tuple[str, str, tuple[CallDelta, ...]]:
+        """Split new text into reasoning, content and tool calls. A `finish` flushes the parsers."""
+        reasoning, content = self._reasoning.add(text)
+        if finish is not None:
+            reasoning_rest, content_rest = self._reasoning.finish()
+            reasoning += reasoning_rest
+            content += content_rest
+        content, calls = self._calls.add(content)
+        if finish is not None:
+            content_rest, last_calls = self._calls.finish(cut=finish == "length")
+            content += content_rest
+            calls += last_calls
+        return reasoning, content, calls
+
+    def _match_stops(self, piece: str) -> tuple[str, bool]:
+        """Return the text that is safe to emit, and whether a stop string was found."""
+        self._decoded_chars += len(piece)
+        return self._stops.add(piece)
+
+    def _pop_logprobs(self, everything: bool) -> tuple[TokenLogprobs, ...]:
+        """Take the log probabilities of the tokens that begin in the emitted text, or all."""
+        ready = []
+        while self._pending_logprobs:
+            offset, logprobs = self._pending_logprobs[0]
+            if not everything and offset >= self._emitted_chars:
+                break
+            self._pending_logprobs.popleft()
+            ready.append(logprobs)
+        return tuple(ready)
+
+
+def with_pieces(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:
+    """Return a token's log probabilities with bytes in place of token ids."""
+    piece = vocabulary.piece
+    return TokenLogprobs(
+        ScoredPiece(piece(token), logprobs.token),
+        tuple(ScoredPiece(piece(other), value) for other, value in logprobs.top),
+    )

@@ -1,0 +1,54 @@
+"""Ends a model's reasoning when its budget is spent.
+
+As in Qwen's recipe, the output is cut there, the end marker is appended, and all is submitted
+again. So engines know nothing of budgets: to drafts, grammars and recoveries, the appended tokens
+are output like any other.
+"""
+
+from collections.abc import Sequence
+
+from pxd.chat.tokenization.detokenizer import Vocabulary
+
+MIN_TO_WRAP_UP = 256
+"""The min budget that has tokens to spare for `Vocabulary.wrap_up`. From here on, the appended
+tokens count against the budget."""
+
+
+class ReasoningBudget:
+    """Counts the reasoning tokens of one output."""
+
+    def __init__(self, vocabulary: Vocabulary, prompt: Sequence[int], tokens: int | None) -> None:
+        """`tokens` None means no limit."""
+        self._parser = vocabulary.reasoning_parser(prompt)
+        self._detokenizer = vocabulary.detokenizer()
+        wrap_up = vocabulary.wrap_up if (tokens or 0) >= MIN_TO_WRAP_UP else ()
+        self._closing = (*wrap_up, *vocabulary.end_of_reasoning)
+        self._tokens_left = tokens
+        if tokens and wrap_up:
+            self._tokens_left = tokens - len(self._closing)
+
+    def add(self, tokens: Sequence[int]) -> tuple[int, tuple[int, ...]]:
+        """Count the output's next tokens. How the output is divided into calls does not matter.
+
+        Returns:
+            How many of `tokens` to keep, and the closing tokens that replace the rest. There are
+            closing tokens only in the call in which the budget runs out.
+        """
+        parser = self._parser
+        num_kept = 0
+        while self._tokens_left is not None and not parser.is_in_content:
+            # A grammar would refuse half a character.
+            if (
+                self._tokens_left <= 0
+                and parser.is_reasoning
+                and not self._detokenizer.is_in_character
+            ):
+                self._tokens_left = None
+                return num_kept, self._closing
+            if num_kept == len(tokens):
+                break
+            if parser.is_reasoning:
+                self._tokens_left -= 1
+            parser.add(self._detokenizer.add(tokens[num_kept : num_kept + 1]))
+            num_kept += 1
+        return len(tokens), ()

@@ -1,0 +1,97 @@
+"""Describes a model's pipelines to the router, from the records of their nodes."""
+
+from pxd.cluster.pipeline_status import (
+    Members,
+    PipelineStatus,
+    head_report,
+    is_stalled,
+    pipeline_status,
+)
+from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.serving.requests.generation import InvalidRequest, NotReady
+from pxd.serving.requests.routing.choose_pipeline import PipelineCandidate, Router, RoutingHints
+from pxd.serving.vision_support import cannot_see, stages_without_images
+from pxd.views.causes import explain_stages
+
+
+def _check_images(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
+    """Check that a ready pipeline supports images.
+
+    Raises `NotReady` if one may yet become ready, and `InvalidRequest` if none can.
+    """
+    if why := stages_without_images(model, members):
+        raise InvalidRequest(cannot_see(model.name, why), param="messages")
+    if not any(state.capabilities.takes_images for state in states):
+        reasons = " | ".join(explain_stages(state.unready) for state in states if not state.ready)
+        raise NotReady(f"model {model.name} is not ready for images: {reasons}")
+
+
+def pick_pipeline(
+    router: Router,
+    model: ModelPlan,
+    members: Members,
+    hints: RoutingHints,
+    *,
+    tokens: int,
+    now: float,
+) -> PipelinePlan:
+    """Choose one of a model's ready pipelines for a request that needs a context of `tokens`.
+
+    Call `router.ended` when the request leaves that pipeline. Raises `NotReady` or
+    `InvalidRequest` if the request has images and no ready pipeline supports them.
+    """
+    states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
+    if hints.has_images:
+        _check_images(model, states, members)
+    candidates = candidates_of(model, states, members, tokens, has_images=hints.has_images)
+    chosen = router.choose(candidates, hints, now)
+    return next(pipeline for pipeline in model.all_pipelines if pipeline.id == chosen)
+
+
+def candidates_of(
+    model: ModelPlan,
+    states: list[PipelineStatus],
+    members: Members,
+    tokens: int,
+    *,
+    has_images: bool = False,
+) -> list[PipelineCandidate]:
+    """Describe the model's pipelines from their nodes' records."""
+    if has_images:
+        usable = [state for state in states if state.capabilities.takes_images]
+    else:
+        usable = [state for state in states if state.ready]
+    # Avoid a pipeline with a self-test warning if another that fits has none.
+    avoid_warnings = any(not state.warning and _fits(state, tokens) for state in usable)
+    candidates = []
+    for pipeline, state in zip(model.all_pipelines, states, strict=True):
+        ready = state in usable and not (avoid_warnings and state.warning)
+        load = 0
+        report = None
+        degraded = False
+        if ready:
+            load_by_device = dict(members[pipeline.head].record.loads)
+            load = load_by_device.get(pipeline.stages[0].device, 0)
+            report = head_report(pipeline, members)
+            degraded = is_stalled(pipeline, members) or any(
+                members[node].state != "alive" for node in pipeline.nodes
+            )
+        candidate = PipelineCandidate(
+            id=pipeline.id,
+            healthy=ready,
+            load=load,
+            kv_pressure=report.kv_pressure if report else 0,
+            report=(load,),
+            fits=_fits(state, tokens),
+            degraded=degraded,
+            retires=pipeline in model.retiring,
+            prefix_cache=state.capabilities.prefix_cache,
+            slowdown=pipeline.slowdown,
+        )
+        candidates.append(candidate)
+    return candidates
+
+
+def _fits(state: PipelineStatus, tokens: int) -> bool:
+    return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS

@@ -1,0 +1,254 @@
+"""The router: chooses a pipeline of the model for each request.
+
+It considers only the healthiest pipelines. Among these it prefers the session's own, then the one
+with the longest prefix of the prompt in its cache, then the least loaded. Session and prefix
+affinity are dropped if a pipeline is clearly busier than another, as in SGLang's cache-aware
+router. Loads are weighted by the plan's estimates of speed, so a new conversation goes where it is
+answered soonest. It reads no clock: callers pass the times, in seconds.
+
+A pipeline's *excess* is its load above that of the least loaded one, in requests. Each kind of
+affinity has a *slack*: the max excess that it accepts.
+"""
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
+
+import msgspec
+
+from pxd.serving.requests.routing.circuit_breaker import CircuitBreaker
+from pxd.serving.requests.routing.prefix_affinity import Prefix, PrefixAffinity
+
+SESSION_SLACK = 8
+"""By how many requests a session's pipeline may be more loaded than another one."""
+
+MAX_CACHED_SLOWDOWN = 2.0
+"""A cached prefix is ignored on a pipeline this many times slower than the least loaded one."""
+BLOCKS_PER_SLACK = 8
+"""This many cached blocks are worth one request of slack, up to `MAX_PREFIX_SLACK`."""
+MAX_PREFIX_SLACK = 16
+HASHED_BLOCKS = 2
+"""An unknown prefix is routed by the hash of this many blocks, with `HASHED_SLACK`."""
+HASHED_SLACK = 1
+TIGHT_PRESSURE = 2
+"""From this KV pressure on, a pipeline is skipped if another one has less pressure."""
+
+
+class NoPipeline(Exception):
+    """No pipeline can take the request now."""
+
+
+class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
+    """What the router knows about a pipeline of the plan."""
+
+    id: str
+    healthy: bool = True
+    load: int = 0
+    """The number of requests that the head last reported."""
+    kv_pressure: int = 0
+    """See `KvUsage.pressure`."""
+    report: tuple[int, ...] = ()
+    """Identifies the head's report, so that a repeated one is not mistaken for a new one."""
+    fits: bool = True
+    """Whether the KV cache can hold the request."""
+    degraded: bool = False
+    """Whether a node or an executor is not responding."""
+    retires: bool = False
+    prefix_cache: bool = True
+    slowdown: float = 1.0
+    """See `PipelinePlan.slowdown`."""
+
+
+class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
+    """What the router knows about a request. `failures` counts its failures on each pipeline."""
+
+    session: str = ""
+    has_images: bool = False
+    prefix: Prefix = ()
+    failures: Mapping[str, int] = MappingProxyType({})
+
+
+class _Pipeline(msgspec.Struct):
+    """A router's state for one pipeline."""
+
+    held: int = 0
+    """Requests from this ingress that are running there."""
+    served: int = 0
+    report: tuple[int, ...] | None = None
+    held_at_report: int = 0
+    """`held` when the head last reported its load."""
+    circuit: CircuitBreaker = msgspec.field(default_factory=CircuitBreaker)
+
+
+class Router:
+    """Routes the requests of one ingress to the pipelines of one model.
+
+    It forgets pipelines that are no longer listed; candidates are always listed in
+    the plan's order, the unhealthy ones too.
+    """
+
+    def __init__(self) -> None:
+        self._prefixes = PrefixAffinity()
+        self._pipelines: defaultdict[str, _Pipeline] = defaultdict(_Pipeline)
+
+    def choose(
+        self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
+    ) -> str:
+        """Return the id of the pipeline for a request. Call `ended` once the request has left it.
+
+        Pipelines with an open circuit, or on which the request has failed more often, come last.
+        Raises `NoPipeline` if none is healthy.
+        """
+        self._sync(candidates)
+        best = self._select_healthiest(candidates, hints, now)
+        chosen = self._choose_soonest(best, hints)
+        pipeline = self._pipelines[chosen]
+        pipeline.served += 1
+        pipeline.held += 1
+        pipeline.circuit.taken(now)
+        return chosen
+
+    def _choose_soonest(self, candidates: Sequence[PipelineCandidate], hints: RoutingHints) -> str:
+        """Choose among equally healthy pipelines, by cached prefix, session and load."""
+        # The load under which the fastest pipeline would take as long for this request.
+        loads = {
+            candidate.id: (self._estimate_load(candidate) + 1) * candidate.slowdown - 1
+            for candidate in candidates
+        }
+        excess = _excess_loads(candidates, loads)
+        eligible = [candidate for candidate in candidates if candidate.id in excess]
+        least_loaded = min(
+            eligible, key=lambda candidate: (loads[candidate.id], candidate.slowdown)
+        )
+        equally_fast = [
+            candidate for candidate in eligible if candidate.slowdown == least_loaded.slowdown
+        ]
+
+        # A hash keeps a session on its pipeline only if it always chooses among the same ones.
+        if not hints.session or equally_fast != eligible:
+            max_slowdown = least_loaded.slowdown * MAX_CACHED_SLOWDOWN
+            fast = (candidate for candidate in eligible if candidate.slowdown < max_slowdown)
+            caching = {
+                candidate.id: excess[candidate.id] for candidate in fast if candidate.prefix_cache
+            }
+            if cached_id := self._choose_by_prefix(caching, hints.prefix):
+                return cached_id
+
+        if hints.session:
+            within_slack = [
+                candidate.id for candidate in equally_fast if excess[candidate.id] <= SESSION_SLACK
+            ]
+            return rendezvous(hints.session, within_slack)
+
+        within_slack = [
+            candidate.id
+            for candidate in equally_fast
+            if candidate.prefix_cache and excess[candidate.id] <= HASHED_SLACK
+        ]
+        if hints.prefix and within_slack:
+            # Every ingress hashes the first blocks of an unknown prefix to the same pipeline.
+            return rendezvous(hints.prefix[:HASHED_BLOCKS][-1].hex(), within_slack)
+
+        def by_usage(candidate: PipelineCandidate) -> tuple[int, float, int]:
+            return candidate.kv_pressure, loads[candidate.id], self._pipelines[candidate.id].served
+
+        return min(equally_fast, key=by_usage).id
+
+    def ended(self, pipeline: str) -> None:
+        """Record that a request has left `pipeline`, for whatever reason."""
+        state = self._pipelines[pipeline]
+        state.held = max(0, state.held - 1)
+
+    def succeeded(self, pipeline: str, began: float) -> None:
+        """Record a success for a request sent at `began`: it got a token."""
+        self._pipelines[pipeline].circuit.succeeded(began)
+
+    def failed(self, pipeline: str, began: float, now: float) -> None:
+        """Record a failure, not caused by the client, for a request sent at `began`."""
+        self._pipelines[pipeline].circuit.failed(began, now)
+
+    def remember(self, prefix: Prefix, pipeline: str) -> None:
+        """Record that `pipeline` has computed `prefix`."""
+        self._prefixes.remember(prefix, pipeline)
+
+    def is_open(self, pipeline: str, now: float) -> bool:
+        """Whether the pipeline's circuit breaker is open, so that it gets no requests for a
+        while."""
+        return self._pipelines[pipeline].circuit.is_open(now)
+
+    def _sync(self, candidates: Sequence[PipelineCandidate]) -> None:
+        """Forget pipelines that are no longer listed, and note new load reports."""
+        for gone in self._pipelines.keys() - {candidate.id for candidate in candidates}:
+            # Its requests may still be there when it comes back.
+            if held := self._pipelines.pop(gone).held:
+                self._pipelines[gone] = _Pipeline(held)
+        for candidate in candidates:
+            state = self._pipelines[candidate.id]
+            if state.report != candidate.report:
+                state.report = candidate.report
+                state.held_at_report = state.held
+
+    def _estimate_load(self, candidate: PipelineCandidate) -> int:
+        """The load that the head reported, plus the requests sent from here since then."""
+        state = self._pipelines[candidate.id]
+        return max(state.held, candidate.load + max(0, state.held - state.held_at_report))
+
+    def _select_healthiest(
+        self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
+    ) -> list[PipelineCandidate]:
+        """Return the healthy candidates with the mildest drawbacks. Raises `NoPipeline`."""
+        # Tuples compare from the left, so the worst drawback comes first.
+        drawbacks = {
+            candidate: (
+                not candidate.fits,
+                self.is_open(candidate.id, now),
+                candidate.degraded,
+                hints.failures.get(candidate.id, 0),
+                candidate.retires,
+            )
+            for candidate in candidates
+            if candidate.healthy
+        }
+        if not drawbacks:
+            raise NoPipeline("there is no healthy pipeline")
+        mildest = min(drawbacks.values())
+        return [candidate for candidate in drawbacks if drawbacks[candidate] == mildest]
+
+    def _choose_by_prefix(self, excess: Mapping[str, float], prefix: Prefix) -> str | None:
+        """Return the pipeline with the longest cached prefix that is worth its excess load."""
+        for length, pipeline_id in self._prefixes.find(prefix):
+            slack = min(max(HASHED_SLACK, length // BLOCKS_PER_SLACK), MAX_PREFIX_SLACK)
+            if pipeline_id in excess and excess[pipeline_id] <= slack:
+                return pipeline_id
+        return None
+
+
+def _excess_loads(
+    candidates: Sequence[PipelineCandidate], loads: Mapping[str, float]
+) -> dict[str, float]:
+    """Return each pipeline's excess load, by id. A quarter above the lowest load is tolerated.
+
+    Pipelines that are short of KV blocks are left out if others have more. At least one remains.
+    """
+    max_pressure = max(TIGHT_PRESSURE - 1, min(candidate.kv_pressure for candidate in candidates))
+    eligible = [candidate.id for candidate in candidates if candidate.kv_pressure <= max_pressure]
+    lowest = min(loads[name] for name in eligible)
+    return {name: loads[name] - lowest - lowest // 4 for name in eligible}
+
+
+def rendezvous(key: str, members: Iterable[str]) -> str:
+    """Hash a key to a member: the same in every process, whatever the order of `members`.
+
+    Every member gets a pseudo-random score for the key and the highest wins, so that a member which
+    leaves moves only its own keys, and one that joins takes keys only for itself (Thaler and
+    Ravishankar 1996). Raises ValueError without members.
+    """
+    # The key may come from a client, and so contain lone surrogates or any separator.
+    key_bytes = key.encode("utf-8", "surrogatepass")
+    prefix = len(key_bytes).to_bytes(8, "big") + key_bytes
+
+    def score(member: str) -> tuple[bytes, str]:
+        return hashlib.sha256(prefix + member.encode("utf-8", "surrogatepass")).digest(), member
+
+    return max(members, key=score)
