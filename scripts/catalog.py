@@ -2,7 +2,8 @@
 
 An executor must describe the real configuration and find a cut in it. It must also load a small
 model of that configuration, with random weights under the repository's kind of tensor names.
-Of the makers' quantisations, only MXFP4 is loaded; tests/executors/test_formats.py has the others.
+Of the makers' quantisations, only MXFP4 is loaded; tests/executors/loading/test_formats.py has the
+others.
 SGLang need not be installed: it only has to accept the configuration, and tests/sglang loads them.
 
 With --hub, it first fetches each repository's configuration and the headers of its tensors, and

@@ -237,7 +237,7 @@ def main(
     Prints one JSON line for each step. A request that can never fit is refused, on stderr, and the
     others go on. Exit code 2: FILE cannot be used.
 
-    Example: scripts/steps tests/engine/data/scheduler_steps.json | grep '"step":12,'
+    Example: scripts/steps tests/scheduler/data/scheduler_steps.json | grep '"step":12,'
     """
     for scenario in read(file).scenarios:
         for line in play(scenario):

@@ -32,7 +32,7 @@ FORKED = {
     "pxd.executors.worker mlx": "mlx",
     "pxd.chat.tokenization.chat_worker": "mlx",
     "tests.e2e.reference": "mlx",
-    "tests.executors.fake_worker": "mlx",
+    "tests.executors.client.fake_worker": "mlx",
     "tests.executors.toy.group_worker": "mlx",
     "tests.tiny_models": "mlx",
     "tests.without_torch": "mlx",

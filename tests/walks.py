@@ -25,7 +25,7 @@ from tests.models.files import write_random
 from tests.p2p.test_gossip import settle, start
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import ServingCluster
-from tests.serving.models.peers.members import Members
+from tests.serving.model_manager.peers.members import Members
 
 PACKAGE = Path(pxd.__file__).parent
 

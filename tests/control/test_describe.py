@@ -16,7 +16,7 @@ from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.status.view import model_views, planning
 from tests.control.leader import Leader, Models, description, nodes
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving.views import view
 
 

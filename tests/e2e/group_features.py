@@ -24,7 +24,7 @@ from pxd.cluster.plans import SPARE_PREFIX
 from pxd.scheduler.cache_sizes import MAX_RUNNING
 from tests.e2e.daemons import DEADLINE_S, Daemon, Status, cluster, pipelines
 from tests.executors.family_matrix import text
-from tests.executors.shard_cases import TOLERANCE
+from tests.executors.tensor_parallel.shard_cases import TOLERANCE
 from tests.models.adapters import RANK, write_peft
 from tests.vision_models import make_vision_model, noise_png
 

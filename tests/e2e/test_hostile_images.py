@@ -20,7 +20,7 @@ import httpx
 import psutil
 import pytest
 
-from tests.chat.hostile_images import hostile_files
+from tests.chat.images.hostile_images import hostile_files
 from tests.e2e.daemons import DEADLINE_S, Daemon, serving_on
 from tests.vision_models import make_vision_model
 

@@ -30,14 +30,15 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.planning.model import Sharding
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests import vision_models
-from tests.executors import family_matrix, image_matrix, shard_cases
+from tests.executors import family_matrix, image_matrix
 from tests.executors.families import FAMILIES, FURTHER, Family, Reference
+from tests.executors.loading.test_formats import in_mxfp4, stored_as
 from tests.executors.rewritten import save_changed
 from tests.executors.scheduled import ScheduledPipeline
-from tests.executors.shard_cases import TOLERANCE, logits
 from tests.executors.stored_formats import FORMATS, Format
-from tests.executors.test_formats import in_mxfp4, stored_as
-from tests.executors.thread_group import load_groups
+from tests.executors.tensor_parallel import shard_cases
+from tests.executors.tensor_parallel.shard_cases import TOLERANCE, logits
+from tests.executors.tensor_parallel.thread_group import load_groups
 from tests.tiny_configs import (
     FULL,
     SLIDING,
@@ -194,7 +195,14 @@ def main() -> int:
     on_ring = [name for name in (*sorted(mlx_sharding.CHECKED), "images") if name.startswith(names)]
     if "ring" in chosen and on_ring:
         for ranks, some in (("2", on_ring), ("3", on_ring[:1]), ("4", on_ring[:1])):
-            command = [sys.executable, "-m", "tests.executors.mlx_ring", "--ranks", ranks, *some]
+            command = [
+                sys.executable,
+                "-m",
+                "tests.executors.mlx.mlx_ring",
+                "--ranks",
+                ranks,
+                *some,
+            ]
             results.append(subprocess.run(command, check=False).returncode == 0)
     if not results:
         parser.error("no model has such a name")

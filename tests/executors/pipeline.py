@@ -1,5 +1,5 @@
 """A pipeline of engines in one process, driven by a naive scheduler. Used by checks that run in
-processes of their own (`architecture_check.py`), too."""
+processes of their own (`mlx/architectures/architecture_check.py`), too."""
 
 import itertools
 from collections.abc import Sequence

@@ -24,7 +24,7 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits, Stores
 from pxd.wire import CopyDone, ImageSpan, Sampled, SampledToken, SamplingParams
-from tests.engine.configs import scheduler_config
+from tests.scheduler.configs import scheduler_config
 
 TIMEOUT_S = 60
 GREEDY = SamplingParams(temperature=0, logprobs=20)

@@ -18,8 +18,8 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from pxd.wire import MAX_DRAFT_TOKENS, Buffer, SampledToken, Step
-from tests.engine.configs import scheduler_config
 from tests.executors.steps import sampled_tokens, wire_step
+from tests.scheduler.configs import scheduler_config
 from tests.sglang.remote import RemoteEngine, opened
 
 LAYERS = 6

@@ -14,9 +14,9 @@ import torch
 from torch.nn import functional as F
 
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from tests.executors.loading.test_formats import _coded, stored_as
 from tests.executors.rewritten import Tensors, save_changed
 from tests.executors.stored_formats import FORMATS
-from tests.executors.test_formats import _coded, stored_as
 from tests.sglang.as_gpu import as_gpu, kernel
 from tests.sglang.remote import Prepare, RemoteEngine
 from tests.sglang.stages import KV_BYTES

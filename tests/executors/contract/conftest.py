@@ -19,7 +19,7 @@ def kind(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setitem(KINDS, "toy", toy.KIND)
         if request.param in CUDA:
-            from tests.executors.cuda_double import pretend_cuda
+            from tests.executors.torch.cuda_double import pretend_cuda
 
             stack.enter_context(pretend_cuda())
         if request.param == CARD:

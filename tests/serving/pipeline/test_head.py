@@ -24,7 +24,7 @@ from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.submission import Submission
 from pxd.settings import Settings
 from pxd.wire import Buffer, Nack, Output, Sampled, SampledToken, SamplingParams, Step
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving.views import Member
 
 EOS = 96

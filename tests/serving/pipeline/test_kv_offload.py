@@ -15,7 +15,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.pipeline.head import STEP_DEADLINE_S
 from pxd.serving.pipeline.offload_pacer import PAUSE_S
 from pxd.wire import BlockCopy, CopyDone, OffloadedBlocks, Step
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import NAMES, expected
 from tests.serving.test_serving import ask as ask_at_once

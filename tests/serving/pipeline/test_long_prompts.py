@@ -8,7 +8,7 @@ from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, Tenant
 from pxd.serving.requests.notice import WaitNotice
 from pxd.wire import Buffer, Nack, Sampled, Step
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
 from tests.serving.test_serving import NAMES, ask, expected, prompt

@@ -18,7 +18,7 @@ from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.serving.pipeline.stage_host import SHRINK_TIMEOUT_S
 from pxd.serving.requests.generation import ContextExceeded
 from pxd.wire import Buffer, CacheLimits, Nack, Output, Sampled, Step
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import LAYERS, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import ask, expected
 

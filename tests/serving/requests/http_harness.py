@@ -29,7 +29,7 @@ from pxd.process.fork_server import ForkServer
 from pxd.scheduler.sampling import SamplingState, sample
 from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
 from tests.api.fakes import FakeDaemon
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import (
     ArithmeticExecutor,
     FakeModels,

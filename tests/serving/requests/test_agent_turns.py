@@ -13,7 +13,7 @@ from transformers import AutoTokenizer
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.requests import http_harness
 from tests.serving.requests.http_harness import Client, ScriptedExecutor, encode, serving

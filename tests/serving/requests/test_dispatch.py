@@ -21,7 +21,7 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.routing.choose_pipeline import rendezvous
 from pxd.serving.requests.routing.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S
 from pxd.wire import Buffer, Nack, Output, Step
-from tests.engine.configs import with_capabilities
+from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import ask, expected, prompt
 from tests.serving.views import view

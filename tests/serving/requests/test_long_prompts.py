@@ -17,8 +17,8 @@ from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
 from pxd.executors.worker.step_checks import sample_positions
 from pxd.serving.requests.generation import Message
 from pxd.wire import Buffer, Sampled, SampledToken, Step
-from tests.engine.configs import with_capabilities
 from tests.executors.pipeline import Pipeline
+from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.harness import (
     ArithmeticExecutor,

@@ -37,7 +37,8 @@ CHECKED = frozenset(
         "qwen3", "qwen3_5", "qwen3_5_moe", "qwen3_moe", "step3p5",
     }
 )  # fmt: skip
-"""The modules of mlx-lm whose shards compute what the whole model does (`test_mlx_shards.py`)."""
+"""The modules of mlx-lm whose shards compute what the whole model does
+(`tests/executors/mlx/test_shards.py`)."""
 
 
 def shard_layers(

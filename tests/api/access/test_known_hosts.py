@@ -1,0 +1,60 @@
+"""Names by which the API may be called, and web pages that may use it."""
+
+import httpx
+import pytest
+
+from tests.api.access.test_api_keys import make
+from tests.api.fakes import FakeDaemon, live_server
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [
+        *(("127.0.0.1:8470", 200), ("[::1]:8470", 200), ("192.168.1.5", 200)),
+        *(("localhost:8470", 200), ("Anna.local.:8470", 200), ("chat.example", 200)),
+        *(("rebound.example:8470", 403), ("anna.evil.example", 403), ("127.0.0.1.evil", 403)),
+        *(("[::1", 200), ("", 200), ("localhost.evil:8470", 403)),
+        *(("host.docker.internal:8470", 200), ("internal.evil", 403), ("evilinternal", 403)),
+    ],
+)
+def test_hosts(host: str, status: int) -> None:
+    with live_server(FakeDaemon(known_hosts="pxd, chat.example")) as server:
+        answer = httpx.get(f"{server.url}/v1/models", headers={"host": host})
+        assert answer.status_code == status, answer.text
+
+
+@pytest.mark.parametrize(("http", "refused"), [("0.0.0.0:0", 401), ("127.0.0.1:0", 403)])
+def test_a_client_with_a_key_may_use_any_name(http: str, refused: int) -> None:
+    with live_server(FakeDaemon(http=http)) as server:
+        for key, status in ((make(server, "laura"), 200), ("wrong", refused)):
+            headers = {"host": "anna.tail1234.ts.net", "x-api-key": key}
+            assert httpx.get(f"{server.url}/v1/models", headers=headers).status_code == status
+
+
+def test_pages_of_other_sites() -> None:
+    ask = {"access-control-request-method": "POST", "access-control-request-headers": "x-api-key"}
+    with live_server(FakeDaemon(cors="https://chat.example", http="0.0.0.0:0")) as server:
+        for origin, status in (("https://chat.example", 200), ("https://evil.example", 400)):
+            url = f"{server.url}/v1/chat/completions"
+            asked = httpx.options(url, headers=ask | {"origin": origin})
+            told = httpx.post(url, headers={"origin": origin}, json={})
+            assert (asked.status_code, told.status_code) == (status, 401)
+            allowed = origin if status == 200 else None
+            assert told.headers.get("access-control-allow-origin") == allowed
+
+
+def test_a_foreign_page_cannot_make_the_node_work() -> None:
+    with live_server(FakeDaemon(cors="https://chat.example")) as server:
+
+        def status(path: str, mode: str, dest: str = "empty", **more: str) -> int:
+            said = {"sec-fetch-site": "cross-site", "sec-fetch-mode": mode, "sec-fetch-dest": dest}
+            return httpx.get(server.url + path, headers=said | more).status_code
+
+        for path in ("/cluster/status", "/metrics", "/v1/models"):
+            assert status(path, "no-cors", "image") == status(path, "navigate", "document") == 403
+            assert status(path, "cors", origin="https://evil.example") == 403
+            assert status(path, "cors", origin="null") == 403
+            assert status(path, "cors", origin="https://chat.example") == 200
+            assert status(path, "cors", origin="app://editor") == 200
+        assert status("/", "navigate", "document") == 200
+        assert status("/", "navigate", "iframe") == 403

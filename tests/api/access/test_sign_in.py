@@ -1,0 +1,142 @@
+"""What a browser may do that was signed in, and that nobody else can use what it has."""
+
+from contextlib import closing
+
+import httpx
+import pytest
+import trio
+from starlette.requests import Request
+
+from pxd.api.access.sign_in import LINK_S, UNUSED_S, SignIn
+from pxd.api.errors import ApiError
+from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer, live_server
+
+PAGE = {"accept": "text/html"}
+
+
+def link(server: LiveServer) -> str:
+    headers = {"X-Pxd-Control": TOKEN}
+    answer = httpx.post(f"{server.url}/cluster/sign-in", json={}, headers=headers)
+    return server.url + answer.json()["path"]
+
+
+def enter(url: str) -> tuple[httpx.Client, httpx.Response]:
+    """A browser that opened the link, which sends the page's key from then on."""
+    browser = httpx.Client(headers=PAGE)
+    answer = browser.get(url)
+    browser.headers["X-Pxd-Page"] = answer.headers.get("location", "").partition("=")[2]
+    return browser, answer
+
+
+def test_the_link_of_pxd_open(server: LiveServer) -> None:
+    url = link(server)
+    browser, answer = enter(url)
+    assert (answer.status_code, answer.headers["cache-control"]) == (303, "no-store")
+    cookie = answer.headers["set-cookie"]
+    for attribute in ("HttpOnly", "SameSite=strict", "Path=/"):
+        assert attribute in cookie
+    assert "Domain" not in cookie
+    with closing(browser):
+        assert TICKET in browser.get(f"{server.url}/page/invite").text
+        own = {"origin": server.url, "sec-fetch-site": "same-origin"}
+        stop = f"{server.url}/cluster/models/stop"
+        assert browser.post(stop, json={"model": "demo"}, headers=own).status_code == 200
+        # Whoever read the link from the process list, and was first, is out again.
+        other, refused = enter(url)
+        assert refused.status_code == 403
+        assert "already used" in refused.text
+        assert "set-cookie" not in refused.headers
+        assert browser.get(f"{server.url}/cluster/ticket").status_code == 403
+        other.close()
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"X-Pxd-Page": ""},
+        {"X-Pxd-Page": "guessed"},
+        {"cookie": ""},
+        {"origin": "http://127.0.0.1:3000"},
+        {"origin": "null"},
+        {"sec-fetch-site": "same-site"},
+        {"sec-fetch-site": "cross-site"},
+        {"host": "localhost.evil.example"},
+        {"x-forwarded-for": "203.0.113.5"},
+        {"x-forwarded-for": "127.0.0.1, 203.0.113.5", "x-forwarded-proto": "http"},
+        {"via": "1.1 proxy"},
+    ],
+)
+def test_other_pages_cannot_use_the_sign_in(server: LiveServer, headers: dict[str, str]) -> None:
+    browser, _ = enter(link(server))
+    with closing(browser):
+        for path in ("/cluster/ticket", "/page/invite", "/page/keys", "/page/doctor"):
+            assert browser.get(server.url + path).status_code == 200
+            assert browser.get(server.url + path, headers=headers).status_code in (401, 403)
+        stop = f"{server.url}/cluster/models/stop"
+        assert browser.post(stop, json={"model": "demo"}, headers=headers).status_code in (401, 403)
+    assert server.daemon.served_models.choice.names == ("demo",)
+
+
+@pytest.mark.parametrize(
+    "proxy",
+    [
+        {"host": "anna.ts.net", "x-forwarded-for": "100.64.0.2", "x-forwarded-proto": "https"},
+        {"host": "localhost:8080", "x-forwarded-for": "::1", "x-forwarded-proto": "http"},
+    ],
+)
+def test_through_a_proxy_that_keeps_it_private(server: LiveServer, proxy: dict[str, str]) -> None:
+    entered = httpx.get(link(server), headers=proxy)
+    assert entered.headers["location"].startswith("../#signed-in=")
+    assert ("Secure" in entered.headers["set-cookie"]) == (proxy["x-forwarded-proto"] == "https")
+    browser = {
+        "cookie": entered.headers["set-cookie"].partition(";")[0],
+        "x-pxd-page": entered.headers["location"].partition("=")[2],
+        "origin": f"{proxy['x-forwarded-proto']}://{proxy['host']}",
+        "sec-fetch-site": "same-origin",
+    }
+    assert httpx.get(f"{server.url}/cluster/ticket", headers=proxy | browser).status_code == 200
+
+
+def test_a_node_that_asks_for_keys_lets_the_page_in() -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        browser, _ = enter(link(server))
+        chat = {"messages": [{"role": "user", "content": "one"}]}
+        with closing(browser):
+            assert browser.post(f"{server.url}/v1/chat/completions", json=chat).status_code == 200
+            # The browser itself sends only the cookie, with which one can look.
+            del browser.headers["X-Pxd-Page"]
+            for path in ("/", "/page/page.js", "/page/cluster"):
+                assert browser.get(server.url + path).status_code == 200
+            assert browser.get(f"{server.url}/cluster/status").status_code == 401
+            assert browser.post(f"{server.url}/v1/chat/completions", json=chat).status_code == 401
+            browser.cookies.clear()
+            assert browser.get(server.url).status_code == 401
+
+
+def asks(client: str, scheme: str) -> Request:
+    host = {"headers": [(b"host", b"192.0.2.1")], "server": ("192.0.2.1", 8470)}
+    return Request({"type": "http", "client": (client, 5), "scheme": scheme, "path": "/", **host})
+
+
+async def test_links_and_sign_ins_end(autojump_clock: trio.testing.MockClock) -> None:
+    sign_in, here = SignIn(TOKEN), asks("192.0.2.1", "http")
+    old = sign_in.link()
+    await trio.sleep(LINK_S + 1)
+    with pytest.raises(ApiError, match="has expired"):
+        sign_in.enter(here, old)
+    session = sign_in.enter(here, sign_in.link())
+    here._cookies = {"pxd-8470": session.cookie}
+    await trio.sleep(UNUSED_S - 1)
+    assert sign_in.is_signed_in(here)
+    await trio.sleep(UNUSED_S - 1)
+    assert sign_in.is_signed_in(here)
+    await trio.sleep(UNUSED_S + 1)
+    assert not sign_in.is_signed_in(here)
+
+
+async def test_from_other_machines_only_with_tls() -> None:
+    sign_in = SignIn(TOKEN)
+    code = sign_in.link()
+    with pytest.raises(ApiError, match="--tls-cert"):
+        sign_in.enter(asks("192.0.2.9", "http"), code)
+    assert sign_in.enter(asks("192.0.2.9", "https"), code).key

@@ -1,0 +1,44 @@
+"""`pxd key`, and a command that needs a key, against a served fake daemon."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.api.fakes import FakeDaemon, live_server
+from tests.cli.tools import pxd, write_daemon_file
+
+
+def test_a_key_lets_the_command_in_from_elsewhere(
+    default_instance: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        write_daemon_file(default_instance, server.url)
+        assert "No API keys" in pxd("key", "list").stdout
+        made = pxd("key", "create", "laura", "--expires", "7d", "--models", "demo, x")
+        assert made.exit_code == 0, made.stderr
+        assert "Not confirmed yet by carl" in made.stdout
+
+        refused = pxd("status", "--node", server.url)
+        assert refused.exit_code == 1
+        assert "PXD_API_KEY" in refused.stderr
+        monkeypatch.setenv("PXD_API_KEY", made.stdout.split()[0])
+        assert pxd("status", "--node", server.url).exit_code == 0
+
+        [listed] = json.loads(pxd("key", "list", "--json").stdout)
+        assert listed["expires"] - listed["created"] == pytest.approx(7 * 86400, abs=1)
+        assert "laura" in pxd("key", "list").stdout
+        assert "no longer works" in pxd("key", "revoke", "laura").stdout
+        assert pxd("status", "--node", server.url).exit_code == 1
+        assert "there is no API key 'laura'" in pxd("key", "revoke", "laura").stderr
+
+
+def test_what_is_missing_to_reach_another_machine() -> None:
+    result = pxd("status", "--node", "http://ben.invalid:8470")
+    assert result.exit_code == 1
+    assert "pxd share" in result.stderr
+
+
+@pytest.mark.parametrize("options", [("--expires", "0"), ("--expires", "x"), ("--parallel", "-1")])
+def test_limits_that_make_no_sense(options: tuple[str, str]) -> None:
+    assert pxd("key", "create", "laura", *options).exit_code == 2

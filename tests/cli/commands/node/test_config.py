@@ -1,0 +1,90 @@
+"""`pxd config`: what it keeps is what `pxd start` uses."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.cli.commands.node.test_start import FakeNode, node  # noqa: F401
+from tests.cli.tools import pxd
+
+
+def test_the_command_line_beats_the_file_and_the_file_the_defaults(
+    node: FakeNode,  # noqa: F811
+    default_instance: Path,
+) -> None:
+    (default_instance / "config.toml").write_text("# mine\nmemory = 4\nname = 'ben'\n")
+    for arguments in (
+        ("memory", "8"),
+        ("kv-offload", "512M"),
+        ("http", "0.0.0.0"),
+        ("priority", "-5"),
+        ("mdns", "false"),
+        ("executor", "mlx"),
+        ("tls-cert", "~/pxd.pem"),
+    ):
+        result = pxd("config", *arguments)
+        assert result.exit_code == 0, result.output
+    assert pxd("config", "--unset", "name").exit_code == 0
+    text = (default_instance / "config.toml").read_text()
+    assert text.startswith("# mine\n")
+    assert tomllib.loads(text) == {
+        "memory": 8.0,
+        "kv-offload": "512M",
+        "http": "0.0.0.0:8470",
+        "priority": -5,
+        "mdns": False,
+        "executor": "mlx",
+        "tls-cert": str(Path.home() / "pxd.pem"),
+    }
+    assert pxd("start", "--executor", "auto", "--mdns", "--leave-timeout", "2m").exit_code == 0
+    assert node.settings is not None
+    assert (node.settings.kv_offload, node.settings.leave_timeout) == (0.5, 120)
+    assert (node.settings.memory, node.settings.priority) == (8.0, -5)
+    assert (node.settings.executor, node.settings.mdns) == ("auto", True)
+    assert node.settings.name != "ben"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (("memroy", "8"), "unknown option 'memroy'; did you mean 'memory'"),
+        (("memory", "much"), "memory: 'much' is not a size"),
+        (("memory", "2e6"), "not between"),
+        (("mdns", "perhaps"), "mdns: 'perhaps' is not true or false"),
+        (("executor", "cuda"), "executor: 'cuda' is not auto or mlx or torch or sglang"),
+        (("http", "a b"), "not HOST:PORT"),
+        (("tp", "9"), "not between 1 and 8"),
+        (("join", "pxd1"), "unknown option 'join'"),
+        (("model", "demo"), "use `pxd pin MODEL`"),
+    ],
+)
+def test_what_start_would_refuse_is_not_kept(
+    default_instance: Path, arguments: tuple[str, ...], reason: str
+) -> None:
+    result = pxd("config", *arguments)
+    assert result.exit_code == 2
+    assert reason in result.stderr
+    assert not (default_instance / "config.toml").exists()
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("memroy = 8", "did you mean 'memory'"),
+        ("memory = true", "not a number"),
+        ("memory = -1", "not between"),
+        ("memory =", "config.toml: "),
+    ],
+)
+def test_a_bad_file_stops_the_start(
+    node: FakeNode,  # noqa: F811
+    default_instance: Path,
+    text: str,
+    reason: str,
+) -> None:
+    (default_instance / "config.toml").write_text(text)
+    result = pxd("start")
+    assert result.exit_code == 2
+    assert reason in result.stderr
+    assert node.settings is None

@@ -1,0 +1,298 @@
+"""`pxd start`: its options, its welcome, its log and its exit codes. The daemon is a stand-in."""
+
+import logging
+import os
+import subprocess
+import sys
+import types
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from pxd.cli.commands.node.start import build_settings, command_line, resolve_model
+from pxd.identity import IdentityError, Ticket
+from pxd.process import log_output
+from pxd.settings import Settings, StartupError, keep_caches_below
+from pxd.views.status_types import Started
+from tests.cli.tools import pxd, run
+
+TICKET = str(Ticket(bytes(range(32)), ("/ip4/192.0.2.1/tcp/8471",)))
+
+
+class FakeNode(types.ModuleType):
+    """Stands in for `pxd.run_daemon`: takes settings, says that it is up, ends as it is told."""
+
+    def __init__(self) -> None:
+        super().__init__("pxd.run_daemon")
+        self.settings: Settings | None = None
+        self.failure: BaseException | None = None
+
+    async def run(self, settings: Settings, *, started: Any) -> None:
+        self.settings = settings
+        if self.failure:
+            raise self.failure
+        started(Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b"))
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
+    import pxd
+
+    fake = FakeNode()
+    monkeypatch.setitem(sys.modules, "pxd.run_daemon", fake)
+    monkeypatch.setattr(pxd, "run_daemon", fake, raising=False)
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield fake
+    logging.captureWarnings(capture=False)
+    root.handlers[:], root.level = handlers, level
+
+
+def test_every_option_becomes_a_setting(
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = pxd(
+        *("start", "--model", str(tmp_path), "--join", TICKET, "--data-dir", str(tmp_path)),
+        *("--http", "127.0.0.1:0", "--listen", "[::]:9000", "--name", "ben", "--memory", "7.5"),
+        *("--max-layers", "4", "--kv-offload", "20", "--priority", "-5", "--no-mdns", "--relay"),
+        *("--leave-timeout", "5"),
+        *("--speculate", "off", "--executor", "sglang", "--tp", "2"),
+        "--log-requests",
+        *("--open", "--known-hosts", "pxd", "--cors", "*", "--fetch-images"),
+        *("--tls-cert", "cert.pem", "--tls-key", "key.pem"),
+    )
+    assert result.exit_code == 0, result.output
+    assert node.settings == Settings(
+        data_dir=tmp_path,
+        name="ben",
+        model=str(tmp_path),
+        join=TICKET,
+        http="127.0.0.1:0",
+        listen="[::]:9000",
+        memory=7.5,
+        max_layers=4,
+        kv_offload=20.0,
+        leave_timeout=5.0,
+        speculate="off",
+        executor="sglang",
+        tensor_parallel=2,
+        priority=-5,
+        mdns=False,
+        relay=True,
+        log_requests=True,
+        open=True,
+        known_hosts="pxd",
+        cors="*",
+        fetch_images=True,
+        tls_cert=str(Path("cert.pem").absolute()),
+        tls_key=str(Path("key.pem").absolute()),
+    )
+    given = node.settings
+    command = command_line(given)
+    assert TICKET not in command
+    monkeypatch.setenv("PXD_JOIN", TICKET)
+    assert pxd(*command[1:]).exit_code == 0
+    assert node.settings == given, "a service gets the same settings"
+
+
+def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PXD_JOIN", TICKET)
+    assert pxd("start").exit_code == 0
+    assert node.settings is not None
+    assert node.settings.data_dir == default_instance
+    assert node.settings.join == TICKET
+    assert node.settings.name
+    assert node.settings.mdns
+    assert not node.settings.relay
+    assert node.settings.executor == "auto"
+    assert (node.settings.http, node.settings.listen, node.settings.model) == (None, None, None)
+
+
+def test_the_welcome(node: FakeNode, default_instance: Path) -> None:
+    output = pxd("start", "--name", "anna").stdout
+    assert "node anna is up" in output
+    assert "http://127.0.0.1:8470/v1" in output
+    assert f"pxd status --data-dir {default_instance}" in output
+    assert "demo, a tiny" in output
+    assert "pxd run qwen3:8b" in output
+    spaced = pxd("start", "--data-dir", f"{default_instance}/my node").stdout
+    assert f"pxd invite --data-dir '{default_instance}/my node'" in spaced
+
+
+def test_the_last_line_of_a_crash_names_its_cause(node: FakeNode) -> None:
+    node.failure = ExceptionGroup("tasks", [ExceptionGroup("tasks", [KeyError("ben")])])
+    result = pxd("start")
+    assert result.exit_code == 1
+    assert "Traceback" in result.stderr
+    assert result.stderr.endswith("this is a bug in pxd: KeyError: 'ben'\n")
+
+
+_SHOW_ITSELF = """
+import os, sys
+from pxd.process import log_output
+from pxd.cli import main
+def show(*_): sys.exit(" ".join(sys.orig_argv) + "|" + os.environ.get("PXD_JOIN", "no ticket"))
+log_output.set_up = show
+main.main()
+"""
+
+
+@pytest.mark.parametrize("given", [("--join", TICKET), (f"--join={TICKET}",)])
+def test_the_process_list_does_not_show_the_ticket(given: tuple[str, ...]) -> None:
+    command = [sys.executable, "-c", _SHOW_ITSELF, "start", *given, "--name", "anna"]
+    shown = subprocess.run(command, capture_output=True, text=True, timeout=300).stderr
+    assert shown.endswith(" start --name anna|no ticket\n")
+
+
+_NOBODY = """
+import pwd, sys
+def getpwuid(number): raise KeyError(number)
+pwd.getpwuid = getpwuid
+from pxd.cli.main import main
+main()
+"""
+
+
+@pytest.mark.parametrize("command", ["start", "status", "run demo hi", "doctor", "ticket", "stop"])
+def test_without_a_home_one_line_says_what_to_set(command: str) -> None:
+    kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+    result = subprocess.run(
+        [sys.executable, "-c", _NOBODY, *command.split()],
+        capture_output=True,
+        text=True,
+        timeout=300,
+        env=kept,
+    )
+    assert result.returncode == 1
+    assert result.stderr.startswith("pxd: this user has no home directory: name a data directory")
+    assert result.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("home", ["/nowhere", "relative", "/dev/null"])
+def test_caches_go_below_the_data_directory_where_there_is_no_home(
+    home: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    keep_caches_below(tmp_path / "data")
+    assert os.environ["HOME"] == str(tmp_path)
+    monkeypatch.setenv("HOME", home)
+    keep_caches_below(tmp_path / "data")
+    assert os.environ["HOME"] == str(tmp_path / "data")
+
+
+@pytest.mark.parametrize("error", [StartupError, IdentityError])
+def test_what_people_must_know_is_one_line(node: FakeNode, error: type[Exception]) -> None:
+    node.failure = error("the port is taken; choose another")
+    result = pxd("start")
+    assert result.exit_code == 1
+    assert result.stderr == "pxd: the port is taken; choose another\n"
+
+
+def test_an_interrupt_before_the_daemon_is_up(node: FakeNode) -> None:
+    node.failure = KeyboardInterrupt()
+    assert pxd("start").exit_code == 130
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "reason"),
+    [
+        ("--join", "pxd1nonsense", "not a pxd ticket"),
+        ("--join", "", "not a pxd ticket"),
+        ("--http", "84700", "not HOST:PORT"),
+        ("--http", "127.0.0.1:x", "not HOST:PORT"),
+        ("--listen", "[::1]:70000", "not HOST:PORT"),
+        ("--kv-offload", "2e6", "not between"),
+        ("--kv-offload", "inf", "not a size"),
+        ("--leave-timeout", "-1", "not a duration"),
+        ("--leave-timeout", "3601", "not between"),
+        ("--leave-timeout", "nan", "not a duration"),
+        ("--memory", "2e6", "not between"),
+        ("--max-requests", "0", "not between"),
+        ("--memory", "-1", "not a size"),
+        ("--memory", "nan", "not a size"),
+        ("--max-layers", "0", "not between"),
+        ("--tp", "0", "not between 1 and 8"),
+        ("--priority", "1001", "not between -1000 and 1000"),
+        ("--name", "", "1 to 64"),
+        ("--name", "a\x1b[31m", "1 to 64"),
+        ("--name", "x" * 65, "1 to 64"),
+        ("--model", "./nowhere", "no such directory"),
+        ("--model", "", "no such directory"),
+    ],
+)
+def test_bad_values_end_early_with_one_line(
+    node: FakeNode, option: str, value: str, reason: str
+) -> None:
+    result = pxd("start", option, value)
+    assert result.exit_code == 2
+    assert result.stderr.startswith(f"pxd: {option}: ")
+    assert reason in result.stderr
+    assert result.stderr.count("\n") == 1
+    assert node.settings is None
+
+
+def test_bad_values_as_a_process() -> None:
+    result = run("start", "--join", "nonsense")
+    assert result.returncode == 2
+    assert result.stderr.count("\n") == 1
+    assert "Traceback" not in result.stderr
+
+
+def test_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "org" / "name").mkdir(parents=True)
+    (tmp_path / "demo").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert resolve_model("demo") == "demo"
+    assert resolve_model("./demo") == str(tmp_path / "demo")
+    assert resolve_model("org/name") == str(tmp_path / "org" / "name")
+    assert resolve_model("~/org") == str(tmp_path / "org")
+    file = tmp_path / "org" / "tiny.gguf"
+    file.touch()
+    assert resolve_model("org/tiny.gguf") == resolve_model("org") == str(file)
+    assert resolve_model("Qwen/Qwen3-8B") == "Qwen/Qwen3-8B"
+    with pytest.raises(ValueError, match="no such directory"):
+        resolve_model("~/nowhere")
+
+
+def test_a_relative_data_dir_becomes_absolute(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert build_settings(data_dir=Path("here")).data_dir == tmp_path / "here"
+
+
+def record(message: str, *arguments: object) -> logging.LogRecord:
+    return logging.LogRecord("pxd.p2p", logging.WARNING, "f", 1, message, arguments, None)
+
+
+def test_a_log_line_as_text() -> None:
+    line = log_output.TextFormatter().format(record("refused %s", "ben\n2026 ERROR forged\x1b[2J"))
+    assert line.endswith(r"WARNING pxd.p2p: refused ben\n2026 ERROR forged\x1b[2J")
+
+
+@given(st.text())
+def test_a_message_is_one_line_whatever_it_quotes(text: str) -> None:
+    assert len(log_output.TextFormatter().format(record("%s", text)).splitlines()) == 1
+
+
+def test_what_is_logged() -> None:
+    script = (
+        "import logging, warnings; from pxd.process import log_output\n"
+        "log_output.set_up('debug')\n"
+        "logging.getLogger('pxd.node').debug('up'); logging.getLogger('libp2p').info('chatter')\n"
+        "logging.getLogger('libp2p').warning('trouble'); warnings.warn('old')\n"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=300
+    )
+    assert result.stdout == ""
+    assert [line.split()[3].rstrip(":") for line in result.stderr.splitlines()] == [
+        "pxd.node",
+        "libp2p",
+        "py.warnings",
+    ]

@@ -1,0 +1,86 @@
+"""`pxd launch` and `pxd share`, against a served fake daemon."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import msgspec
+import pytest
+
+from tests.api.fakes import FakeDaemon, LiveServer, live_server
+from tests.cli.tools import pxd, run, write_daemon_file
+
+
+@pytest.fixture
+def node(default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LiveServer]:
+    monkeypatch.delenv("PXD_API_KEY", raising=False)
+    daemon = FakeDaemon(data_dir=default_instance)
+    models = daemon.cluster.models
+    models[0] = msgspec.structs.replace(models[0], context=4096, capabilities=["completion"])
+    with live_server(daemon) as server:
+        write_daemon_file(default_instance, server.url)
+        yield server
+
+
+def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
+    node: LiveServer, tmp_path: Path
+) -> None:
+    program = tmp_path / "claude"
+    variables = '"$ANTHROPIC_AUTH_TOKEN" "$ANTHROPIC_API_KEY" "$CLAUDE_CODE_MAX_CONTEXT_TOKENS"'
+    program.write_text(f'#!/bin/sh\nprintf "%s\\n" {variables} "$@"; exit 7')
+    program.chmod(0o755)
+    own = {"PATH": str(tmp_path), "ANTHROPIC_API_KEY": "the user's"}
+    done = run("launch", "claude", "--", "--print", "a b", **own)
+    key, *rest = done.stdout.splitlines()
+    assert (done.returncode, rest) == (7, ["", "4096", "--model", "demo", "--print", "a b"])
+    assert "4,096 tokens, and Claude Code needs 65,536" in done.stderr
+
+    def printed(*options: str) -> str:
+        settings = json.loads(pxd("launch", "codex", "--json", *options).stdout)
+        return str(settings["env"]["PXD_API_KEY"])
+
+    assert printed() == "none"
+    assert "Every client needs a key" in pxd("share", "--url", "https://anna.example").stdout
+    assert printed() == printed("--node", node.url) == key
+    assert httpx.get(f"{node.url}/v1/models", headers={"x-api-key": key}).status_code == 200
+    assert pxd("key", "revoke", "launch@anna").exit_code == 0
+    assert printed() not in (key, "none")
+    assert "not shared" in pxd("share", "--off").stdout
+
+
+def test_the_shell_cannot_send_the_prompt_elsewhere(node: LiveServer, tmp_path: Path) -> None:
+    program = tmp_path / "claude"
+    program.write_text('#!/bin/sh\necho "$CLAUDE_CODE_USE_BEDROCK|$HTTP_PROXY|$no_proxy"')
+    program.chmod(0o755)
+    own = {"CLAUDE_CODE_USE_BEDROCK": "1", "HTTP_PROXY": "http://127.0.0.1:1"}
+    done = run("launch", "claude", PATH=str(tmp_path), NO_PROXY="corp", no_proxy="", **own)
+    assert done.stdout == "|http://127.0.0.1:1|corp,127.0.0.1\n"
+
+
+def test_an_agent_is_told_that_the_model_sees(node: LiveServer, tmp_path: Path) -> None:
+    assert "image" not in pxd("launch", "opencode", "--print").stdout
+    models = node.daemon.cluster.models
+    models[0] = msgspec.structs.replace(models[0], capabilities=["completion", "vision"])
+    assert '"image"' in pxd("launch", "opencode", "--print").stdout
+    program = tmp_path / "aider"
+    program.write_text('#!/bin/sh\n/bin/cat "$AIDER_MODEL_METADATA_FILE"')
+    program.chmod(0o755)
+    metadata = json.loads(run("launch", "aider", PATH=str(tmp_path)).stdout)
+    assert metadata["openai/demo"]["supports_vision"]
+
+
+def test_what_is_missing_is_named(node: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
+    assert "`npm install -g @openai/codex`" in pxd("launch", "codex").stderr
+    assert f"{node.url}/v1" in pxd("launch", "codex", "--print").stdout
+    assert "choose from claude, codex" in pxd("launch", "emacs").stderr
+    assert "'other'" in pxd("launch", "codex", "--print", "--model", "other").stderr
+
+
+def test_sharing_by_an_option_is_not_said_to_be_off(default_instance: Path) -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:8470", data_dir=default_instance)) as server:
+        write_daemon_file(default_instance, server.url)
+        refused = pxd("share", "--off")
+    assert refused.exit_code == 1
+    assert "`--http 0.0.0.0:8470` keeps it open" in refused.stderr

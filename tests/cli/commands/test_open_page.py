@@ -1,0 +1,32 @@
+"""`pxd open` opens a link in the browser, or prints it where there is none."""
+
+import webbrowser
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.api.fakes import LiveServer
+from tests.cli.tools import pxd, write_daemon_file
+
+
+@pytest.mark.parametrize("has_browser", [True, False])
+def test_the_link_signs_in(
+    server: LiveServer,
+    default_instance: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    has_browser: bool,
+) -> None:
+    write_daemon_file(default_instance, server.url)
+    opened: list[str] = []
+
+    def open_link(link: str) -> bool:
+        opened.append(link)
+        return has_browser
+
+    monkeypatch.setenv("DISPLAY", ":0")
+    monkeypatch.setattr(webbrowser, "open", open_link)
+    result = pxd("open")
+    assert result.exit_code == 0, result.stderr
+    assert (opened[0] in result.stdout) == (not has_browser)
+    assert "set-cookie" in httpx.get(opened[0]).headers

@@ -1,0 +1,130 @@
+"""Tries each format of weights on each executor, and compares with the table in the README."""
+
+import re
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from tests.executors.rewritten import Tensors, save_changed, scores  # noqa: E402
+from tests.executors.stored_formats import FORMATS, Format, float4  # noqa: E402
+from tests.torch_models import make_torch_model  # noqa: E402
+
+pytestmark = pytest.mark.slow
+
+README = Path(__file__).resolve().parents[3] / "pxd" / "executors" / "README.md"
+LAYERS = 2
+TOLERANCE = {"yes": 1e-3, "dequantised": 1e-3, "as 8 bits": 0.5}
+"""How far log probabilities may be off. Rounding to 8 bits changes them a little."""
+
+MXFP4 = "MXFP4 of gpt-oss"
+_EXPERTS = r"experts\.(gate_up|down)_proj$"
+
+
+def table() -> dict[str, str]:
+    """What each row says of MLX."""
+    section = README.read_text().partition("\n## Quantised weights")[2]
+    return dict(re.findall(r"^\| (.*) \| (yes|as 8 bits) \|$", section, re.M))
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    """One model shares its embedding with the output, the other does not."""
+    directory = tmp_path_factory.mktemp("models")
+    sizes = {
+        "hidden_size": 128,
+        "intermediate_size": 256,
+        "head_dim": 32,
+        "num_hidden_layers": LAYERS,
+    }
+    return [
+        make_torch_model(name, directory / name, **sizes, tie_word_embeddings=tied)
+        for name, tied in (("llama", True), ("qwen3", False))
+    ]
+
+
+def check(name: str, stored: Path, meant: Path) -> None:
+    """Compare the logprobs of all executors with those from the plain weights that are meant."""
+    wanted = scores(meant, ["torch"], [], LAYERS)
+    for kind, cell in (("mlx", table()[name]), ("torch", "dequantised")):
+        got = scores(stored, [kind], [1], LAYERS)
+        both = wanted.keys() & got.keys()
+        assert len(both) > len(wanted) / 2
+        off = max(abs(got[token] - wanted[token]) for token in both)
+        assert off < TOLERANCE[cell], kind
+        assert cell != "as 8 bits" or off > TOLERANCE["yes"], f"{kind} keeps the values"
+
+
+CASES = [(name, each) for name, formats in FORMATS.items() for each in formats]
+
+
+@pytest.mark.parametrize("number", range(len(CASES)), ids=[name for name, _ in CASES])
+@pytest.mark.extended("0]", "AWQ")
+def test_logprobs_are_those_of_the_weights_that_are_meant(
+    number: int, models: list[Path], tmp_path: Path
+) -> None:
+    name, form = CASES[number]
+    base = models[number % 2]
+    stored = save_changed(
+        base, lambda *each: stored_as(form, *each), form.said, tmp_path / "stored"
+    )
+    meant = save_changed(base, lambda *each: _meant(form, *each), None, tmp_path / "meant")
+    check(name, stored, meant)
+
+
+@pytest.mark.parametrize(
+    ("architecture", "name"), [("qwen3_moe", "AWQ"), ("mixtral", "MXFP4 of compressed-tensors")]
+)
+def test_experts(architecture: str, name: str, tmp_path: Path) -> None:
+    base = make_torch_model(architecture, tmp_path / "base", num_hidden_layers=LAYERS)
+    [form], which = FORMATS[name], r"(_proj|w\d)\.weight$"
+    stored = save_changed(base, partial(stored_as, form), form.said, tmp_path / "stored", which)
+    check(name, stored, save_changed(base, partial(_meant, form), None, tmp_path / "meant", which))
+
+
+def stored_as(form: Format, module: str, weight: Any) -> Tensors:
+    return {f"{module}.{part}": tensor for part, tensor in form.change(weight)[0].items()}
+
+
+def _meant(form: Format, module: str, weight: Any) -> Tensors:
+    return {f"{module}.weight": form.change(weight)[1]}
+
+
+def test_experts_of_gpt_oss(tmp_path: Path) -> None:
+    kinds = ["sliding_attention", "full_attention"]
+    sizes = {"num_hidden_layers": LAYERS, "layer_types": kinds}
+    base = make_torch_model("gpt_oss", tmp_path / "base", **sizes)
+
+    meant = save_changed(
+        base, lambda name, weight: {name: _coded(weight)[2]}, None, tmp_path / "meant", _EXPERTS
+    )
+    check(MXFP4, in_mxfp4(base, tmp_path / "stored"), meant)
+
+
+def in_mxfp4(gpt_oss: Path, to: Path) -> Path:
+    """Store the model as its makers do."""
+
+    def stored(name: str, weight: Any) -> Tensors:
+        halves, exponents, _ = _coded(weight)
+        return {f"{name}_blocks": halves, f"{name}_scales": exponents}
+
+    said = {"quant_method": "mxfp4", "modules_to_not_convert": ["model.layers.*.self_attn"]}
+    return save_changed(gpt_oss, stored, said, to, _EXPERTS)
+
+
+def _coded(weight: Any) -> tuple[Any, Any, Any]:
+    """Blocks of 32 inputs for each expert and output, their exponents, and the weight meant."""
+    rows = weight.transpose(1, 2).flatten(0, 1)
+    exponents = (rows.unflatten(-1, (-1, 32)).abs().amax(-1) / 6).log2().ceil()
+    halves, meant = float4(rows, 2.0**exponents)
+    shape = (*weight.transpose(1, 2).shape[:2], -1)
+    blocks = halves.unflatten(-1, (-1, 16)).reshape(*shape, 16)
+    scales = (exponents + 127).to(torch.uint8).reshape(shape)
+    return blocks, scales, meant.reshape(shape).transpose(1, 2)
+
+
+def test_the_table_has_all_formats() -> None:
+    assert table().keys() == {*FORMATS, MXFP4}

@@ -1,0 +1,135 @@
+"""Compares what a stage on MLX computes with transformers' own model, from files that it wrote.
+
+    python -m tests.executors.mlx.architectures.architecture_reference ARCHITECTURE DIRECTORY
+
+Prints what the table of architectures says of it, and the reason on stderr.
+"""
+
+import copy
+import gc
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+from pxd.executors.mlx.loader import load_stage
+from pxd.executors.protocol import ExecutorError
+from pxd.models.describe import describe_files
+from tests.tiny_configs import CONFIGS, VOCABULARY, Config
+
+SAME, REFUSED, UNKNOWN, OTHER = "same", "refused", "-", "differs"
+
+LENGTH, CHUNK = 1060, 700
+THETA = 123_456.0
+"""No model's default, and so far from it that positions beyond 1,000 tell."""
+
+TOLERANCE = 0.001
+"""Of an output's norm. Some of mlx-lm's models have a cheaper GELU, which is within it."""
+
+_SIZES: Config = {"max_position_embeddings": 4096, "n_positions": 4096, "n_ctx": 4096}
+_OWN: dict[str, Config] = {
+    # mlx-lm's code has these at four times the hidden size.
+    "gpt2": {"n_inner": 256},
+    "gptj": {"n_inner": 256},
+    "gpt_neox": {"intermediate_size": 256},
+    # As many indexer heads as the real models have. With two, a quarter of all positions score
+    # exactly 0, and each library breaks these ties in its own way.
+    "deepseek_v32": {"index_n_heads": 64},
+    "glm_moe_dsa": {"index_n_heads": 32},
+    # transformers does not read MLX's flat form, and would build a model of full size.
+    "muse_glimmer": {
+        "text_config": CONFIGS["muse_glimmer"] | {"model_type": "muse_glimmer_text"},
+        "vision_config": {"num_hidden_layers": 1, "hidden_size": 64, "intermediate_size": 64},
+        "out_hidden_size": 256,
+        "projector_hidden_size": 64,
+    },
+    "exaone4": {"sliding_window_pattern": 3},
+    # Its projection always is the embedding.
+    "cohere": {"tie_word_embeddings": True},
+    "cohere2": {"tie_word_embeddings": True},
+}
+
+
+def config_of(name: str, changes: Config) -> Config:
+    """In the form of before transformers 5."""
+    config = copy.deepcopy(CONFIGS[name] | _OWN.get(name, {})) | changes
+    for part in (config, config.get("text_config", {})):
+        part |= {key: value for key, value in _SIZES.items() if key in part}
+        if "hidden_size" in part:
+            part["pad_token_id"] = 0
+        rotary = part.get("rope_parameters") or {}
+        for settings in (part, rotary, *(v for v in rotary.values() if isinstance(v, dict))):
+            if "rope_theta" in settings:
+                settings["rope_theta"] = THETA
+    return config
+
+
+def make_reference(config: Config, directory: Path) -> np.ndarray:
+    """Save a random model in `directory`, and return its logits for `prompt`."""
+    causal = config["model_type"] in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    maker: Any = AutoModelForCausalLM if causal else AutoModelForImageTextToText
+    torch.manual_seed(0)
+    made = AutoConfig.for_model(**copy.deepcopy(config))
+    model = maker.from_config(made, dtype=torch.float32, attn_implementation="eager").eval()
+    with torch.no_grad():
+        for parameter in model.parameters():
+            if parameter.ndim > 1:
+                # Larger than the usual start values: answers must depend on every layer.
+                parameter.add_(0.1 * torch.randn_like(parameter))
+        logits = model(input_ids=torch.from_numpy(prompt())[None], use_cache=False).logits[0]
+    model.save_pretrained(directory)
+    return np.asarray(logits.float().numpy())
+
+
+def prompt() -> np.ndarray:
+    return np.random.default_rng(1).integers(5, VOCABULARY - 40, LENGTH)
+
+
+def difference(directory: Path, wanted: np.ndarray) -> float:
+    """Of a stage's logits, as a share of their norm. Raises `ExecutorError`.
+
+    The median, for where experts are about equally good, rounding sends a position to others.
+    """
+    checkpoint = describe_files(directory)
+    stage = load_stage(directory, checkpoint, 0, checkpoint.layers, lambda _: None).stage
+    caches, tokens = stage.make_caches(), mx.array(prompt())[None]
+    parts = [tokens[:, :CHUNK], tokens[:, CHUNK:-1], tokens[:, -1:]]
+    got = np.concatenate([np.array(stage.forward(part, caches)[0]) for part in parts])
+    errors = np.linalg.norm(got - wanted, axis=-1) / np.linalg.norm(wanted, axis=-1)
+    return float(np.median(errors))
+
+
+def compare(name: str, directory: Path, **changes: Any) -> tuple[str, str]:
+    """SAME, REFUSED, UNKNOWN or OTHER, and why."""
+    config = config_of(name, changes)
+    try:
+        wanted = make_reference(config, directory)
+    except (ValueError, KeyError, TypeError, AttributeError, ImportError, RuntimeError) as error:
+        return UNKNOWN, str(error)
+    file = directory / "config.json"
+    written = json.loads(file.read_text())
+    older = {**written, **config}
+    if "rope_theta" in config and "rope_parameters" not in config:
+        del older["rope_parameters"]
+    for form, said in (("new", written), ("older", older)):
+        file.write_text(json.dumps(said))
+        try:
+            found = difference(directory, wanted)
+        except ExecutorError as error:
+            return REFUSED, str(error)
+        if not found < TOLERANCE:  # which also holds for NaN
+            return OTHER, f"in its {form} form by {found:.3g} of the output"
+    return SAME, ""
+
+
+if __name__ == "__main__":
+    gc.freeze()
+    found, reason = compare(sys.argv[1], Path(sys.argv[2]))
+    print(reason, file=sys.stderr)
+    print(found)

@@ -1,0 +1,95 @@
+"""Some models on MLX against transformers' own, of which `scripts/architectures` tries all."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pxd.executors.backends import Backend
+from pxd.executors.mlx.split.skeleton import make_skeleton
+from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.models.describe import describe_files
+from tests.models.files import keep_part
+
+pytest.importorskip("torch")
+
+from transformers import AutoConfig, AutoModel
+
+from tests.executors.mlx.architectures.architecture_reference import (
+    REFUSED,
+    SAME,
+    compare,
+    config_of,
+)
+from tests.executors.pipeline import Pipeline
+from tests.torch_models import make_torch_model
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("llama", {"tie_word_embeddings": True}),
+        # Windows that mlx-lm's code does not know of.
+        ("gemma2", {"sliding_window": 32}),
+        # Other settings for each type of layer.
+        ("olmo3", {}),
+        # Some columns turn, under names of its own.
+        ("gpt_neox", {}),
+        ("qwen3_moe", {}),
+    ],
+)
+@pytest.mark.extended("gemma2")
+def test_logits_are_those_of_transformers(
+    name: str, changes: dict[str, Any], tmp_path: Path
+) -> None:
+    assert compare(name, tmp_path, **changes) == (SAME, "")
+
+
+def test_windows_that_pxd_adds_hold_in_every_stage(tmp_path: Path) -> None:
+    """Each layer makes its mask from its own cache, whichever stage it is in."""
+    assert compare("mixtral", tmp_path, sliding_window=32) == (SAME, "")
+    prompt = list(range(5, 80))
+    alone = Pipeline.load(tmp_path, 6).generate(prompt, 8)
+    assert Pipeline.load(tmp_path, 6, [2, 4]).generate(prompt, 8, chunk=50) == alone
+
+
+def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: Path) -> None:
+    """mlx-lm's code tells it by the first layer, which is not here."""
+    whole = make_torch_model("mixtral", tmp_path / "whole")
+    checkpoint = describe_files(whole)
+    part = keep_part("m", whole, tmp_path / "part", checkpoint.tensors_for(3, 6))
+    spec = LoadSpec(path=str(part), start=3, end=6, kv_bytes=1 << 26)
+    assert Backend("mlx").engine().load(spec, lambda _: None).capabilities.kv_tokens > 0
+
+
+def test_the_indexer_is_that_of_transformers_or_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = AutoConfig.for_model(**config_of("glm_moe_dsa", {}))
+    config.save_pretrained(tmp_path)
+    wanted = AutoModel.from_config(config).layers[0].self_attn.indexer
+    assert make_skeleton(tmp_path).layers[0].self_attn.indexer.k_norm.eps == wanted.k_norm.eps
+    config.indexer_types[-1] = "shared"
+    config.save_pretrained(tmp_path)
+    monkeypatch.setattr("pxd.executors.mlx.extra_models.vlm.RELEASE", "0.1")
+    with pytest.raises(ExecutorError, match=r"needs mlx-vlm 0\.1 .* `scripts/install vlm`"):
+        make_skeleton(tmp_path)
+
+
+@pytest.mark.parametrize(("where", "wanted"), [("vision", SAME), ("all", REFUSED)])
+def test_attention_in_both_directions_matters_only_for_text(
+    tmp_path: Path, where: str, wanted: str
+) -> None:
+    plain = {"num_kv_shared_layers": 0, "hidden_size_per_layer_input": 0}
+    plain |= {"attention_k_eq_v": True, "num_global_key_value_heads": 1}
+    found, reason = compare("gemma4_text", tmp_path, use_bidirectional_attention=where, **plain)
+    assert found == wanted, reason
+    assert wanted == SAME or "use_bidirectional_attention" in reason
+
+
+def test_what_code_does_not_read_is_refused(tmp_path: Path) -> None:
+    found, reason = compare("llama", tmp_path, hidden_act="relu")
+    assert found == REFUSED
+    assert "hidden_act = 'relu'" in reason

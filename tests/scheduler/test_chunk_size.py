@@ -1,0 +1,143 @@
+"""A prompt that runs alone, in virtual time, on stages whose steps take a + b * tokens."""
+
+from collections import deque
+
+import pytest
+
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.chunk_size import MAX_STEP_S, ChunkSizer
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
+from pxd.serving.pipeline.step_limits import step_limits
+from pxd.serving.pipeline.timings import PipelineTimings
+from pxd.wire import SampledToken
+from tests.scheduler.configs import scheduler_config
+from tests.scheduler.pipeline import request
+
+MAX_CHUNK = 2048
+MACHINES = {
+    "cpu": (0.1, 12e-3),
+    "mac": (0.15, 8e-3),
+    "mac with experts": (0.4, 1.5e-3),
+    "4090": (0.2, 0.5e-3),
+    "spark": (1.25, 1.44e-3),
+}
+"""Seconds for a step of the whole model, and for each of its tokens."""
+
+
+class Simulation:
+    """A head's scheduler, timings and limits, in a session that has just begun."""
+
+    def __init__(self, machine: str, stages: int, slow_step: int | None = None) -> None:
+        self.a, self.b = MACHINES[machine]
+        self.slow_step = slow_step
+        config = scheduler_config(
+            kv_tokens=1 << 15, prefix_cache=False, stages=stages, max_in_flight=stages
+        )
+        self.scheduler, self.timings = Scheduler(config), PipelineTimings(stages)
+        self.free_at, self.in_flight = [0.0] * stages, deque()
+        self.now = self.longest = 0.0
+
+    def until_token_of(self, number: int, *, shared: bool = False) -> list[int]:
+        """Returns the requests that got tokens meanwhile, once for each."""
+        served: list[int] = []
+        while number not in served:
+            while step := self.scheduler.schedule(
+                step_limits(
+                    self.timings, self.scheduler, speculate="off", shared=shared, stores="all"
+                )
+            ):
+                self.timings.sent(step.number, step.rows, self.now)
+                seconds, done = bool(step.rows) * self.a + self.b * len(step.tokens), self.now
+                seconds *= 3 if step.number == self.slow_step else 1
+                self.longest = max(self.longest, seconds)
+                for stage, free_at in enumerate(self.free_at):
+                    self.free_at[stage] = done = max(done, free_at) + seconds / len(self.free_at)
+                self.in_flight.append((step, done))
+            step, self.now = self.in_flight.popleft()
+            rows = (row for row in step.rows if row.num_samples)
+            sampled = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
+            results = self.scheduler.step_done(step.number, sampled)
+            self.timings.returned(step.number, results, self.now, running=self.scheduler.running)
+            served += (result.request for result in results)
+        return served
+
+    def prompt_s(self, tokens: int) -> float:
+        self.scheduler.add(request(0, range(tokens), 1))
+        self.until_token_of(0)
+        return self.now
+
+
+def with_fixed_chunks(machine: str, stages: int, prompt: int, chunk: int) -> float:
+    """The time to the first token: the prompt but its last token, and then that."""
+    (a, b), free_at = MACHINES[machine], [0.0] * stages
+    for count in (*(min(chunk, prompt - 1 - at) for at in range(0, prompt - 1, chunk)), 1):
+        done = 0.0
+        for stage in range(stages):
+            free_at[stage] = done = max(done, free_at[stage]) + (a + b * count) / stages
+    return done
+
+
+@pytest.mark.parametrize("stages", [1, 2, 3])
+@pytest.mark.parametrize("machine", MACHINES)
+def test_it_is_nearly_as_fast_as_with_the_best_fixed_chunk(machine: str, stages: int) -> None:
+    run, chunks = Simulation(machine, stages), range(64, MAX_CHUNK + 1, 64)
+    best = min(with_fixed_chunks(machine, stages, 30_000, chunk) for chunk in chunks)
+    assert run.prompt_s(30_000) <= 1.1 * best
+    assert run.longest <= MAX_STEP_S
+
+
+@pytest.mark.parametrize("stages", [1, 2, 3])
+@pytest.mark.parametrize("machine", MACHINES)
+def test_one_slow_step_does_not_keep_chunks_small(machine: str, stages: int) -> None:
+    usual = Simulation(machine, stages).prompt_s(30_000)
+    for number in range(6):
+        run = Simulation(machine, stages, slow_step=number)
+        assert run.prompt_s(30_000) - run.longest <= 1.5 * usual
+
+
+@pytest.mark.parametrize("stages", [1, 3])
+@pytest.mark.parametrize("machine", MACHINES)
+def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) -> None:
+    run = Simulation(machine, stages)
+    run.scheduler.add(request(1, range(9), 10_000, source="second"))
+    for _ in range(30):
+        run.until_token_of(1)
+    began = run.now
+    run.scheduler.add(request(0, range(4000), 1, source="first"))
+    tokens = run.until_token_of(0, shared=True).count(1)
+    assert tokens * (run.a + run.b) >= 0.5 * (run.now - began)
+
+
+def test_a_slow_machine_reads_little_more_than_a_block_in_one_step() -> None:
+    run = Simulation("cpu", 1)
+    run.b = 0.2
+    for number in range(6):
+        began = run.now
+        run.scheduler.add(request(number, range(70), 1))
+        run.until_token_of(number)
+        # The other step samples from the prompt's last token.
+        assert run.now - began == pytest.approx(2 * run.a + 70 * run.b)
+
+
+def test_a_short_prompt_keeps_both_stages_busy() -> None:
+    assert Simulation("cpu", 2).prompt_s(2000) < 0.6 * Simulation("cpu", 1).prompt_s(2000)
+
+
+@pytest.mark.parametrize("prompt", range(1000, 1512, 73))
+def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
+    scheduler, counts = Scheduler(scheduler_config(kv_tokens=4096)), []
+    scheduler.add(request(0, range(prompt), 1))
+    while sum(counts) < prompt - 1:
+        step = scheduler.schedule(StepLimits(work_budget=300))
+        assert step is not None
+        counts.append(len(step.tokens))
+        scheduler.step_done(step.number, [])
+    assert min(counts) >= BLOCK_TOKENS
+
+
+def test_a_step_costs_at_least_a_decode_step() -> None:
+    sizer = ChunkSizer(1)
+    for work, seconds in ((128, 2.0), (64, 0.9)):
+        sizer.add(work, work, seconds, was_idle=True)
+    assert sizer.best(1000, decode_s=0.1) > 300

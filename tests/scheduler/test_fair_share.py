@@ -1,0 +1,84 @@
+"""One source cannot keep another from its share of slots and KV blocks, or read its cache."""
+
+from collections import Counter
+
+import pytest
+
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler import Scheduler
+from tests.scheduler.pipeline import Pipeline, answer, request
+from tests.scheduler.test_scheduler import drain, make
+
+ENDLESS = 1 << 20
+QUESTION = [1, 2, 3]
+
+
+def run(scheduler: Scheduler, pipeline: Pipeline, steps: int) -> dict[int, list[int]]:
+    answers: dict[int, list[int]] = {}
+    for _ in range(steps):
+        step = scheduler.schedule()
+        assert step is not None
+        for result in scheduler.step_done(step.number, pipeline.run(step)):
+            answers.setdefault(result.request, []).extend(result.tokens)
+    return answers
+
+
+@pytest.mark.parametrize(
+    "limits", [{"max_running": 4}, {"kv_tokens": 12 * BLOCK_TOKENS}], ids=["slots", "blocks"]
+)
+def test_a_source_that_takes_everything_gives_way(limits: dict[str, int]) -> None:
+    scheduler, pipeline = make(**limits), Pipeline()
+    for number in range(1, 40):
+        tokens = [number] * (BLOCK_TOKENS + 1)
+        scheduler.add(request(number, tokens, ENDLESS, source="guest", priority=-10))
+    run(scheduler, pipeline, 70)
+    scheduler.add(request(0, QUESTION, 200, source="owner"))
+    assert run(scheduler, pipeline, 2)[0] == answer(QUESTION, 1), "as soon as if it were alone"
+    sequence = scheduler._running[0]
+    run(scheduler, pipeline, 210)
+    assert (sequence.tokens[len(QUESTION) :], sequence.preemptions) == (answer(QUESTION, 200), 0)
+
+
+def test_a_request_that_does_not_fit_holds_up_no_other_source() -> None:
+    scheduler, pipeline = make(kv_tokens=10 * BLOCK_TOKENS), Pipeline()
+    for number in (1, 2):
+        tokens = [number] * (5 * BLOCK_TOKENS)
+        scheduler.add(request(number, tokens, 100, source="guest", priority=-10))
+        run(scheduler, pipeline, 1)
+    scheduler.add(request(0, QUESTION, 1, source="owner"))
+    assert run(scheduler, pipeline, 2)[0] == answer(QUESTION, 1)
+
+
+def test_a_sources_only_sequence_is_not_preempted_for_a_new_one() -> None:
+    scheduler, pipeline = make(kv_tokens=4 * BLOCK_TOKENS), Pipeline()
+    scheduler.add(request(1, [1] * (3 * BLOCK_TOKENS + 1), 20, source="agent"))
+    run(scheduler, pipeline, 1)
+    scheduler.add(request(0, QUESTION, 1, source="guest"))
+    assert run(scheduler, pipeline, 20).keys() == {1}
+    assert drain(scheduler, pipeline) == {0: answer(QUESTION, 1)}
+
+
+def test_only_the_same_salt_finds_a_prompt_cached() -> None:
+    scheduler, pipeline, cached = make(), Pipeline(), []
+    for number, salt in enumerate((b"laura", b"guest", b"", b"laura")):
+        scheduler.add(request(number, [1] * (BLOCK_TOKENS + 1), 1, cache_salt=salt))
+        while (step := scheduler.schedule()) is not None:
+            cached += [each.cached for each in scheduler.step_done(step.number, pipeline.run(step))]
+    assert cached == [0, 0, 0, BLOCK_TOKENS]
+
+
+@pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
+def test_another_sources_prompts_get_no_more_than_the_budget_of_each_step(length: int) -> None:
+    scheduler, pipeline = make(prefix_cache=False), Pipeline()
+    scheduler.limit(shared=True, work_budget=8)
+    scheduler.add(request(0, QUESTION, ENDLESS, source="owner"))
+    positions = Counter[bool]()
+    for number in range(1, 300):
+        if len(scheduler.requests) == 1:
+            scheduler.add(request(number, [1] * length, 1, source="guest"))
+        step = scheduler.schedule()
+        assert step is not None
+        scheduler.step_done(step.number, pipeline.run(step))
+        for row in step.rows:
+            positions[row.request == 0] += row.count
+    assert 4 < positions[False] / positions[True] < 12

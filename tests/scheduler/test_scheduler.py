@@ -1,0 +1,523 @@
+"""The step scheduler against a model of the pipeline that checks every step it is given."""
+
+import math
+from collections import deque
+
+import pytest
+from msgspec.structs import replace
+
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS
+from pxd.scheduler.scheduler import NeverFits, Scheduler
+from pxd.scheduler.waiting_queue import OLDEST_EVERY, QueueFull
+from pxd.wire import SampledToken, Score
+from tests.scheduler.configs import scheduler_config
+from tests.scheduler.pipeline import (
+    EOS,
+    LimitedScheduler,
+    Pipeline,
+    SharingPipeline,
+    answer,
+    request,
+)
+
+
+def make(kv_tokens: int = 10_000, in_flight: int = 1, **options: object) -> LimitedScheduler:
+    config = scheduler_config(kv_tokens=kv_tokens, max_in_flight=in_flight, **options)
+    return LimitedScheduler(config)
+
+
+def pool(scheduler: Scheduler):
+    return scheduler.kv_cache.pool
+
+
+def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
+    """Run to the end with the oldest step finishing first; return each request's answer."""
+    answers: dict[int, list[int]] = {}
+    finished: dict[int, str] = {}
+    flying: deque[tuple[int, list[SampledToken]]] = deque()
+    while True:
+        step = scheduler.schedule()
+        if step is not None:
+            flying.append((step.number, pipeline.run(step)))
+            assert len(flying) <= scheduler.config.max_in_flight
+            continue
+        if not flying:
+            assert not scheduler.requests
+            assert not pipeline.open
+            assert set(finished) == set(answers)
+            assert pool(scheduler).used == 0
+            return answers
+        for result in scheduler.step_done(*flying.popleft()):
+            assert result.request not in finished
+            answers.setdefault(result.request, []).extend(result.tokens)
+            if result.finish:
+                finished[result.request] = result.finish
+
+
+def test_a_greeting_is_one_step_that_does_nothing() -> None:
+    scheduler = make()
+    assert scheduler.schedule() is None
+    scheduler.announce_session()
+    greeting = scheduler.schedule()
+    assert greeting is not None
+    assert (greeting.rows, greeting.new_requests, greeting.releases) == ([], [], [])
+    scheduler.step_done(greeting.number, [])
+    assert scheduler.schedule() is None
+
+
+def test_a_step_needs_no_more_logits_than_the_stages_allow() -> None:
+    scheduler = make(step_samples=5)
+    for number in range(8):
+        scheduler.add(request(number, [1], 9))
+    scheduler.add(replace(request(8, [1], 30), task=Score(tuple(range(2, 22)))))
+    samples, scored = [], 0
+    for _ in range(6):
+        step = scheduler.schedule()
+        assert step is not None
+        samples.append(sum(row.num_samples for row in step.rows))
+        scored += step.num_scored
+        scheduler.step_done(
+            step.number,
+            [
+                SampledToken(row.request, row.position + n + 1, 2)
+                for row in step.rows
+                for n in range(row.count)
+            ],
+        )
+    assert max(samples) == 5
+    assert scored
+
+
+def test_the_last_prompt_token_is_a_decode() -> None:
+    scheduler = make()
+    scheduler.add(request(0, [1, 2, 3], 2))
+    first = scheduler.schedule()
+    assert first is not None
+    assert [(r.position, r.count, r.num_samples) for r in first.rows] == [(0, 2, 0)]
+    assert scheduler.schedule() is None, "one stage takes one step at a time"
+    scheduler.step_done(first.number, [])
+    second = scheduler.schedule()
+    assert second is not None
+    assert [(r.position, r.count, r.num_samples) for r in second.rows] == [(2, 1, 1)]
+    assert second.tokens == [3]
+
+
+def test_long_prompts_are_chunked_and_other_requests_go_on() -> None:
+    scheduler = make(in_flight=2, prefill_chunk=4, step_tokens=8)
+    pipeline = Pipeline()
+    scheduler.add(request(0, [1], 50))
+    scheduler.add(request(1, range(20), 1))
+    mixed = 0
+    while 1 in scheduler.requests:
+        step = scheduler.schedule()
+        assert step is not None
+        assert len(step.tokens) <= 8
+        counts = {row.request: row.count for row in step.rows}
+        mixed += counts.get(0) == 1 and counts.get(1, 0) > 1
+        scheduler.step_done(step.number, pipeline.run(step))
+    assert mixed >= 3
+
+
+def counts(scheduler: Scheduler, pipeline: Pipeline | SharingPipeline) -> dict[int, int]:
+    """Run a step; return how many positions of each request it had."""
+    step = scheduler.schedule()
+    assert step is not None
+    scheduler.step_done(step.number, pipeline.run(step))
+    return {row.request: row.count for row in step.rows}
+
+
+def test_prompts_take_what_tokens_leave_of_the_budget() -> None:
+    scheduler = make(in_flight=2)
+    scheduler.limit(work_budget=200)
+    scheduler.add(request(1, [1], 9))
+    scheduler.add(request(2, range(1000), 9))
+    steps = [scheduler.schedule(), scheduler.schedule()]
+    assert [[row.count for row in step.rows] for step in steps if step] == [[1, 199], [190]]
+
+
+def test_short_prompts_overtake_a_long_one_that_keeps_half_of_each_step() -> None:
+    scheduler, pipeline = make(100_000), Pipeline()
+    scheduler.limit(work_budget=256)
+    scheduler.add(request(0, range(5000), 1))
+    left, newcomer, took = 5000 - 1, 0, dict[int, int]()
+    while left:
+        newcomer += 1
+        scheduler.add(request(newcomer, [newcomer] * 120, 1))
+        seen = counts(scheduler, pipeline)
+        assert seen[0] >= min(left, 128 // 3)
+        left -= seen[0]
+        took.update((each, newcomer - each) for each in seen if each)
+    assert newcomer > 20
+    assert max(took.values()) <= 2
+
+
+def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
+    scheduler, pipeline = make(100_000), Pipeline()
+    scheduler.limit(work_budget=100)
+    for number in range(4):
+        scheduler.add(request(number, [number] * 400, 1))
+    assert list(drain(scheduler, pipeline)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("out_of_memory", [False, True])
+def test_prompts_go_on_however_many_requests_decode(out_of_memory: bool) -> None:
+    scheduler, pipeline = make(100_000), Pipeline()
+    scheduler.limit(work_budget=64)
+    for number in range(1, 100):
+        scheduler.add(request(number, [number], 50))
+    if out_of_memory:
+        # Stages had no memory for larger steps.
+        scheduler.pressure.shrink(MIN_STEP_TOKENS * 4, 1)
+    scheduler.add(request(0, range(130), 1))
+    steps = [counts(scheduler, pipeline).get(0, 0) for _ in range(40)]
+    assert sum(steps) == 130
+
+
+def test_behind_a_long_context_pieces_are_smaller_but_never_below_a_block() -> None:
+    scheduler, pipeline = make(100_000), Pipeline()
+    scheduler.limit(work_budget=500)
+    scheduler.add(request(0, range(20_000), 1))
+    pieces = [counts(scheduler, pipeline)[0] for _ in range(60)]
+    assert pieces[0] == 7 * BLOCK_TOKENS
+    assert pieces == sorted(pieces, reverse=True)
+    assert pieces[-1] == 2 * BLOCK_TOKENS
+    scheduler.limit(work_budget=1)
+    assert counts(scheduler, pipeline) == {0: BLOCK_TOKENS}
+
+
+def test_end_of_sequence_is_not_part_of_the_answer() -> None:
+    scheduler = make()
+    scheduler.add(request(3, [1, 2], 10, eos=frozenset({EOS})))
+    assert drain(scheduler, Pipeline(ends={3: 4})) == {3: answer([1, 2], 2)}
+
+
+def test_only_a_prompt_that_fills_the_cache_is_refused() -> None:
+    scheduler = make(kv_tokens=BLOCK_TOKENS * 2)
+    with pytest.raises(NeverFits, match="128 tokens"):
+        scheduler.add(request(0, [1] * 128, 1))
+    scheduler.add(request(0, [1] * 100, 32_000))
+    assert len(drain(scheduler, Pipeline())[0]) == 28
+
+
+def test_a_request_without_tokens_or_max_new_is_refused() -> None:
+    for bad in (request(0, [], 1), request(0, [1], 0)):
+        with pytest.raises(ValueError, match="at least one token"):
+            make().add(bad)
+
+
+def test_the_queue_is_bounded() -> None:
+    config = scheduler_config(kv_tokens=1000, max_waiting=2)
+    scheduler = Scheduler(config)
+    for number in range(2):
+        scheduler.add(request(number, [1], 1))
+    with pytest.raises(QueueFull):
+        scheduler.add(request(2, [1], 1))
+    assert scheduler.cancel(0)
+    scheduler.add(request(2, [1], 1))
+    assert scheduler.queued == [1, 2]
+
+
+def test_decodes_are_spread_over_the_steps_in_flight() -> None:
+    scheduler = make(in_flight=3)
+    for number in range(6):
+        scheduler.add(request(number, [1], 5))
+    steps = [scheduler.schedule() for _ in range(3)]
+    assert [len(step.rows) for step in steps if step] == [2, 2, 2]
+    assert scheduler.schedule() is None
+
+
+def test_a_failed_step_ends_its_requests_and_releases_them_everywhere() -> None:
+    scheduler = make(in_flight=2)
+    scheduler.add(request(0, [1], 5))
+    scheduler.add(request(1, [1], 5))
+    first, second = scheduler.schedule(), scheduler.schedule()
+    assert first is not None
+    assert second is not None
+    assert scheduler.step_failed(first.number, also=[99]) == [0]
+    assert scheduler.step_failed(first.number) == []
+    after = scheduler.schedule()
+    assert after is not None
+    assert after.releases == [0]
+    assert scheduler.requests == [1]
+
+
+def test_what_a_failed_request_has_left_is_not_used_again() -> None:
+    scheduler, pipeline = make(), Pipeline()
+    tokens = range(3 * BLOCK_TOKENS)
+    scheduler.add(request(0, tokens, 9))
+    step = scheduler.schedule()
+    assert step is not None
+    scheduler.step_done(step.number, pipeline.run(step))
+    assert pool(scheduler).cached == 2
+    step = scheduler.schedule()
+    assert step is not None
+    assert scheduler.step_failed(step.number) == [0]
+    assert pool(scheduler).cached == 0
+
+
+def test_releases_of_a_failed_step_are_not_lost() -> None:
+    scheduler = make(in_flight=2)
+    scheduler.add(request(0, [1], 5))
+    first = scheduler.schedule()
+    assert first is not None
+    scheduler.cancel(0)
+    scheduler.add(request(1, [1], 5))
+    second = scheduler.schedule()
+    assert second is not None
+    assert second.releases == [0]
+    scheduler.step_failed(second.number)
+    released = scheduler.schedule()
+    assert released is None or released.releases == [1]
+    scheduler.step_done(first.number, [])
+    scheduler.add(request(2, [1], 5))
+    seen = set(released.releases) if released else set()
+    while (step := scheduler.schedule()) is not None:
+        seen.update(step.releases)
+    assert seen == {0, 1}
+
+
+def test_deadlines_end_requests_in_every_state() -> None:
+    scheduler = make(max_running=1)
+    scheduler.add(request(0, [1], 5, deadline=10.0))
+    scheduler.add(request(1, [1], 5, deadline=5.0))
+    scheduler.add(request(2, [1], 5))
+    step = scheduler.schedule()
+    assert step is not None
+    assert scheduler.expire(4.9) == []
+    assert scheduler.expire(5.0) == [1]
+    assert scheduler.expire(20.0) == [0]
+    assert scheduler.requests == [2]
+    assert not scheduler.cancel(0)
+
+
+def test_the_next_deadline_is_that_of_somebody_who_is_still_there() -> None:
+    scheduler = make()
+    assert scheduler.next_deadline == math.inf
+    for number in range(500):
+        scheduler.add(request(number, [1], 5, deadline=float(number)))
+        if number % 5:
+            scheduler.cancel(number)
+    assert scheduler.next_deadline == 0.0
+    assert scheduler.expire(250.0) == list(range(0, 251, 5))
+    assert scheduler.next_deadline == 255.0
+    for number in scheduler.requests:
+        scheduler.cancel(number)
+    assert scheduler.next_deadline == math.inf
+
+
+def order_of_admission(scheduler: Scheduler) -> list[int]:
+    """With one request at a time and one token for each."""
+    pipeline, order = Pipeline(), []
+    while (step := scheduler.schedule()) is not None:
+        order += [row.request for row in step.rows if row.num_samples]
+        scheduler.step_done(step.number, pipeline.run(step))
+    return order
+
+
+def test_priority_goes_first_but_starves_nobody() -> None:
+    scheduler = make(max_running=1)
+    scheduler.add(request(0, [1], 1))
+    for number in range(1, 30):
+        scheduler.add(request(number, [1], 1, priority=-5))
+    order = order_of_admission(scheduler)
+    assert order[0] == 1
+    assert order.index(0) == OLDEST_EVERY - 1
+    assert sorted(order) == list(range(30))
+
+
+def test_sources_take_turns() -> None:
+    scheduler = make(max_running=1)
+    for number in range(20):
+        scheduler.add(request(number, [1], 1, source="crowd"))
+    for number in range(20, 23):
+        scheduler.add(request(number, [1], 1, source="single"))
+    order = order_of_admission(scheduler)
+    assert [order.index(number) for number in (20, 21, 22)] <= [1, 4, 7]
+    assert order[:1] == [0]
+
+
+def test_urgency_does_not_shut_out_other_sources() -> None:
+    """However much one source has queued before, and however urgent it says that it is."""
+    scheduler = make(max_running=1)
+    for number in range(400):
+        scheduler.add(request(number, [1], 1, source="flood", priority=-10))
+    for number in range(400, 410):
+        scheduler.add(request(number, [1], 1, source="calm", priority=10))
+    order = order_of_admission(scheduler)
+    assert max(order.index(number) for number in range(400, 410)) < 40
+
+
+def test_of_one_source_the_urgent_go_first_also_when_it_is_given_its_share() -> None:
+    scheduler = make(max_running=1)
+    for number in range(40):
+        scheduler.add(request(number, [1], 1, source="one", priority=number % 2))
+    for number in range(40, 80):
+        scheduler.add(request(number, [1], 1, source="two"))
+    order = order_of_admission(scheduler)
+    urgent = [order.index(number) for number in range(0, 40, 2)]
+    assert sum(urgent) < sum(order.index(number) for number in range(1, 40, 2))
+    assert max(urgent) < 60
+
+
+def test_clients_of_a_source_take_turns() -> None:
+    scheduler = make(max_running=1)
+    for number in range(20):
+        scheduler.add(request(number, [1], 1, source="s", client="crowd"))
+    for number in range(20, 23):
+        scheduler.add(request(number, [1], 1, source="s", client="single"))
+    order = order_of_admission(scheduler)
+    assert max(order.index(number) for number in (20, 21, 22)) < 8
+
+
+def test_a_source_is_not_given_more_for_having_many_clients() -> None:
+    scheduler = make(max_running=1)
+    for number in range(50):
+        scheduler.add(request(number, [1], 1, source="many", client=f"c{number}"))
+    for number in range(50, 60):
+        scheduler.add(request(number, [1], 1, source="one", client="c"))
+    order = order_of_admission(scheduler)
+    assert max(order.index(number) for number in range(50, 60)) < 30
+
+
+def test_urgent_requests_do_not_make_the_same_one_give_way_for_ever() -> None:
+    """Before it has read its prompt again, somebody more urgent always needs its blocks."""
+    scheduler = make(6 * BLOCK_TOKENS, prefix_cache=False, prefill_chunk=1, step_tokens=64)
+    pipeline = Pipeline(capacity=6)
+    scheduler.add(request(0, [0] * 200, 1))
+    finished: set[int] = set()
+    urgent = 0
+    for number in range(3000):
+        if number % 37 == 0 and sum(other > 0 for other in scheduler.requests) < 2:
+            urgent += 1
+            scheduler.add(request(urgent, [urgent], 150, priority=-3))
+        step = scheduler.schedule()
+        assert step is not None
+        results = scheduler.step_done(step.number, pipeline.run(step))
+        finished |= {result.request for result in results if result.finish}
+    assert 0 in finished
+    assert len(finished) > 10
+
+
+def test_a_common_prefix_is_computed_once() -> None:
+    scheduler, pipeline = make(), Pipeline()
+    common = list(range(1000, 1000 + 2 * BLOCK_TOKENS))
+    scheduler.add(request(0, [*common, 1], 3))
+    assert drain(scheduler, pipeline) == {0: answer([*common, 1], 3)}
+    scheduler.add(request(1, [*common, 2], 3))
+    first = scheduler.schedule()
+    assert first is not None
+    [new_request] = first.new_requests
+    assert (new_request.cached, len(new_request.hits)) == (2 * BLOCK_TOKENS, 2)
+    assert [(row.position, row.num_samples) for row in first.rows] == [(2 * BLOCK_TOKENS, 1)]
+    [result] = scheduler.step_done(first.number, pipeline.run(first))
+    assert result.cached == 2 * BLOCK_TOKENS
+    # The second one has taken the blocks over; a third one meanwhile gets copies.
+    scheduler.add(request(2, [*common, 3], 3))
+    answers = drain(scheduler, pipeline)
+    assert answers[1] == answer([*common, 2], 3)[1:]
+    assert answers[2] == answer([*common, 3], 3)
+    assert pipeline.copied == 4 * BLOCK_TOKENS
+
+
+@pytest.mark.parametrize("shares", [False, True])
+@pytest.mark.parametrize("leaves", [False, True])
+def test_requests_that_come_at_once_compute_their_common_beginning_once(
+    shares: bool, leaves: bool
+) -> None:
+    scheduler = make(100_000, shares_blocks=shares)
+    scheduler.limit(work_budget=300)
+    pipeline = SharingPipeline(100_000) if shares else Pipeline()
+    common, rest = list(range(20 * BLOCK_TOKENS)), 10
+    for number in range(4):
+        scheduler.add(request(number, [*common, *[number] * rest], 1))
+    computed = sum(counts(scheduler, pipeline).values())
+    if leaves:
+        scheduler.cancel(0)
+    while scheduler.requests:
+        computed += sum(counts(scheduler, pipeline).values())
+    # Who takes over does not have the block that was not full yet.
+    lost = 300 % BLOCK_TOKENS if leaves else 0
+    assert computed == len(common) + (4 - leaves) * rest + lost
+
+
+def test_a_prompt_that_is_all_known_still_feeds_its_last_token() -> None:
+    scheduler, pipeline = make(), Pipeline()
+    tokens = list(range(2 * BLOCK_TOKENS))
+    for number in range(2):
+        scheduler.add(request(number, tokens, 2))
+        assert drain(scheduler, pipeline)[number] == answer(tokens, 2)
+    assert pipeline.copied == BLOCK_TOKENS
+
+
+def test_shared_blocks_are_held_by_all_who_use_them() -> None:
+    scheduler = make(shares_blocks=True)
+    common = list(range(2 * BLOCK_TOKENS))
+    scheduler.add(request(0, [*common, 1], 30))
+    for _ in range(2):
+        step = scheduler.schedule()
+        assert step is not None
+        sampled = [SampledToken(0, len(common) + 1, 9)] if step.rows[0].num_samples else []
+        scheduler.step_done(step.number, sampled)
+    used = pool(scheduler).used
+    scheduler.add(request(1, [*common, 2], 30))
+    step = scheduler.schedule()
+    assert step is not None
+    [new_request] = step.new_requests
+    [allocation] = [allocation for allocation in step.new_blocks if allocation.request == 1]
+    assert allocation.blocks[:2] == new_request.hits
+    assert pool(scheduler).used == used + 1
+    scheduler.cancel(0)
+    assert pool(scheduler).ref_count(new_request.hits[0]) == 1
+
+
+def test_when_blocks_run_out_the_newest_request_is_preempted_and_still_finishes() -> None:
+    scheduler = make(6 * BLOCK_TOKENS)
+    pipeline = Pipeline(capacity=6)
+    prompts = {number: [number] * BLOCK_TOKENS for number in range(3)}
+    for number, tokens in prompts.items():
+        scheduler.add(request(number, tokens, 4 * BLOCK_TOKENS))
+    order: list[int] = []
+    answers: dict[int, list[int]] = {number: [] for number in prompts}
+    while (step := scheduler.schedule()) is not None:
+        for result in scheduler.step_done(step.number, pipeline.run(step)):
+            answers[result.request] += result.tokens
+            order += [result.request] if result.finish else []
+    assert order == [0, 1, 2]
+    assert answers == {n: answer(tokens, 4 * BLOCK_TOKENS) for n, tokens in prompts.items()}
+
+
+def test_a_hundred_thousand_tokens_and_ten_thousand_requests() -> None:
+    scheduler, pipeline = make(kv_tokens=200_000), Pipeline()
+    scheduler.add(request(0, range(100_000), 1))
+    for number in range(1, 10_000):
+        scheduler.add(request(number, [number], 1))
+    assert len(drain(scheduler, pipeline)) == 10_000
+
+
+def test_requests_that_wait_for_a_common_beginning_never_run_without_blocks() -> None:
+    scheduler, pipeline = make(50 * BLOCK_TOKENS), Pipeline()
+    common = list(range(10 * BLOCK_TOKENS))
+    document = [*common, *range(5 * BLOCK_TOKENS)]
+    scheduler.add(request(0, [*common, 7], 30))
+    counts(scheduler, pipeline)
+    scheduler.limit(work_budget=BLOCK_TOKENS)
+    scheduler.add(request(1, [*document, 1], 1))
+    counts(scheduler, pipeline)
+    scheduler.cancel(0)
+    for number in (2, 3):
+        scheduler.add(request(number, [*document, number], 1))
+    drain(scheduler, pipeline)
+
+
+@pytest.mark.parametrize("shares", [False, True])
+def test_cached_prefixes_make_room_for_the_padding_of_a_batch(shares: bool) -> None:
+    scheduler = Scheduler(scheduler_config(kv_tokens=16 * BLOCK_TOKENS, shares_blocks=shares))
+    pool = scheduler.kv_cache.pool
+    for block in pool.allocate(16):
+        pool.register(block, bytes([block]))
+    pool.drop(range(16))
+    scheduler.add(request(1, range(9), 5))
+    scheduler.add(request(2, range(100), 5))
+    scheduler.step_done(scheduler.schedule().number, ())
+    assert sorted(scheduler.schedule().evicted) == ([] if shares else [10, 11, 12])

@@ -1,0 +1,125 @@
+"""An answer in pieces against the whole of it."""
+
+from itertools import pairwise
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from pxd.serving.requests.generation import Tool
+from pxd.serving.requests.outputs.output_text import OutputText
+from pxd.serving.requests.outputs.stop_strings import StopMatcher
+from pxd.wire import Logprobs
+from tests.chat.tokenization.test_detokenizer import BYTE_LEVEL, vocabulary_of
+
+VOCABULARY = vocabulary_of(BYTE_LEVEL)
+NAMES = {VOCABULARY.piece(token): token for token in reversed(range(256))}
+letters = st.text("ab🙂🙃é", max_size=12)
+# Few letters, so that beginnings of stop strings are frequent.
+texts = st.text("ab\n", max_size=30)
+stops = st.lists(st.text("ab\n", max_size=4), max_size=3)
+
+
+def cut(text: str, at: list[int]) -> list[str]:
+    places = sorted({0, len(text), *(place % (len(text) + 1) for place in at)})
+    return [text[a:b] for a, b in pairwise(places)]
+
+
+def naive(text: str, stop: list[str]) -> tuple[str, bool]:
+    """Everything before the place where the earliest stop string begins."""
+    places = [place for s in stop if s and (place := text.find(s)) >= 0]
+    return (text[: min(places)], True) if places else (text, False)
+
+
+@settings(deadline=None)
+@given(texts, stops, st.lists(st.integers(0, 99), max_size=8))
+def test_pieces_give_what_the_whole_text_gives(
+    text: str, stop: list[str], places: list[int]
+) -> None:
+    matcher = StopMatcher(stop)
+    seen, stopped = "", False
+    for piece in cut(text, places):
+        certain, stopped = matcher.add(piece)
+        seen += certain
+        if stopped:
+            break
+    expected, _ = naive(text, stop)
+    # A stop string may be complete only behind a longer one that is still open at the end.
+    assert seen + ("" if stopped else matcher.finish()) == expected
+
+
+@settings(deadline=None)
+@given(texts, stops)
+def test_nothing_is_held_back_that_cannot_become_a_stop_string(text: str, stop: list[str]) -> None:
+    matcher = StopMatcher(stop)
+    certain, stopped = matcher.add(text)
+    held = text[len(certain) :]
+    if not stopped:
+        assert not held or any(s.startswith(held[: len(s)]) and s for s in stop)
+
+
+def test_text_after_a_stop_string_is_dropped() -> None:
+    matcher = StopMatcher(["END"])
+    assert matcher.add("one E") == ("one ", False)
+    assert matcher.add("ND two") == ("", True)
+    assert matcher.add("three") == ("", True)
+    assert matcher.finish() == ""
+
+
+def test_without_stop_strings_everything_passes_at_once() -> None:
+    matcher = StopMatcher([""])
+    assert matcher.add("abc") == ("abc", False)
+    assert matcher.finish() == ""
+
+
+@given(
+    letters,
+    st.lists(st.text("ab🙂🙃é", min_size=1, max_size=3), max_size=2),
+    st.lists(st.integers(0, 40), max_size=8),
+)
+def test_pieces_and_log_probabilities_are_those_of_the_text_that_counts(
+    text: str, stops: list[str], places: list[int]
+) -> None:
+    tokens = [NAMES[bytes([byte])] for byte in text.encode()]
+    answer = OutputText(VOCABULARY, stops, ())
+    cuts = sorted({0, len(tokens), *(place % (len(tokens) + 1) for place in places)})
+    deltas = []
+    for begin, end in pairwise([0, *cuts] if len(cuts) == 1 else cuts):
+        scores = [Logprobs(-float(place)) for place in range(begin, end)]
+        finish = "length" if end == len(tokens) else None
+        deltas.append(answer.add(tokens[begin:end], scores, finish))
+        if deltas[-1].finish is not None:
+            break
+    expected, stopped = naive(text, stops)
+    assert "".join(delta.text for delta in deltas) == expected
+    assert not stopped or deltas[-1].finish in ("stop", "length")
+    assert stopped or deltas[-1].finish == "length"
+    given = [entry.token for delta in deltas for entry in delta.logprobs]
+    assert b"".join(scored.piece for scored in given).decode() == expected
+    assert [-scored.logprob for scored in given] == list(range(len(given)))
+    sent = 0
+    for delta in deltas:
+        sent += len(delta.text.encode())
+        assert sum(len(entry.token.piece) for entry in delta.logprobs) <= sent
+
+
+def test_tokens_behind_a_stop_string_are_not_counted() -> None:
+    tokens = [NAMES[bytes([byte])] for byte in b"abaaa"]
+    delta = OutputText(VOCABULARY, ["b"], ()).add(tokens, (), None)
+    assert (delta.text, delta.tokens) == ("a", 2)
+
+
+def test_calls_come_apart_from_the_text() -> None:
+    text = 'So.\n<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>'
+    tokens = [NAMES[bytes([byte])] for byte in text.encode()]
+    answer = OutputText(VOCABULARY, (), (), [Tool("f")])
+    deltas = [answer.add([token], (), None) for token in tokens] + [answer.add((), (), "stop")]
+    assert "".join(delta.text for delta in deltas) == "So."
+    [call] = [call for delta in deltas for call in delta.calls]
+    assert (call.index, call.name, call.arguments) == (0, "f", '{"a": 1}')
+
+
+def test_a_stop_string_inside_a_partial_match_counts_when_the_text_ends() -> None:
+    matcher = StopMatcher(["abcd", "bc"])
+    assert matcher.add("abc") == ("", False)
+    assert matcher.finish() == "a"
+    assert matcher.found == "bc"

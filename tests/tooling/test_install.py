@@ -1,0 +1,193 @@
+"""What scripts/install decides for a machine, with stand-ins for its commands and for the setup."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+INSTALL = Path(__file__).parents[2] / "scripts/install"
+
+LINUX = {"uname": "case $1 in -s) echo Linux ;; *) echo x86_64 ;; esac", "getconf": "exit 1"}
+
+
+def write_commands(directory: Path, commands: dict[str, str]) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, body in commands.items():
+        (directory / name).write_text(f"#!/bin/sh\n{body}\n")
+        (directory / name).chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("commands", "reason"),
+    [
+        (
+            {"uname": "case $1 in -s) echo Darwin ;; *) echo x86_64 ;; esac", "sysctl": "exit 1"},
+            "this one has an Intel processor",
+        ),
+        (
+            {"uname": "echo Darwin", "sysctl": "echo 1", "sw_vers": "echo 13.7.1"},
+            "macOS 14 or later, and this is 13.7.1",
+        ),
+        ({"uname": "case $1 in -s) echo Linux ;; *) echo armv7l ;; esac"}, "this is armv7l"),
+        ({**LINUX, "getconf": "echo 32"}, "this one is 32-bit"),
+        (
+            {**LINUX, "getconf": "case $1 in LONG_BIT) echo 64 ;; *) exit 1 ;; esac"},
+            "a different C library",
+        ),
+        (
+            {**LINUX, "getconf": "case $1 in LONG_BIT) echo 64 ;; *) echo glibc 2.31 ;; esac"},
+            "this is glibc 2.31",
+        ),
+        ({"uname": "echo MINGW64_NT-10.0"}, "install WSL"),
+    ],
+)
+def test_a_machine_where_pxd_cannot_work(
+    commands: dict[str, str], reason: str, tmp_path: Path
+) -> None:
+    write_commands(tmp_path, commands)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    with INSTALL.open() as script:
+        result = subprocess.run(
+            ["sh"],
+            stdin=script,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            env={"PATH": path, "HOME": str(tmp_path)},
+        )
+    assert result.returncode == 1
+    assert result.stderr.startswith("pxd cannot run here: ")
+    assert reason in result.stderr
+
+
+SETUP = """
+echo ${PXD_TORCH:-} "$@" ${PXD_RESOLVE:-} >>"$HOME/setups"
+[ -z "${PXD_RESOLVE:-}" ] || exit 0
+mkdir -p "$PXD_VENV/bin"
+[ "$*" != sglang ] || [ ! -e "$HOME/no-network" ] || exit 1
+printf '#!/bin/sh\\n[ "$1" != ticket ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
+cp "$HOME/bin/fake-uv" "$PXD_VENV/bin/uv"
+chmod +x "$PXD_VENV"/bin/*
+"""
+UV = """
+while [ "$1" != --target ]; do shift; done
+mkdir -p "$2/nvidia/cu13/bin" && cp "$HOME/bin/fake-nvcc" "$2/nvidia/cu13/bin/nvcc"
+"""
+TOOLS = "awk cat chmod cp fold head ln mkdir mktemp rm sed sort tail tee"
+
+
+class Linux:
+    """A machine with nothing but these commands, and a user whose home is `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.home, self.bin = directory, directory / "bin"
+        self.sglang = directory / ".local/lib/pxd/env-sglang"
+        getconf = "case $1 in LONG_BIT) echo 64 ;; *) echo glibc 2.39 ;; esac"
+        commands = {
+            "getconf": getconf,
+            "id": "echo 1000",
+            "c++": "",
+            "fake-uv": UV,
+            "fake-nvcc": "",
+            "df": "echo; echo d 0 0 99000000",
+        }
+        write_commands(self.bin, LINUX | commands)
+        write_commands(directory / "source/scripts", {"setup": SETUP, "install": ""})
+        for tool in TOOLS.split():
+            (self.bin / tool).symlink_to(shutil.which(tool) or tool)
+
+    def has(self, driver: str, *capabilities: str) -> None:
+        lines = "".join(f"echo '{capability}, {driver}'; " for capability in capabilities)
+        write_commands(self.bin, {"nvidia-smi": lines or "echo version mismatch; exit 18"})
+
+    def install(self, *arguments: str, status: int = 0) -> tuple[list[str], str]:
+        """Returns PyTorch's build and the extras of each setup, and what the user reads."""
+        (setups := self.home / "setups").write_text("")
+        variables = {"PATH": self.bin, "HOME": self.home, "PXD_SOURCE": self.home / "source"}
+        command = ["/bin/sh", str(INSTALL), *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=variables)
+        assert done.returncode == status, done.stderr
+        return setups.read_text().splitlines(), " ".join((done.stdout + done.stderr).split())
+
+
+@pytest.mark.parametrize(
+    ("gpus", "setups", "words"),
+    [
+        (("580.95.05", "8.9"), ["cu130 torch", "sglang"], ""),
+        (("590.44", "12.1"), ["cu130 torch", "sglang"], ""),
+        (("580.95.05", "7.5"), ["cu130 torch"], ""),
+        (("580.95.05", "6.1"), ["cu126 torch"], ""),
+        (("580.95.05", "8.6", "7.0"), ["cu126 torch", "sglang"], ""),
+        (("580.95.05", "12.0", "6.1"), ["cu130 torch", "sglang"], "older than Turing are not used"),
+        (("570.133.07", "12.0"), ["cu130 torch"], "580 or later, not 570. Models run on the CPU"),
+        (("550.54", "8.6"), ["cu126 torch"], "SGLang, which is faster"),
+        (("515.65", "8.6"), ["cu126 torch"], "525 or later, not 515"),
+        (("470.256", "3.7"), ["cpu torch"], "too old"),
+        (("",), ["cpu torch"], "nvidia-smi fails"),
+        ((), ["cpu torch"], ""),
+    ],
+)
+def test_what_suits_the_gpus(
+    tmp_path: Path, gpus: tuple[str, ...], setups: list[str], words: str
+) -> None:
+    machine = Linux(tmp_path)
+    if gpus:
+        machine.has(*gpus)
+    found, output = machine.install()
+    assert found == setups
+    assert words in output
+    assert ("! " in output) == bool(words)
+
+
+def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    machine.has("550.54", "8.9")
+    assert machine.install("vlm")[0] == ["cu126 vlm torch"]
+    machine.has("580.95", "8.9")
+    assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
+    machine.has("")
+    assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
+    machine.has("580.95", "8.9")
+    for arguments in (["--no-sglang"], []):
+        assert machine.install(*arguments)[0] == ["cu130 torch"]
+        assert not machine.sglang.exists()
+
+
+@pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free", "12 work"])
+def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -> None:
+    machine = Linux(tmp_path)
+    machine.has("580.95", "8.9")
+    if trouble == "see above":
+        (tmp_path / "no-network").touch()
+    elif trouble == "install g++":
+        (machine.bin / "c++").unlink()
+    elif trouble == "12 work":
+        write_commands(machine.bin, {"fake-nvcc": "echo 'error: \"rsqrt\" differs'; exit 1"})
+    else:
+        write_commands(machine.bin, {"df": "echo; echo d 0 0 3000000"})
+    for output in (machine.install()[1], machine.install("sglang", status=1)[1]):
+        assert f"{trouble}), so pxd prefers GGUF models" in output
+        assert (tmp_path / ".local/bin/pxd").exists()
+        assert not machine.sglang.exists()
+
+
+def test_llama_cpp_is_added_unless_refused_and_pxd_works_without_it(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    failing = "printf '#!/bin/sh\\necho no compiler; exit 1' >\"$PXD_VENV/bin/python\""
+    write_commands(tmp_path / "source/scripts", {"setup": SETUP + failing})
+    assert "! no compiler" in machine.install()[1]
+    assert (tmp_path / ".local/bin/pxd").exists()
+    for arguments in (["vlm", "--no-llama.cpp"], []):
+        assert "! " not in machine.install(*arguments)[1]
+    assert machine.install("llama.cpp", status=1)[0] == ["cpu vlm torch"]
+    assert "! no compiler" in machine.install()[1]
+
+
+def test_a_dry_run_writes_nothing(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    assert machine.install("--dry-run", "sglang")[0] == ["cpu torch x86_64", "sglang x86_64"]
+    assert machine.install("--dry-run=macos")[0] == ["vlm macos"]
+    assert "requires Linux" in machine.install("--dry-run=macos", "sglang", status=1)[1]
+    assert not (tmp_path / ".local").exists()
