@@ -226,6 +226,17 @@ def test_a_cycle_is_found() -> None:
     assert set(find_cycle(import_graph(sources), "pxd", None)) == set(sources)
 
 
+def test_nothing_imports_from_a_test_file() -> None:
+    """What several tests or scripts share belongs in a helper module."""
+    offenders = []
+    for path in [*ROOT.glob("tests/**/*.py"), *ROOT.glob("scripts/**/*.py")]:
+        module = module_name(path)
+        for name in imported(path.read_text(), module):
+            if name.startswith("tests.") and ".test_" in name:
+                offenders.append(f"{module} imports {name}")
+    assert offenders == []
+
+
 MEANT_TO_BE_SET = ("os.environ", "tempfile.tempdir")
 MEANS_OF_PATCHING = ("pxd.patches.Patch", "pxd.patches.postpone", "unittest.mock")
 MUTATORS = ("update", "setdefault", "pop", "append", "insert")

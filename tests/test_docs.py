@@ -19,7 +19,7 @@ from pxd.models.catalog import catalog
 from scripts import docs as generator
 from tests.api.fakes import FakeDaemon
 from tests.e2e.daemons import cluster
-from tests.test_pages import PAGES, ROOT
+from tests.pages import PAGES, ROOT
 
 OUTDATED = "run scripts/docs"
 FENCED = re.compile(r"^```(?:sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -6,10 +6,8 @@ from pathlib import Path
 import pytest
 
 from pxd import docs
+from tests.pages import PAGES, ROOT
 
-ROOT = Path(__file__).parent.parent
-ROOMS = (".github", "pxd", "scripts", "tests")
-PAGES = [ROOT / "README.md", *(page for room in ROOMS for page in (ROOT / room).rglob("*.md"))]
 LINK = re.compile(r"\]\(([^)#:]*)(?:#([^)]*))?\)")
 NAMED = re.compile(r"(?<![\w/.~-])((?:pxd|scripts|tests|\.ci)/[\w./-]*\w)")
 

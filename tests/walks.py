@@ -19,10 +19,10 @@ import trio
 import pxd
 from pxd.api.app import create_app
 from tests.api.fakes import FakeDaemon
-from tests.control.test_on_demand import Household
+from tests.control.household import Household
 from tests.memory_network import MemoryHub
 from tests.models.files import write_random
-from tests.p2p.test_gossip import settle, start
+from tests.p2p.gossip_nodes import settle, start
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import ServingCluster
 from tests.serving.model_manager.peers.members import Members

@@ -8,7 +8,7 @@ import pytest
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.models.files import write_model
-from tests.models.test_pointers import POINTER
+from tests.models.lfs_pointer import POINTER
 from tests.tiny_models import save_tokenizer
 
 

@@ -11,7 +11,7 @@ from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
 from pxd.chat.schemas import needs_validation, violation
 from pxd.wire import MAX_GRAMMAR
-from tests.chat.test_grammars import fits, vocabulary
+from tests.chat.grammar_matching import fits, vocabulary
 
 
 def record(keys: dict[str, Any]) -> dict[str, Any]:

@@ -3,27 +3,14 @@
 import json
 
 import pytest
-from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from pxd.chat.templates import ChatTemplate
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message, Tool, ToolCall
+from tests.chat.sample_templates import OFFER, template
 
 PARTS = "{% for p in m.content %}{{ p.text if p.type == 'text' }}{% endfor %}"
 SYSTEM, USER = Message("system", "Be brief."), Message("user", " What is\n17 + 25? ")
 CHAT = (SYSTEM, USER, Message("assistant", "<think>Hm.</think>42"), Message("user", "Why?"))
-
-
-def refuse(why: str) -> None:
-    raise ValueError(why)
-
-
-def template(source: str, before: str = "") -> ChatTemplate:
-    environment = ImmutableSandboxedEnvironment()
-    environment.filters["tojson"] = lambda value: json.dumps(value, ensure_ascii=False)
-    environment.globals["refuse"] = refuse
-    compiled = environment.from_string(before + f"{{% for m in messages %}}{source};{{% endfor %}}")
-    return ChatTemplate(lambda messages, **options: compiled.render(messages=messages, **options))
 
 
 @pytest.mark.parametrize(
@@ -107,7 +94,6 @@ CALLED = (
     Message("tool", "18", tool_call_id=PARIS.id),
     Message("tool", "25", tool_call_id=ROME.id),
 )
-OFFER = "{% for t in tools %}{{ t.function | tojson }};{% endfor %}"
 CALLS = (
     "{% for c in m.tool_calls %}{{ c.id }} {{ c.function.name }}{{ c.function.arguments | tojson }}"
     "{% endfor %}{{ m.content }}"

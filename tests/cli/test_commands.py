@@ -19,7 +19,7 @@ from pxd.cli.main import app
 from pxd.serving.status.recommendations import recommend
 from pxd.views.status_types import Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
-from tests.serving.status.test_recommendations import machine
+from tests.serving.status.machines import machine
 
 from .tools import command, pxd, run, write_daemon_file
 

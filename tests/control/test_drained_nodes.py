@@ -12,7 +12,7 @@ from pxd.planning.result import Basis, PlanInputs
 from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady, Sampling
 from tests.planning.clusters import model_of
 from tests.serving.harness import LAYERS, ServingCluster
-from tests.serving.test_serving import ask, expected, prompt
+from tests.serving.prompts import ask, expected, prompt
 
 
 async def force(cluster: ServingCluster, name: str) -> None:

@@ -2,22 +2,16 @@
 
 import msgspec
 
-from pxd.cluster.membership.member_list import Member
-from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_memory import reservations_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.cluster.records import Device, NodeRecord, PeerLink
+from pxd.cluster.records import Device, PeerLink
 from pxd.control.inputs import inputs_of
 from pxd.planning.auto.problem import known_speeds
 from pxd.planning.capacity import budget_of
 from pxd.planning.result import Basis
+from tests.control.member_records import member
 from tests.planning.clusters import model_of
-
-
-def member(name: str, state: MemberState = "alive", **more: object) -> Member:
-    record = NodeRecord(id=name, name=name, **{"devices": (Device(offer=1),), **more})  # type: ignore[arg-type]
-    return Member(record, state, 0.0, 1)
 
 
 def test_only_nodes_that_are_there_and_mean_to_stay_take_part() -> None:

@@ -13,7 +13,7 @@ from pxd.control.inputs import inputs_of
 from pxd.control.rollout import DISUSE_S
 from pxd.views.causes import explain
 from tests.control.leader import Leader, Models, description, nodes
-from tests.control.test_inputs import member
+from tests.control.member_records import member
 from tests.planning.clusters import model_of
 from tests.serving.conftest import inline_clock
 

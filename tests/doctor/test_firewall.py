@@ -8,9 +8,9 @@ import pytest
 from pxd.doctor import firewall
 from pxd.doctor.firewall import MDNS, Firewall, Port, how_to_open
 from pxd.doctor.firewall_rules import Obstacle
+from tests.doctor.rulesets import DATA, LISTEN, UFW, ruleset
 
 from .fakes import only
-from .test_firewall_rules import DATA, LISTEN, UFW, ruleset
 
 PORTS = [LISTEN, DATA, MDNS]
 FIREWALLD = """\

@@ -12,20 +12,9 @@ from pxd.doctor.firewall_rules import (
     nft_chains,
     ufw_chains,
 )
+from tests.doctor.rulesets import DATA, LISTEN, UFW, ruleset
 
-LISTEN: Port = ("tcp", 8471)
-DATA: Port = ("tcp", 8472)
 MDNS: Port = ("udp", 5353)
-
-
-def ruleset(*rules: str, policy: str = "accept", hook: str = "input") -> str:
-    """As `nft list ruleset` prints it."""
-    kind = f"type filter hook {hook} priority filter; policy {policy};"
-    body = "".join(f"\t\t{line}\n" for line in (kind, *rules))
-    return (
-        "table inet filter {\n\tset banned {\n\t\ttype ipv4_addr\n\t}\n\n"
-        f"\tchain helper {{\n\t\tdrop\n\t}}\n\n\tchain in {{\n{body}\t}}\n}}\n"
-    )
 
 
 def verdict(chains: list[Chain], port: Port) -> str:
@@ -131,20 +120,6 @@ def test_iptables(text: str, port: Port, expected: str) -> None:
 def test_odd_rules_are_judged_somehow(tokens: list[str]) -> None:
     text = f"-P INPUT ACCEPT\n-A INPUT {' '.join(tokens)}\n"
     assert verdict(iptables_chains(text), LISTEN) in ("open", "blocked", "unknown")
-
-
-UFW = """\
-Status: active
-Logging: on (low)
-Default: deny (incoming), allow (outgoing), disabled (routed)
-New profiles: skip
-
-To                         Action      From
---                         ------      ----
-22/tcp                     ALLOW IN    Anywhere
-{rules}
-8471/tcp (v6)              ALLOW IN    Anywhere (v6)
-"""
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import httpx
 import pytest
 
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from tests.e2e.reference_answers import MAX_TOKENS, QUESTIONS, reference
 
 from .daemons import DEADLINE_S, cluster, pipelines, serving_on
-from .test_token_identity import MAX_TOKENS, QUESTIONS, reference
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 

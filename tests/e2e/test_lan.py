@@ -15,6 +15,7 @@ import httpx
 import pytest
 
 from pxd.identity import Ticket
+from tests.e2e.questions import FACT, QUESTION
 from tests.netns import lan, needs_netns, partition
 
 from .daemons import PAUSE_S, Daemon, Status, pipelines, wait_for
@@ -22,7 +23,6 @@ from .daemons import PAUSE_S, Daemon, Status, pipelines, wait_for
 pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
 
 NAMES = ("ann", "bob", "cat", "dan", "eve")
-QUESTION, FACT = "What is the capital of Norway?", "Oslo"
 
 
 def states(status: Status) -> dict[str, str]:

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.questions import FACT, QUESTION
 from tests.netns import homes, needs_netns
 
 from .daemons import Daemon, Status, pipelines, wait_for
-from .test_lan import FACT, QUESTION
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
 

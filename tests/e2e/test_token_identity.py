@@ -1,35 +1,19 @@
 """A cluster answers greedily exactly as `mlx_lm.generate` on the same directory."""
 
-import json
-import subprocess
-import sys
-from collections.abc import Collection
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from tests.e2e.reference_answers import MAX_TOKENS, QUESTIONS, reference
 from tests.tiny_models import make_tiny_model
 
 from .daemons import Status, cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
-
-QUESTIONS = ("Count from 1 to 20.", "Say the alphabet.", "tell me something " * 12)
-MAX_TOKENS = 40
 NAMES = ("anna", "ben", "carl")
 # MLX multiplies experts in float32 alone on a CPU.
 DTYPES = {"gpt_oss": "float32"}
-
-
-def reference(models: Collection[Path]) -> list[list[dict[str, Any]]]:
-    directories = ",".join(map(str, models))
-    command = [sys.executable, "-m", "tests.e2e.reference", directories, str(MAX_TOKENS)]
-    done = subprocess.run([*command, *QUESTIONS], capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0, done.stderr
-    answers: list[list[dict[str, Any]]] = json.loads(done.stdout.splitlines()[-1])
-    return answers
 
 
 def test_greedy_answers_are_those_of_mlx_lm(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests import vision_models
 from tests.executors import family_matrix, image_matrix
 from tests.executors.families import FAMILIES, FURTHER, Family, Reference
-from tests.executors.loading.test_formats import in_mxfp4, stored_as
+from tests.executors.loading.quantized_models import in_mxfp4, stored_as
 from tests.executors.rewritten import save_changed
 from tests.executors.scheduled import ScheduledPipeline
 from tests.executors.stored_formats import FORMATS, Format

@@ -44,7 +44,7 @@ from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message
 from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS, max_count
-from tests.chat.test_reasoning import THINKING_TEMPLATE, tokenizer_with
+from tests.chat.template_tokenizers import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
 from tests.tiny_models import CHAT_TEMPLATE

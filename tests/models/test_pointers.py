@@ -6,10 +6,9 @@ import pytest
 
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from tests.models.lfs_pointer import POINTER
 
 from .files import model_shapes, write_sharded
-
-POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 4967215360\n"
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from pxd.wire import MAX_COUNT
-from tests.p2p.data_channel.test_channels import Collector, step
+from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import ECHO, Nodes, Text, eventually
 
 

@@ -14,9 +14,9 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import CallFailed, Method
 from pxd.p2p.transport.multistream import select
 from pxd.p2p.transport.yamux import ACK, PING
-from tests.p2p.data_channel.test_channels import Collector, step
+from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import Nodes, eventually
-from tests.p2p.test_strangers import dial_as_stranger
+from tests.p2p.stranger import dial_as_stranger
 
 BLOB = Method("test.blob", bytes, type(None))
 

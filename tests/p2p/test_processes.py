@@ -9,7 +9,7 @@ import trio
 
 from pxd import wire
 from pxd.p2p.network import PeerUnreachable
-from tests.p2p.data_channel.test_channels import Collector, step
+from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import ECHO, Nodes, Text, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone]

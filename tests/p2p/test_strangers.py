@@ -23,13 +23,10 @@ from pxd.p2p.data_channel import channels
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.transport.multistream import select
-from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream, handshake_hash
-from pxd.p2p.transport.yamux import StreamClosed, Yamux, YamuxStream
+from pxd.p2p.transport.noise import handshake_hash
+from pxd.p2p.transport.yamux import StreamClosed
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
-
-
-def port_of(network: Libp2pNetwork) -> int:
-    return int(network.addresses()[0].split("/")[4])
+from tests.p2p.stranger import dial_as_stranger, port_of
 
 
 async def check_answering(nodes: Nodes, a: Libp2pNetwork, member: Libp2pNetwork) -> None:
@@ -81,19 +78,6 @@ async def test_a_connection_without_proof_is_closed(
         nursery.cancel_scope.cancel()
     await eventually(lambda: len(a._host._pending) == 0)
     assert not a.peers()
-
-
-async def dial_as_stranger(nursery: trio.Nursery, victim: Libp2pNetwork) -> Yamux:
-    """Noise and Yamux as they should be, and nothing more."""
-    stream = await trio.open_tcp_stream("127.0.0.1", port_of(victim))
-    secured = await Libp2pIdentity(b"s" * 32).secure_outbound(TcpStream(stream), victim.peer_id)
-    muxer = Yamux(secured, initiator=True)
-
-    async def refuse(stream: YamuxStream) -> None:
-        stream.reset()
-
-    nursery.start_soon(muxer.run, refuse)
-    return muxer
 
 
 @pytest.mark.parametrize("protocol", [rpc_calls.PROTOCOL, channels.PROTOCOL])

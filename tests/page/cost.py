@@ -12,7 +12,7 @@ import psutil
 from playwright.sync_api import Page, sync_playwright
 
 from tests.e2e.daemons import Daemon, cluster
-from tests.page.test_browser import CHROMIUM, QUIET
+from tests.page.chromium import CHROMIUM, QUIET
 
 OPEN = (0, 1, 20)
 SETTLED_MS = 5_000

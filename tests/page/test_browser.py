@@ -23,10 +23,8 @@ from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.views.status_types import Event
 from tests.api.fakes import TOKEN, FakeDaemon, live_server
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
+from tests.page.chromium import CHROMIUM, QUIET
 
-CHROMIUM = shutil.which("chromium")
-# Else it looks for its makers' hosts at every start.
-QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
 EVIL = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
 
 pytestmark = [

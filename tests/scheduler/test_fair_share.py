@@ -6,8 +6,8 @@ import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
+from tests.scheduler.driver import drain, make
 from tests.scheduler.pipeline import Pipeline, answer, request
-from tests.scheduler.test_scheduler import drain, make
 
 ENDLESS = 1 << 20
 QUESTION = [1, 2, 3]

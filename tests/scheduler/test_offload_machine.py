@@ -9,7 +9,7 @@ from hypothesis.stateful import initialize, invariant, rule
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.offload_stages import Stages
-from tests.scheduler.test_scheduler_machine import SchedulerMachine
+from tests.scheduler.state_machine import SchedulerMachine
 
 
 class OffloadMachine(SchedulerMachine):

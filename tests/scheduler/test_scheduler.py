@@ -1,7 +1,6 @@
 """The step scheduler against a model of the pipeline that checks every step it is given."""
 
 import math
-from collections import deque
 
 import pytest
 from msgspec.structs import replace
@@ -12,47 +11,14 @@ from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.waiting_queue import OLDEST_EVERY, QueueFull
 from pxd.wire import SampledToken, Score
 from tests.scheduler.configs import scheduler_config
+from tests.scheduler.driver import drain, make, pool
 from tests.scheduler.pipeline import (
     EOS,
-    LimitedScheduler,
     Pipeline,
     SharingPipeline,
     answer,
     request,
 )
-
-
-def make(kv_tokens: int = 10_000, in_flight: int = 1, **options: object) -> LimitedScheduler:
-    config = scheduler_config(kv_tokens=kv_tokens, max_in_flight=in_flight, **options)
-    return LimitedScheduler(config)
-
-
-def pool(scheduler: Scheduler):
-    return scheduler.kv_cache.pool
-
-
-def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
-    """Run to the end with the oldest step finishing first; return each request's answer."""
-    answers: dict[int, list[int]] = {}
-    finished: dict[int, str] = {}
-    flying: deque[tuple[int, list[SampledToken]]] = deque()
-    while True:
-        step = scheduler.schedule()
-        if step is not None:
-            flying.append((step.number, pipeline.run(step)))
-            assert len(flying) <= scheduler.config.max_in_flight
-            continue
-        if not flying:
-            assert not scheduler.requests
-            assert not pipeline.open
-            assert set(finished) == set(answers)
-            assert pool(scheduler).used == 0
-            return answers
-        for result in scheduler.step_done(*flying.popleft()):
-            assert result.request not in finished
-            answers.setdefault(result.request, []).extend(result.tokens)
-            if result.finish:
-                finished[result.request] = result.finish
 
 
 def test_a_greeting_is_one_step_that_does_nothing() -> None:

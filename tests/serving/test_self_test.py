@@ -24,8 +24,8 @@ from pxd.serving.self_test import (
 from pxd.serving.status.view import model_views
 from pxd.wire import Buffer, Logprobs, Nack, NackCode, Sampled, SampledToken, Step
 from tests.serving.harness import ArithmeticExecutor, FakeTokenizer, ServingCluster
-from tests.serving.pipeline.test_executor_trouble import Frail
-from tests.serving.test_serving import ask, expected
+from tests.serving.pipeline.frail_executor import Frail
+from tests.serving.prompts import ask, expected
 
 PROBES = ProbePrompts(
     tuple(ProbePrompt((n, n + 1), n + 2) for n in range(8)),

@@ -18,7 +18,6 @@ from pxd.serving.requests.generation import (
     Generation,
     GenerationFailed,
     InvalidRequest,
-    Message,
     NotReady,
     Sampling,
     UnknownModel,
@@ -27,31 +26,9 @@ from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import REPLAYING
 from pxd.settings import Settings
 from pxd.wire import Output, SamplingParams, Step, Tensor
+from tests.serving.prompts import NAMES, ask, expected, prompt
 
-from .harness import LAYERS, FakeModels, FakeTokenizer, ServingCluster, ServingNode, reference
-
-NAMES = ("a", "b", "c")
-
-
-def prompt(text: str) -> tuple[Message, ...]:
-    return (Message("user", text),)
-
-
-def expected(text: str, count: int, stages: int) -> str:
-    tokenizer = FakeTokenizer()
-    return tokenizer.add(reference(tokenizer.encode_chat(prompt(text)), count, stages))
-
-
-async def ask(
-    node: ServingNode, text: str, count: int | None = 20, **options: object
-) -> tuple[str, str | None]:
-    generation = Generation(max_tokens=count, sampling=Sampling(temperature=0), **options)
-    async with await node.ingress.generate("sums", prompt(text), generation) as answer:
-        pieces, finish = [], None
-        async for delta in answer:
-            pieces.append(delta.text)
-            finish = delta.finish
-        return "".join(pieces), finish
+from .harness import LAYERS, FakeModels, ServingCluster, ServingNode
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])

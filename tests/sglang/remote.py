@@ -63,7 +63,7 @@ from pxd.wire import (
     Step,
     encode,
 )
-from tests.executors.tensor_parallel.test_socket_collective import on_loopback
+from tests.executors.tensor_parallel.loopback_group import on_loopback
 
 TIMEOUT_S = 600.0
 

@@ -10,27 +10,17 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file, save_file
 
-from pxd.cluster.records import FastPath
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.sglang.architectures import ARCHITECTURES
 from pxd.executors.sglang.describe import describe
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
-from tests.executors import families
-from tests.executors.families import FAMILIES, LAYERS, Family, Reference
+from tests.executors.families import FAMILIES, LAYERS, Family
 from tests.executors.family_matrix import TOLERANCE, cases, difference, text
 from tests.executors.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
+from tests.sglang.family_cases import KV_BYTES, OTHERS, WITH_GRAPHS, make_reference
 from tests.sglang.remote import RemoteEngine
-
-KV_BYTES = 4 << 20
-WITH_GRAPHS = (FastPath("cuda-graphs", ""),)
-
-
-def make_reference(family: Family, path: Path) -> Reference:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(families, "_split_experts", lambda _: None)  # as only mlx-lm stores them
-        return Reference(family, path)
 
 
 @contextmanager
@@ -75,20 +65,6 @@ def test_whatever_befalls_a_request(
     with loaded(reference.path, cuts, kinds) as pipeline:
         for case, error in cases(reference, pipeline, 3 * BLOCK_TOKENS - 2):
             assert error < TOLERANCE, case
-
-
-_MINIMAX = {"scoring_func": "sigmoid", "use_routing_bias": True, "qk_norm_type": "per_layer"}
-OTHERS = {
-    "deepseek_v3": FAMILIES["DeepSeek V3, Kimi K2"],
-    "glm4_moe": Family("glm4_moe"),
-    "glm4_moe_lite": Family("glm4_moe_lite"),
-    "llama": FAMILIES["Llama 3"],
-    "minimax_m2": Family("minimax", FAMILIES["MiniMax M2"].changes | _MINIMAX),
-    "mistral": Family("llama", {"model_type": "mistral", "sliding_window": None}),
-    "mixtral": Family("mixtral"),
-    "qwen2": Family("qwen2"),
-    "qwen3_moe": FAMILIES["Qwen3-Coder"],
-}
 
 
 def test_all_are_tested() -> None:

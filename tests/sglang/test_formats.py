@@ -14,7 +14,7 @@ import torch
 from torch.nn import functional as F
 
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from tests.executors.loading.test_formats import _coded, stored_as
+from tests.executors.loading.quantized_models import _coded, stored_as
 from tests.executors.rewritten import Tensors, save_changed
 from tests.executors.stored_formats import FORMATS
 from tests.sglang.as_gpu import as_gpu, kernel

@@ -12,8 +12,8 @@ from tests.executors.families import FAMILIES, LAYERS, Family
 from tests.executors.family_matrix import TOLERANCE, difference, text
 from tests.executors.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
+from tests.sglang.family_cases import KV_BYTES, OTHERS, make_reference
 from tests.sglang.remote import opened, opened_group
-from tests.sglang.test_families import KV_BYTES, OTHERS, make_reference
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,8 @@ from pxd.wire import ModelVariant
 from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
 from tests.executors.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
+from tests.sglang.family_cases import KV_BYTES, WITH_GRAPHS
 from tests.sglang.remote import RemoteEngine, opened_group
-from tests.sglang.test_families import KV_BYTES, WITH_GRAPHS
 from tests.vision_models import make_vision_model
 
 

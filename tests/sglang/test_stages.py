@@ -20,7 +20,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenW
 from pxd.scheduler.blocks import blocks_for
 from pxd.scheduler.requests import EngineRequest
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
-from tests.executors.worker.test_under_load import Knowing
+from tests.executors.worker.load_harness import Knowing
 from tests.sglang.remote import RemoteEngine, opened
 from tests.sglang.stages import KV_BYTES, LAYERS, Reference, Stages, pipeline
 from tests.tiny_models import VOCABULARY

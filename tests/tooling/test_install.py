@@ -7,16 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.tooling.fake_commands import write_commands
+
 INSTALL = Path(__file__).parents[2] / "scripts/install"
 
 LINUX = {"uname": "case $1 in -s) echo Linux ;; *) echo x86_64 ;; esac", "getconf": "exit 1"}
-
-
-def write_commands(directory: Path, commands: dict[str, str]) -> None:
-    directory.mkdir(parents=True, exist_ok=True)
-    for name, body in commands.items():
-        (directory / name).write_text(f"#!/bin/sh\n{body}\n")
-        (directory / name).chmod(0o755)
 
 
 @pytest.mark.parametrize(

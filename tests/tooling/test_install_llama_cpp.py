@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from scripts import install_llama_cpp as script
-from tests.tooling.test_install import write_commands
+from tests.tooling.fake_commands import write_commands
 
 START = f"llama_cpp_python-{script.pinned()[0]}"
 WHEEL = f"{START}-py3-none-any.whl"

@@ -2,17 +2,14 @@
 
 import re
 from collections.abc import Iterator
-from functools import partial
 
 import httpx
 import pytest
-import trio
 
 from pxd.api.app import create_app
 from pxd.page.routes import page_routes
+from tests.api.access.key_requests import chat, make
 from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
-
-CHAT = {"messages": [{"role": "user", "content": "one two"}]}
 
 
 @pytest.fixture
@@ -20,17 +17,6 @@ def asking() -> Iterator[LiveServer]:
     """A server that would let others in, but listens here only."""
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
         yield server
-
-
-def make(server: LiveServer, name: str, *models: str, parallel: int = 0) -> str:
-    keys = server.daemon.api_keys
-    return trio.run(partial(keys.create, name, None, models, parallel)).key
-
-
-def chat(server: LiveServer, key: str, **more: str) -> httpx.Response:
-    headers = {"authorization": f"Bearer {key}"}
-    url = f"{server.url}/v1/chat/completions"
-    return httpx.post(url, json=CHAT | more, headers=headers)
 
 
 def test_without_a_key_there_is_only_health(asking: LiveServer) -> None:

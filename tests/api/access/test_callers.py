@@ -17,9 +17,9 @@ from pxd.api.http.body_size import decoded_size
 from pxd.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from pxd.serving.requests.model_loader import ModelLease
-from tests.api.access.test_api_keys import CHAT, chat, make
+from tests.api.access.key_requests import CHAT, chat, make
 from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
-from tests.api.http.test_server import connect, read_until
+from tests.api.http.raw_sockets import connect, read_until
 
 OWNER = {"X-Pxd-Control": TOKEN}
 BURST_DEADLINE_S = 300

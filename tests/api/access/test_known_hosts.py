@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from tests.api.access.test_api_keys import make
+from tests.api.access.key_requests import make
 from tests.api.fakes import FakeDaemon, live_server
 
 

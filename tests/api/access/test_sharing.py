@@ -13,7 +13,7 @@ from pxd.api.access.sharing import Sharing
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.serving.requests.generation import Delta
 from pxd.settings import Settings, StartupError
-from tests.api.access.test_api_keys import CHAT, make
+from tests.api.access.key_requests import CHAT, make
 from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
 
 OWNER = {"X-Pxd-Control": TOKEN}

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.api.dialects import chat_completions, messages, ollama, responses
-from tests.chat.test_templates import OFFER, template
+from tests.chat.sample_templates import OFFER, template
 
 SAID = "<{{ m.role }}>{{ m.reasoning_content }}|{{ m.content }}"
 CALLS = "{% for c in m.tool_calls %}({{ c.function | tojson }}){% endfor %}"

@@ -25,6 +25,7 @@ from pxd.api.http.server import BindError, serve
 from pxd.p2p.data_channel.tls import server_context
 from pxd.serving.requests.generation import Delta
 from tests.api.fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, live_server
+from tests.api.http.raw_sockets import connect, read_until
 
 JSON = {"content-type": "application/json"}
 
@@ -35,19 +36,6 @@ def request_bytes(stream: bool, path: str = "/v1/chat/completions") -> bytes:
         f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\n\r\n{body}"
     ).encode()
-
-
-def connect(server: LiveServer) -> socket.socket:
-    return socket.create_connection((server.host, server.port), timeout=DEADLINE_S)
-
-
-def read_until(connection: socket.socket, needle: bytes) -> bytes:
-    data = b""
-    while needle not in data:
-        piece = connection.recv(65536)
-        assert piece, f"the server closed before {needle!r}; it sent {data!r}"
-        data += piece
-    return data
 
 
 def read_to_end(connection: socket.socket) -> bytes:

@@ -9,30 +9,20 @@ from typing import Any
 
 import pytest
 
-from pxd.chat.conversation import Message, MessageImage, Tool, ToolCall
+from pxd.chat.conversation import Message, Tool, ToolCall
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 from pxd.wire import ImageSpan
+from tests.chat.images.image_messages import ONE, THREE, TWO, said
 from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
 
 FAMILIES = (
     "idefics3", "smolvlm", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_5", "gemma3", "gemma4",
     "mistral3",
 )  # fmt: skip
-ONE, TWO, THREE = (noise_png(*size) for size in ((56, 32), (24, 48), (9, 9)))
 LOOK = Tool("look", "Takes a screenshot.")
 CALL = ToolCall("abcdefghi", "look", "{}")
-
-
-def said(role: Any, *parts: str | bytes, **more: Any) -> Message:
-    content, images = "", []
-    for part in parts:
-        if isinstance(part, str):
-            content += part
-        else:
-            images.append(MessageImage(part, len(content)))
-    return Message(role, content, images=tuple(images), **more)
 
 
 class Model:

@@ -9,7 +9,7 @@ import pytest
 
 from pxd.chat.tools.argument_types import typed_arguments
 from pxd.serving.requests.generation import Tool
-from tests.chat.tools.test_tool_calls import divide
+from tests.chat.tools.parsed_output import divide
 
 TEXT, NUMBER = {"type": "string"}, {"type": "integer"}
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.serving.requests.generation import Tool
-from tests.chat.tools.test_tool_calls import divide
+from tests.chat.tools.parsed_output import divide
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(-1e30, 1e30) | st.text(),

@@ -11,7 +11,7 @@ from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Tool
 from pxd.serving.requests.outputs.output_text import OutputText
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
-from tests.chat.tokenization.test_detokenizer import BYTE_LEVEL, vocabulary_of
+from tests.chat.tokenization.vocabularies import BYTE_LEVEL, vocabulary_of
 
 VOCABULARY = vocabulary_of(BYTE_LEVEL)
 NAMES = {VOCABULARY.piece(token): token for token in reversed(range(256))}

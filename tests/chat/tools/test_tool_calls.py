@@ -1,19 +1,14 @@
 # ruff: noqa: RUF001 - DeepSeek writes markers with such characters
 """Calls in the words of each family of models, whole and in pieces."""
 
-import json
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.chat.tools.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser
-from pxd.serving.requests.generation import Tool, ToolCall
+from pxd.serving.requests.generation import ToolCall
 from tests.chat.made_up_templates import TEMPLATES, format_of
-
-TYPES = {"city": "string", "days": "integer", "zip": "string", "text": "string"}
-SCHEMA = {"type": "object", "properties": {name: {"type": kind} for name, kind in TYPES.items()}}
-TOOLS = [Tool("get_weather", parameters=SCHEMA), Tool("get_time")]
+from tests.chat.tools.parsed_output import TOOLS, divide
 
 PARIS = ("get_weather", {"city": "Paris"})
 TIME = ("get_time", {})
@@ -175,16 +170,6 @@ RECORDED = [
         [("get_weather", {"text": "a </param> b"})],
     ),
 ]
-
-
-def divide(key: str, pieces: list[str], tools: list[Tool] = TOOLS) -> tuple[str, list]:
-    calls = ToolCallParser(format_of(key), tools)
-    parts = [*(calls.add(piece) for piece in pieces), calls.finish()]
-    deltas = [delta for _, found in parts for delta in found]
-    assert [delta.index for delta in deltas] == list(range(len(deltas)))
-    assert all(delta.id for delta in deltas)
-    found = [(delta.name, json.loads(delta.arguments)) for delta in deltas]
-    return "".join(said for said, _ in parts), found
 
 
 @pytest.mark.parametrize(("key", "text", "said", "calls"), RECORDED)

@@ -17,7 +17,7 @@ from pxd.serving.status.view import Planning, planning
 from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
-from tests.serving.status.test_recommendations import machine
+from tests.serving.status.machines import machine
 
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[1] / "data/plan_vectors.json").read_text()

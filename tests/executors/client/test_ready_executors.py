@@ -16,7 +16,7 @@ from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorError
 from pxd.models.gguf.linked_directory import temporary_directory
 from pxd.planning.model import ExecutorRefusal
-from tests.executors.client.test_worker_process import fake_executor
+from tests.executors.client.fake_executor import fake_executor
 from tests.models.files import write_model
 from tests.models.gguf_files import write_gguf
 from tests.tiny_models import save_tokenizer

@@ -22,28 +22,10 @@ from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
 from pxd.wire import BlockCopy, Nack, Row, Sampled, SampledToken, Step, Tensor
+from tests.executors.client.fake_executor import BODY, SPEC, WORKER, fake_executor, make_step
 from tests.executors.steps import run_step
 
-WORKER = [sys.executable, "-m", "tests.executors.client.fake_worker"]
 DEADLINE_S = 60
-
-
-def fake_executor(**options: Any) -> WorkerExecutor:
-    return WorkerExecutor(WORKER, environment=worker_environment(), **options)
-
-
-def make_step(action: str, number: int = 0, request: int = 1) -> Step:
-    return Step(
-        pipeline=action,
-        session=3,
-        step=number,
-        rows=(Row(request, 5, 2, 1),),
-        tensor=Tensor("i32", (2,)),
-    )
-
-
-BODY = b"\x01\x00\x00\x00\x02\x00\x00\x00"
-SPEC = LoadSpec(path="/fine", start=2, end=5, kv_bytes=77)
 
 
 async def test_load_reports_progress_and_what_was_loaded() -> None:
@@ -402,7 +384,7 @@ def test_an_unknown_kind_is_refused() -> None:
 DAEMON = """
 import sys, trio, trio.testing
 from tests.executors.steps import run_step
-from tests.executors.client.test_worker_process import SPEC, BODY, fake_executor, make_step
+from tests.executors.client.fake_executor import SPEC, BODY, fake_executor, make_step
 
 async def main():
     async with fake_executor() as executor:

@@ -15,6 +15,7 @@ from pxd.chat.grammars import write_grammar
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.wire import History, SamplingParams
+from tests.executors.contract.json_schemas import Schema, schemas
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model
@@ -24,70 +25,6 @@ PROMPT = list(range(30, 50))
 MAX_TOKENS = 80
 
 pytestmark = pytest.mark.slow
-
-Schema = dict[str, Any]
-
-names = st.text('abcxyz é"\\', min_size=1, max_size=4)
-texts = st.fixed_dictionaries(
-    {"type": st.just("string"), "maxLength": st.integers(2, 6)},
-    optional={"minLength": st.integers(0, 2)},
-)
-whole = st.builds(
-    lambda least, size, kind: {"type": kind, "minimum": least, "maximum": least + size},
-    st.integers(-500, 500),
-    st.integers(0, 900),
-    st.sampled_from(["integer", "number"]),
-)
-leaves = st.one_of(
-    texts,
-    whole,
-    st.sampled_from(
-        [
-            {"type": "boolean"},
-            {"type": "null"},
-            {"type": ["boolean", "null"]},
-            {"type": "string", "pattern": "^[a-c]{2,4}-[0-9]$"},
-            {"type": "string", "format": "date"},
-            {"type": "integer", "multipleOf": 7, "minimum": 0, "maximum": 99},
-        ]
-    ),
-    st.lists(names | st.integers(-9, 9) | st.none(), min_size=1, max_size=4).map(
-        lambda values: {"enum": values}
-    ),
-)
-
-
-def _object(properties: dict[str, Schema], wanted: int, open_: bool) -> Schema:
-    required = [name for place, name in enumerate(properties) if wanted >> place & 1]
-    return {
-        "type": "object",
-        "properties": properties,
-        "required": required,
-        "additionalProperties": {"type": "boolean"} if open_ else False,
-    }
-
-
-def _deeper(inner: st.SearchStrategy[Schema]) -> st.SearchStrategy[Schema]:
-    return st.one_of(
-        st.builds(
-            _object, st.dictionaries(names, inner, max_size=4), st.integers(0, 15), st.booleans()
-        ),
-        st.builds(
-            lambda items, least, more: {
-                "type": "array",
-                "items": items,
-                "minItems": least,
-                "maxItems": least + more,
-            },
-            inner,
-            st.integers(0, 2),
-            st.integers(0, 2),
-        ),
-        st.lists(inner, min_size=1, max_size=3).map(lambda some: {"anyOf": some}),
-    )
-
-
-schemas = st.recursive(leaves, _deeper, max_leaves=8)
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ from pxd.wire import (
     Step,
     Tensor,
 )
-from tests.executors.worker.test_under_load import LAYERS, Engines, answer_alone, make_requests
+from tests.executors.worker.load_harness import LAYERS, Engines, answer_alone, make_requests
 from tests.scheduler.configs import scheduler_config
 from tests.tiny_models import VOCABULARY, make_tiny_model
 

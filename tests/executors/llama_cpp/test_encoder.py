@@ -15,7 +15,7 @@ from pxd.executors.protocol import ModelRefused
 from pxd.models.gguf.linked_directory import linked_directory
 from pxd.wire import EncoderPass
 from tests.executors.llama_cpp.write_encoders import ENCODERS, FILES, QUERY, TEXTS
-from tests.executors.worker.test_encoder_engine import load, run
+from tests.executors.worker.encoder_runs import load, run
 
 
 @pytest.mark.parametrize("name", [name for name in ENCODERS if name != "bert-reranker"])

@@ -9,8 +9,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from tests.executors.loading.quantized_models import _EXPERTS, _coded, in_mxfp4, stored_as  # noqa: E402
 from tests.executors.rewritten import Tensors, save_changed, scores  # noqa: E402
-from tests.executors.stored_formats import FORMATS, Format, float4  # noqa: E402
+from tests.executors.stored_formats import FORMATS, Format  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -21,7 +22,6 @@ TOLERANCE = {"yes": 1e-3, "dequantised": 1e-3, "as 8 bits": 0.5}
 """How far log probabilities may be off. Rounding to 8 bits changes them a little."""
 
 MXFP4 = "MXFP4 of gpt-oss"
-_EXPERTS = r"experts\.(gate_up|down)_proj$"
 
 
 def table() -> dict[str, str]:
@@ -85,10 +85,6 @@ def test_experts(architecture: str, name: str, tmp_path: Path) -> None:
     check(name, stored, save_changed(base, partial(_meant, form), None, tmp_path / "meant", which))
 
 
-def stored_as(form: Format, module: str, weight: Any) -> Tensors:
-    return {f"{module}.{part}": tensor for part, tensor in form.change(weight)[0].items()}
-
-
 def _meant(form: Format, module: str, weight: Any) -> Tensors:
     return {f"{module}.weight": form.change(weight)[1]}
 
@@ -102,28 +98,6 @@ def test_experts_of_gpt_oss(tmp_path: Path) -> None:
         base, lambda name, weight: {name: _coded(weight)[2]}, None, tmp_path / "meant", _EXPERTS
     )
     check(MXFP4, in_mxfp4(base, tmp_path / "stored"), meant)
-
-
-def in_mxfp4(gpt_oss: Path, to: Path) -> Path:
-    """Store the model as its makers do."""
-
-    def stored(name: str, weight: Any) -> Tensors:
-        halves, exponents, _ = _coded(weight)
-        return {f"{name}_blocks": halves, f"{name}_scales": exponents}
-
-    said = {"quant_method": "mxfp4", "modules_to_not_convert": ["model.layers.*.self_attn"]}
-    return save_changed(gpt_oss, stored, said, to, _EXPERTS)
-
-
-def _coded(weight: Any) -> tuple[Any, Any, Any]:
-    """Blocks of 32 inputs for each expert and output, their exponents, and the weight meant."""
-    rows = weight.transpose(1, 2).flatten(0, 1)
-    exponents = (rows.unflatten(-1, (-1, 32)).abs().amax(-1) / 6).log2().ceil()
-    halves, meant = float4(rows, 2.0**exponents)
-    shape = (*weight.transpose(1, 2).shape[:2], -1)
-    blocks = halves.unflatten(-1, (-1, 16)).reshape(*shape, 16)
-    scales = (exponents + 127).to(torch.uint8).reshape(shape)
-    return blocks, scales, meant.reshape(shape).transpose(1, 2)
 
 
 def test_the_table_has_all_formats() -> None:

@@ -26,8 +26,8 @@ from pxd.executors.tensor_parallel.shard_engine import ShardEngine
 from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.wire import LinkSpec, Shard, Step, Tensor
 from tests.executors.scheduled import ScheduledPipeline
+from tests.executors.tensor_parallel.loopback_group import links_of
 from tests.executors.tensor_parallel.shard_cases import TOLERANCE, logits, make_model
-from tests.executors.tensor_parallel.test_socket_collective import links_of
 from tests.scheduler.configs import with_capabilities
 
 TIMEOUT_S = 120

@@ -20,7 +20,7 @@ from pxd.executors.worker.step_errors import NotFinite
 from pxd.scheduler import sampling as reference
 from pxd.scheduler.sampling import ConstraintError, SamplingState
 from pxd.wire import MIN_LOGPROB, SamplingParams
-from tests.scheduler.test_sampling import VOCABULARY, Case, OnlySome, cases, long_cases, row
+from tests.scheduler.sampling_cases import VOCABULARY, Case, OnlySome, cases, long_cases, row
 
 
 @pytest.fixture(scope="module", params=["numpy", "torch", "torch as a GPU", "mlx"])

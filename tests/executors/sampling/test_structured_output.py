@@ -16,7 +16,7 @@ from pxd.chat.grammars import write_grammar
 from pxd.executors.sampling.structured_output import GrammarMask
 from pxd.scheduler.sampling import GrammarFailed, SamplingState, sample
 from pxd.wire import History, NewRequest, SamplingParams
-from tests.executors.contract.test_constraints import Schema, schemas
+from tests.executors.contract.json_schemas import Schema, schemas
 from tests.serving.requests.http_harness import SIZE, demo, demo_masks
 
 MOST = 200

@@ -10,7 +10,7 @@ from pxd.executors.sglang.nccl import NcclCollective, all_reduce_tensor, nccl_en
 from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.p2p.group_link import OpenLink
 from pxd.wire import LinkEnd, LinkPeer, LinkSpec
-from tests.executors.tensor_parallel.test_socket_collective import on_loopback
+from tests.executors.tensor_parallel.loopback_group import on_loopback
 
 CPU = torch.device("cpu")
 

@@ -23,7 +23,7 @@ from pxd.wire import (
     Tensor,
     encode,
 )
-from tests.executors.tensor_parallel.test_socket_collective import group, on_all
+from tests.executors.tensor_parallel.loopback_group import group, on_all
 from tests.executors.toy.group_worker import load_shard
 
 Ranks = tuple[list[ShardEngine], list[SocketCollective]]

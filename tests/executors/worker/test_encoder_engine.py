@@ -11,9 +11,10 @@ import pytest
 from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.checks.health_check import HealthCheck
-from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
-from pxd.executors.worker.encoder_engine import EncoderEngine, batches
-from pxd.wire import EncoderPass, Generate, NewRequest, Row, SamplingParams, Step, Task, Tensor
+from pxd.executors.protocol import ExecutorError, StepRejected
+from pxd.executors.worker.encoder_engine import batches
+from pxd.wire import EncoderPass, Generate
+from tests.executors.worker.encoder_runs import TEXTS, load, run
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
@@ -33,7 +34,6 @@ MORE: dict[str, dict[str, Any]] = {
     "distilbert": {"hidden_dim": 48},
     "deberta-v2": {"relative_attention": True, "pooler_hidden_size": 32},
 }  # fmt: skip
-TEXTS = [[2 + (7 * place + size) % 38 for place in range(size)] for size in (9, 30, 3, 25, 8)]
 SECOND = 2
 
 
@@ -46,26 +46,6 @@ def write(path: Path, family: str, head: str = "", **settings: Any) -> Any:
         weight.data += 0.1 * torch.randn_like(weight)
     model.save_pretrained(path)
     return model
-
-
-def load(kind: str, path: Path) -> EncoderEngine:
-    """With so little memory that MLX attends in pieces."""
-    spec = LoadSpec(path=str(path), start=0, end=3, kv_bytes=1 << 20, working_bytes=20_000)
-    return EncoderEngine(import_module(f"{KINDS[kind].package}.encoder").load_encoder, spec, id)
-
-
-def run(engine: EncoderEngine, task: Task, texts: list[list[int]] = TEXTS) -> np.ndarray:
-    tokens = np.array([token for text in texts for token in text], "<i4")
-    step = Step(
-        pipeline="p",
-        session=0,
-        step=0,
-        rows=tuple(Row(number, 0, len(text), 1) for number, text in enumerate(texts)),
-        tensor=Tensor("i32", tokens.shape),
-        new_requests=tuple(NewRequest(n, SamplingParams(), task=task) for n in range(len(texts))),
-    )
-    vectors: Any = engine.step(step, tokens.tobytes())
-    return np.array([np.frombuffer(vector, "<f4") for vector in vectors])
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from pxd.models.store.files_digest import digest_files
 from pxd.models.store.integrity import verify_weights
 from tests.models.fake_hub import local_hub
 from tests.models.files import flip, model_shapes, write_model, write_sharded
-from tests.serving.model_manager.test_source import FakeFetcher, Source
+from tests.serving.model_manager.fake_source import FakeFetcher, Source
 from tests.tiny_models import save_tokenizer
 
 pytestmark = pytest.mark.usefixtures("hub_cache")

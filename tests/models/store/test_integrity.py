@@ -18,21 +18,9 @@ from pxd.models.store.integrity import (
 )
 from pxd.models.store.library import ModelLibrary
 from pxd.models.store.manifest import LABEL
-from scripts.fault_injection.bit_flips import tensor_in
 from tests.models.files import flip, keep_part, write_random
 from tests.models.gguf_files import directory_of, write_gguf
-
-UP = "model.layers.1.mlp.weight"
-
-
-def verify(directory: Path, start: int = 0, end: int | None = None) -> str:
-    return verify_weights(directory, start, end, directory.parent / "digests", lambda _: None)
-
-
-def flip_weight(directory: Path, *, secretly: bool = False) -> Path:
-    file = min(directory.glob("*.safetensors"))
-    flip(file, tensor_in(file, UP)[0], secretly=secretly)
-    return file
+from tests.models.store.corruption import UP, flip_weight, verify
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from pxd.p2p.address.announced import AnnouncedAddress, parse_announced
 from pxd.p2p.data_channel.channels import DataPort
 from pxd.p2p.nat.dial_back import DIAL, DialBack
 from pxd.p2p.transport.tcp import listen, listen_beside
-from tests.p2p.data_channel.test_channels import Collector
-from tests.p2p.nat.test_dial_back import serve
+from tests.p2p.data_channel.frames import Collector
+from tests.p2p.nat.dial_back_service import serve
 from tests.p2p.nodes import Nodes
 
 

@@ -13,7 +13,7 @@ from pxd.identity import Keyring
 from pxd.p2p.connect import key_proof
 from pxd.p2p.connect.key_proof import Admission, KeyProof, ProofFailed, ProofTranscript
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
-from tests.p2p.transport.test_yamux import Ends
+from tests.p2p.transport.yamux_ends import Ends
 
 KEY, OTHER_KEY = b"k" * 32, b"x" * 32
 SESSION = b"s" * 32

@@ -14,34 +14,8 @@ from pxd.p2p.data_channel import channels
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.transport.yamux import StreamClosed
+from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
-
-Received = tuple[str, wire.Frame, bytes]
-
-
-def step(number: int, values: int) -> wire.Step:
-    tensor = wire.Tensor("bf16", (values,))
-    return wire.Step(pipeline="p", session=1, step=number, rows=(), tensor=tensor)
-
-
-class Collector:
-    """A frame handler that notes what comes, and waits while `gate` is not set."""
-
-    def __init__(self, network: Libp2pNetwork) -> None:
-        self.frames: list[Received] = []
-        self.gate = trio.Event()
-        self.gate.set()
-        network.on_frame(self.handle)
-
-    async def handle(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
-        await self.gate.wait()
-        if isinstance(frame, wire.Cancel) and frame.request == "bad":
-            raise RuntimeError("a handler that fails")
-        self.frames.append((peer, frame, bytes(body)))
-
-    async def wait_for(self, count: int) -> list[Received]:
-        await eventually(lambda: len(self.frames) >= count)
-        return self.frames
 
 
 @pytest.mark.parametrize("direct", [True, False], ids=["tls", "libp2p"])

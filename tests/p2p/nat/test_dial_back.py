@@ -1,7 +1,5 @@
 """Dialling back: what is told, and what it cannot be used for."""
 
-from collections.abc import Callable, Sequence
-
 import pytest
 import trio
 from hypothesis import given
@@ -21,13 +19,8 @@ from pxd.p2p.nat.dial_back import (
     probe,
 )
 from pxd.p2p.network import CallFailed
+from tests.p2p.nat.dial_back_service import serve
 from tests.p2p.nodes import Nodes
-
-
-def serve(network: Libp2pNetwork, addresses_of: Callable[[str], Sequence[str]]) -> DialBackService:
-    service = DialBackService(network.identity, addresses_of, network.host_of)
-    network.serve(DIAL, service.serve)
-    return service
 
 
 async def dialled(asker: Libp2pNetwork, asked: Libp2pNetwork, port: int) -> tuple[DialResult, ...]:

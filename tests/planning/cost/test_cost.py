@@ -1,7 +1,5 @@
 """What models cost: published sizes, and each kind of layer (data/model_configs.json)."""
 
-import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,12 +7,8 @@ import pytest
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.tensors import StoredTensor, with_tensors
 from pxd.planning.model import ModelCost
+from tests.planning.cost.model_configs import MODELS
 
-MODELS: dict[str, Any] = json.loads(
-    (Path(__file__).parents[1] / "data" / "model_configs.json").read_text()
-)
-MODELS.pop("about")
-LLAMA: dict[str, Any] = MODELS["llama-3.1-8b"]["config"]
 GIB = 1 << 30
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.model import ModelCost
-from tests.planning.cost.test_cost import LLAMA, MODELS
+from tests.planning.cost.model_configs import LLAMA, MODELS
 
 
 @pytest.mark.parametrize(

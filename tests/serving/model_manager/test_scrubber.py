@@ -14,7 +14,7 @@ from pxd.models.store.library import ModelLibrary
 from pxd.serving.model_manager import scrubber
 from pxd.serving.model_manager.source import ModelSource
 from tests.models.files import write_random
-from tests.models.store.test_integrity import UP, flip_weight, verify
+from tests.models.store.corruption import UP, flip_weight, verify
 from tests.serving.views import view
 
 

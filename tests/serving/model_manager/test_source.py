@@ -5,7 +5,6 @@ import threading
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 import trio
 
@@ -14,58 +13,17 @@ from pxd.cluster.model_names import with_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import Device, HeldModel, ModelChoice, NodeRecord
-from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.identity import NodeState
+from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import describe_files
 from pxd.models.errors import CodeRefused, DiskFull, ModelError, NoSuchModel
 from pxd.models.hub import hugging_face
 from pxd.models.store.files_digest import digest_files
-from pxd.models.store.library import ModelLibrary
 from pxd.models.store.manifest import METADATA
-from pxd.serving.model_manager.converter import Converter
-from pxd.serving.model_manager.source import ModelSource
-from pxd.serving.model_manager.specs import ModelSpecs
-from pxd.serving.model_manager.tokenizers import Tokenizers
-from tests.control.leader import description
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 from tests.models.gguf_files import write_gguf, write_ollama
-from tests.serving.views import Remembered, view
-from tests.specs import spec
+from tests.serving.model_manager.fake_source import HUB, FakeFetcher, Source
 from tests.tiny_models import save_code_tokenizer, save_tokenizer
-
-HUB = "acme/tiny"
-
-
-class FakeFetcher:
-    """Other nodes, which have what is in `directory`, if anything."""
-
-    def __init__(self, directory: Path | None) -> None:
-        self.directory = directory
-        self.asked: list[tuple[Any, ...]] = []
-        self.refuses: ModelError | None = None
-        self.own: dict[str, HeldModel] = {}
-
-    def holders(self, name: str) -> list[str]:
-        return ["anna"] if self.directory else []
-
-    def user_directories(self, name: str) -> dict[str, HeldModel]:
-        return self.own
-
-    async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
-        return self._give(name, fingerprint, *([files_digest] if files_digest else []))
-
-    async def layers(
-        self, name: str, fingerprint: str, start: int, end: int | None, progress: Any, vision: bool
-    ) -> Path:
-        return self._give(name, fingerprint, start, end)
-
-    def _give(self, *asked: Any) -> Path:
-        self.asked.append(asked)
-        if self.refuses:
-            raise self.refuses
-        assert self.directory is not None
-        return self.directory
 
 
 class Hub:
@@ -99,43 +57,6 @@ def there(tmp_path: Path) -> Path:
 @pytest.fixture
 def hub(monkeypatch: pytest.MonkeyPatch, there: Path) -> Hub:
     return Hub(monkeypatch, there)
-
-
-class Source:
-    """A `ModelSource` whose descriptions identify their directory."""
-
-    def __init__(
-        self,
-        nursery: trio.Nursery,
-        root: Path,
-        fetcher: FakeFetcher,
-        pin: Revision = Revision(),  # noqa: B008
-        trusted: tuple[str, ...] = (),
-    ) -> None:
-        self.described: list[Path] = []
-        seen = view("a", saved=Remembered(NodeState(trusted=trusted)))
-        self.library = ModelLibrary(root / "cache", seen.sources_of)
-        planned = ModelPlan(
-            name=HUB,
-            spec=msgspec.structs.replace(spec(), revision=pin),
-        )
-        seen.plan = Plan(Epoch(1, "a", 1), (planned,))
-        self.cluster = seen
-        self.models = ModelSource(seen, self.library, fetcher, Converter(seen), self.check)  # type: ignore[arg-type]
-        self.specs = ModelSpecs(seen, self.models, self.describe)
-        self.tokenizers = Tokenizers(seen, self.models, self.library, nursery)
-
-    async def check(self, name: str, revision: Revision) -> None:
-        await self.specs.check(name, revision)
-
-    async def describe(self, path: Path, variant: object) -> ModelDescription:
-        self.described.append(path)
-        fingerprint = describe_files(path).fingerprint
-        return msgspec.structs.replace(description(), fingerprint=fingerprint)
-
-    async def directory(self, start: int, end: int, fingerprint: str = "") -> Path:
-        ignored = lambda done, words="": None  # noqa: E731
-        return await self.models.directory(HUB, fingerprint, start, end, ignored)
 
 
 @pytest.mark.usefixtures("hub_cache")

@@ -18,41 +18,8 @@ from pxd.serving.status.view import node_views
 from pxd.wire import Buffer, Failure, Nack, NackCode, Output, Sampled, Step
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
-from tests.serving.test_serving import NAMES, ask, expected, prompt
-
-
-def nack(step: Step, code: NackCode, reason: str) -> Nack:
-    rows = tuple(row.request for row in step.rows)
-    return Nack(
-        pipeline=step.pipeline,
-        session=step.session,
-        step=step.step,
-        code=code,
-        reason=reason,
-        requests=rows,
-    )
-
-
-class Frail(ArithmeticExecutor):
-    """Fails steps as `code_for` says, and loses their requests, as an engine does."""
-
-    failed = 0
-
-    def code_for(self, step: Step) -> NackCode | None:
-        raise NotImplementedError
-
-    async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
-        await self.release(step.releases)
-        known = {*self.caches, *(new_request.request for new_request in step.new_requests)}
-        if any(row.request not in known for row in step.rows):
-            return nack(step, "unknown-request", "never heard of it")
-        code = self.code_for(step)
-        if code is None:
-            return await super().step(step, body)
-        self.failed += 1
-        for row in step.rows:
-            self.caches.pop(row.request, None)
-        return nack(step, code, "layers 3–4: why")
+from tests.serving.pipeline.frail_executor import Frail
+from tests.serving.prompts import NAMES, ask, expected, prompt
 
 
 class Cramped(Frail):

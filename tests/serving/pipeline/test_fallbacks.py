@@ -20,8 +20,8 @@ from pxd.serving.requests.generation import GenerationFailed
 from pxd.views.fallbacks import left_out
 from pxd.wire import NackCode, Step
 from tests.serving.harness import ServingCluster, ServingNode
-from tests.serving.pipeline.test_executor_trouble import Frail
-from tests.serving.test_serving import ask, expected
+from tests.serving.pipeline.frail_executor import Frail
+from tests.serving.prompts import ask, expected
 
 GPU = Device(kind="cuda", tflops=1.0, executors=("sglang", "torch"))
 GRAPHS, LONG = "cuda-graphs", "x" * 120

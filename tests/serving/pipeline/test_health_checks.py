@@ -14,8 +14,8 @@ from pxd.serving.requests.generation import GenerationFailed
 from pxd.serving.status.view import node_views
 from pxd.wire import NackCode, Step
 from tests.serving.harness import ServingCluster
-from tests.serving.pipeline.test_executor_trouble import Frail
-from tests.serving.test_serving import NAMES, ask, expected
+from tests.serving.pipeline.frail_executor import Frail
+from tests.serving.prompts import NAMES, ask, expected
 
 
 class Failing(Frail):

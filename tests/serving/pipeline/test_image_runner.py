@@ -29,8 +29,8 @@ from tests.serving.harness import (
     ServingNode,
     reference,
 )
-from tests.serving.pipeline.test_kv_offload import OffloadExecutor, copy_all_the_time
-from tests.serving.test_serving import NAMES, ask, expected
+from tests.serving.pipeline.offload_executor import OffloadExecutor, copy_all_the_time
+from tests.serving.prompts import NAMES, ask, expected
 
 RED, BLUE, GREEN = (random.Random(seed).randbytes(70) for seed in range(3))
 COUNT = 40

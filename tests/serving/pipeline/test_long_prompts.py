@@ -11,7 +11,7 @@ from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
-from tests.serving.test_serving import NAMES, ask, expected, prompt
+from tests.serving.prompts import NAMES, ask, expected, prompt
 
 LONG = "x" * 2400
 POSITION_S = 0.002

@@ -4,11 +4,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.records import StageReport
 from pxd.serving.pipeline import step_limits
-from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S
 from tests.serving.harness import FakeTokenizer, ServingCluster, reference
-from tests.serving.test_serving import NAMES, ask, prompt
+from tests.serving.pipeline.reports import reported
+from tests.serving.prompts import NAMES, ask, prompt
 
 PACE = {"a": 0.010, "b": 0.020, "c": 0.005}
 
@@ -18,13 +17,6 @@ def measuring(*names: str) -> ServingCluster:
     for name, node in cluster.nodes.items():
         node.pace = PACE[name]
     return cluster
-
-
-async def reported(cluster: ServingCluster, name: str) -> StageReport:
-    """What `name` says of its stage once it has had the occasion to say it."""
-    await trio.sleep(MEASURED_EVERY_S + 1)
-    [report] = cluster.members[name].record.stages
-    return report
 
 
 async def one_answer(cluster: ServingCluster, stages: int, tokens: int = 60) -> None:

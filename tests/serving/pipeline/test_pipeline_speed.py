@@ -7,9 +7,9 @@ from trio.testing import MockClock
 from pxd.serving.pipeline.pipeline_speed import BLOCK_STEPS, PipelineSpeed
 from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
-from tests.serving.pipeline.test_measuring import reported
-from tests.serving.pipeline.test_speculation import let
-from tests.serving.test_serving import ask
+from tests.serving.pipeline.reports import reported
+from tests.serving.pipeline.speculation_setup import let
+from tests.serving.prompts import ask
 
 
 def sharing(cores: trio.Lock) -> type[ArithmeticExecutor]:

@@ -20,7 +20,7 @@ from pxd.serving.requests.generation import ContextExceeded
 from pxd.wire import Buffer, CacheLimits, Nack, Output, Sampled, Step
 from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import LAYERS, ArithmeticExecutor, ServingCluster, ServingNode
-from tests.serving.test_serving import ask, expected
+from tests.serving.prompts import ask, expected
 
 SIZES = CacheSizes(token_bytes=1, state_bytes=0, hidden_size=1)
 

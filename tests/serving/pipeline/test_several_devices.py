@@ -11,7 +11,7 @@ from pxd.serving.requests.generation import Generation, Sampling
 from pxd.serving.requests.routing.candidates import candidates_of
 from pxd.wire import CopyDone
 from tests.serving.harness import ServingCluster
-from tests.serving.test_serving import ask, expected, prompt
+from tests.serving.prompts import ask, expected, prompt
 
 
 @pytest.mark.parametrize(

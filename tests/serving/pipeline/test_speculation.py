@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 
 import trio
-from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.wire import Step
@@ -11,10 +10,10 @@ from tests.serving.harness import (
     ArithmeticExecutor,
     FakeTokenizer,
     ServingCluster,
-    ServingNode,
     next_token,
 )
-from tests.serving.test_serving import ask, prompt
+from tests.serving.pipeline.speculation_setup import let
+from tests.serving.prompts import ask, prompt
 
 CYCLE = [3, 1, 4, 1, 5, 9, 2, 6]
 LENGTH = 120
@@ -25,11 +24,6 @@ class Repeating(ArithmeticExecutor):
 
     def draw(self, values: list[float]) -> int:
         return CYCLE[len(values) % len(CYCLE)]
-
-
-def let(node: ServingNode, speculate: str) -> None:
-    """Set the node's option."""
-    node.stages.settings = replace(node.stages.settings, speculate=speculate)
 
 
 async def passes_of_an_answer(

@@ -14,7 +14,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.pipeline.stage import MAX_IN_FLIGHT
 from pxd.wire import ModelVariant, Nack, Sampled, Step, Tensor
 from tests.serving.harness import ArithmeticExecutor, FakeModels, ServingCluster
-from tests.serving.test_serving import NAMES, ask, expected
+from tests.serving.prompts import NAMES, ask, expected
 
 SESSION = 7
 

@@ -15,9 +15,9 @@ from pxd.serving.status.view import model_views
 from tests.control.leader import description
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
-from tests.serving.pipeline.test_speculation import let
+from tests.serving.pipeline.speculation_setup import let
+from tests.serving.prompts import ask, expected, prompt
 from tests.serving.requests.http_harness import serving
-from tests.serving.test_serving import ask, expected, prompt
 
 QUESTION = "hello"
 

@@ -13,8 +13,8 @@ from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady, Sampling
 from pxd.wire import Output
 from tests.serving.harness import ServingCluster
+from tests.serving.prompts import ask, expected, prompt
 from tests.serving.requests.http_harness import BOTH, serving
-from tests.serving.test_serving import ask, expected, prompt
 
 
 @BOTH

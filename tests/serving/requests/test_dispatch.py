@@ -23,7 +23,8 @@ from pxd.serving.requests.routing.circuit_breaker import FAILURES_TO_OPEN, PAUSE
 from pxd.wire import Buffer, Nack, Output, Step
 from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
-from tests.serving.test_serving import ask, expected, prompt
+from tests.serving.prompts import ask, expected, prompt
+from tests.serving.requests.replicas import replicas
 from tests.serving.views import view
 
 POISON = "@"
@@ -52,17 +53,6 @@ def test_a_client_may_use_the_short_name_by_which_it_chose_a_model() -> None:
     assert found(served, "qwen3:8b", (served.name, repository)) == served.name
     with pytest.raises(UnknownModel):
         found(served, "qwen3:8b", ("qwen3:8b", "/ollama/qwen3"))
-
-
-async def replicas(cluster: ServingCluster, *names: str) -> Plan:
-    """A plan in which each of these nodes serves alone."""
-    pipelines = tuple(cluster.make_plan(name).models[0].pipelines[0] for name in names)
-    plan = cluster.make_plan(names[0])
-    plan = replace(plan, models=(replace(plan.models[0], pipelines=pipelines),))
-    for node in cluster.nodes.values():
-        node.take(plan)
-    await cluster.ready(plan)
-    return plan
 
 
 def steps(cluster: ServingCluster, names: str) -> list[int]:

@@ -27,7 +27,7 @@ from tests.serving.harness import (
     ServingCluster,
     ServingNode,
 )
-from tests.serving.requests.test_overload import http_client
+from tests.serving.requests.http_client import http_client
 from tests.tiny_models import make_tiny_model
 
 CONTEXT = 131_072

@@ -11,24 +11,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.api.app import create_app
 from pxd.serving.pipeline import head as head_module
 from pxd.serving.pipeline.head import MIN_TOKENS
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests import dispatch
 from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded, Sampling
-from tests.api.fakes import FakeDaemon
-from tests.serving.harness import ServingCluster, ServingNode
-from tests.serving.test_serving import ask, expected, prompt
+from tests.serving.harness import ServingCluster
+from tests.serving.prompts import ask, expected, prompt
+from tests.serving.requests.http_client import http_client
 
 REQUESTS, ROOM = 2_500, 2_000
-
-
-def http_client(node: ServingNode) -> httpx.AsyncClient:
-    daemon = FakeDaemon()
-    daemon.ingress = node.ingress  # type: ignore[assignment]
-    transport = httpx.ASGITransport(create_app(daemon))
-    return httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=None)
 
 
 def text_of(events: str) -> str:

@@ -25,7 +25,7 @@ from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
-from tests.serving.test_serving import NAMES, ask, expected, prompt
+from tests.serving.prompts import NAMES, ask, expected, prompt
 
 
 async def test_a_step_that_always_fails_ends_its_request(clock: MockClock) -> None:

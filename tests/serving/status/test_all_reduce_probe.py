@@ -9,7 +9,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.planning.links import GroupPath
 from pxd.serving.status.all_reduce_probe import AllReduceProber
 from tests.p2p.nodes import Nodes
-from tests.serving.status.test_link_probe import Seen
+from tests.serving.status.seen_member import Seen
 from tests.serving.views import view
 
 

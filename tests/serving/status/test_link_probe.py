@@ -10,14 +10,11 @@ from pxd.cluster.records import MAX_LINKS, NodeRecord, PeerLink
 from pxd.p2p.network import PeerUnreachable
 from pxd.planning.links import GroupPath
 from pxd.serving.status.link_probe import FAILED_FOR_S, MEASURED_FOR_S, PROBE_EVERY_S, LinkProber
-from tests.serving.views import Member, view
+from tests.serving.status.seen_member import Seen
+from tests.serving.views import view
 from tests.specs import spec
 
 LONGEST_S = PROBE_EVERY_S[1]
-
-
-class Seen(Member):
-    rtt: float | None = None
 
 
 class Surroundings:

@@ -12,16 +12,8 @@ from pxd.planning.machines import find_machine
 from pxd.serving.status import recommendations
 from pxd.startup import GPU_MARGIN
 from pxd.views.status_types import Recommendation, StoredModel
+from tests.serving.status.machines import GIB, machine
 from tests.serving.views import Member
-
-GIB = 1 << 30
-
-
-def machine(name: str, gib: int, bandwidth: float, executor: str = "mlx") -> Member:
-    device = Device(
-        kind="metal", tflops=8.0, bandwidth=bandwidth, executors=(executor,), offer=gib * GIB
-    )
-    return Member(NodeRecord(id=name, name=name, devices=(device,)))
 
 
 def recommend(members: dict[str, Member]) -> list[Recommendation]:

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.commands.node.test_start import FakeNode, node  # noqa: F401
+from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd
 
 
 def test_the_command_line_beats_the_file_and_the_file_the_defaults(
-    node: FakeNode,  # noqa: F811
+    node: FakeNode,
     default_instance: Path,
 ) -> None:
     (default_instance / "config.toml").write_text("# mine\nmemory = 4\nname = 'ben'\n")
@@ -78,7 +78,7 @@ def test_what_start_would_refuse_is_not_kept(
     ],
 )
 def test_a_bad_file_stops_the_start(
-    node: FakeNode,  # noqa: F811
+    node: FakeNode,
     default_instance: Path,
     text: str,
     reason: str,

@@ -4,10 +4,7 @@ import logging
 import os
 import subprocess
 import sys
-import types
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -17,39 +14,10 @@ from pxd.cli.commands.node.start import build_settings, command_line, resolve_mo
 from pxd.identity import IdentityError, Ticket
 from pxd.process import log_output
 from pxd.settings import Settings, StartupError, keep_caches_below
-from pxd.views.status_types import Started
+from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd, run
 
 TICKET = str(Ticket(bytes(range(32)), ("/ip4/192.0.2.1/tcp/8471",)))
-
-
-class FakeNode(types.ModuleType):
-    """Stands in for `pxd.run_daemon`: takes settings, says that it is up, ends as it is told."""
-
-    def __init__(self) -> None:
-        super().__init__("pxd.run_daemon")
-        self.settings: Settings | None = None
-        self.failure: BaseException | None = None
-
-    async def run(self, settings: Settings, *, started: Any) -> None:
-        self.settings = settings
-        if self.failure:
-            raise self.failure
-        started(Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b"))
-
-
-@pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
-    import pxd
-
-    fake = FakeNode()
-    monkeypatch.setitem(sys.modules, "pxd.run_daemon", fake)
-    monkeypatch.setattr(pxd, "run_daemon", fake, raising=False)
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
-    yield fake
-    logging.captureWarnings(capture=False)
-    root.handlers[:], root.level = handlers, level
 
 
 def test_every_option_becomes_a_setting(

@@ -9,7 +9,7 @@ from pxd.serving.requests.generation import Tool
 from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.serving.requests.outputs.stop_strings import StopMatcher
 from pxd.wire import Logprobs
-from tests.chat.tokenization.test_detokenizer import BYTE_LEVEL, vocabulary_of
+from tests.chat.tokenization.vocabularies import BYTE_LEVEL, vocabulary_of
 
 VOCABULARY = vocabulary_of(BYTE_LEVEL)
 NAMES = {VOCABULARY.piece(token): token for token in reversed(range(256))}

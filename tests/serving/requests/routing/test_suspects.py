@@ -12,8 +12,8 @@ from pxd.serving.requests.recovery import MAX_MOVES
 from pxd.serving.requests.routing.unresponsive_nodes import GRACE_S, SILENCE_S
 from pxd.wire import Failure, Output
 from tests.serving.harness import ServingCluster
-from tests.serving.requests.test_dispatch import replicas
-from tests.serving.test_serving import ask, expected, prompt
+from tests.serving.prompts import ask, expected, prompt
+from tests.serving.requests.replicas import replicas
 
 TOKENS = 30
 

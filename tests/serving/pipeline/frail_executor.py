@@ -1,0 +1,38 @@
+"""A fake executor that fails on demand."""
+
+from pxd.wire import Buffer, Nack, NackCode, Sampled, Step
+from tests.serving.harness import ArithmeticExecutor
+
+
+def nack(step: Step, code: NackCode, reason: str) -> Nack:
+    rows = tuple(row.request for row in step.rows)
+    return Nack(
+        pipeline=step.pipeline,
+        session=step.session,
+        step=step.step,
+        code=code,
+        reason=reason,
+        requests=rows,
+    )
+
+
+class Frail(ArithmeticExecutor):
+    """Fails steps as `code_for` says, and loses their requests, as an engine does."""
+
+    failed = 0
+
+    def code_for(self, step: Step) -> NackCode | None:
+        raise NotImplementedError
+
+    async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
+        await self.release(step.releases)
+        known = {*self.caches, *(new_request.request for new_request in step.new_requests)}
+        if any(row.request not in known for row in step.rows):
+            return nack(step, "unknown-request", "never heard of it")
+        code = self.code_for(step)
+        if code is None:
+            return await super().step(step, body)
+        self.failed += 1
+        for row in step.rows:
+            self.caches.pop(row.request, None)
+        return nack(step, code, "layers 3–4: why")
