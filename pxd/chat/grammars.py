@@ -210,10 +210,13 @@ class _OutputGrammar:
         form = self._form
         markers = self._vocabulary.markers
         triggers = [GENERIC.trigger, form.trigger]
-        # A model that may not write the first tag of a call would go on with the second.
+        # A model that may not write the first tag of a call tries the next, or the last.
         second = first_marker(form.opening.removeprefix(form.trigger))
         if second.startswith("<"):
             triggers.append(second)
+        _, last = form.outer_markers
+        if last.startswith("</") and last not in form.text_end:
+            triggers.append(last)
         patterns = [f".*{escaped(trigger)}" for trigger in triggers if trigger]
         if markers:
             patterns.append(rf"\s*{escaped(markers.begin)}")

@@ -138,6 +138,7 @@ def test_calls() -> None:
     none = write_grammar(vocabulary(), None, ToolConstraint(()), thinks=False)
     assert fits(none, "Well, it rains")
     assert not fits(none, f"Well, {rome}")
+    assert not fits(none, "</tool_call>")
     or_yes = write_grammar(vocabulary(), YES, ToolConstraint(both), thinks=False)
     assert fits(or_yes, "yes")
     assert fits(or_yes, rome)
