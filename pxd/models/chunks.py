@@ -156,9 +156,20 @@ class ChunkedFile:
 
     def absent(self) -> Iterator[str]:
         """Names of the tensors that are missing or incomplete."""
-        for name in self._spans:
-            if not all(map(self.has, self._numbers(name))):
-                yield name
+        return filter(self.missing_bytes, self._spans)
+
+    def missing_bytes(self, tensor: str) -> int:
+        """How much of a tensor is not here; 0 if it belongs to another file."""
+        if not self._filled or tensor not in self._spans:
+            return 0
+        numbers = self._numbers(tensor)
+        digests = self._digests[numbers.start * DIGEST_BYTES : numbers.stop * DIGEST_BYTES]
+        # 100 GB have 400,000 chunks, but nearly all tensors are either complete or empty.
+        if _UNKNOWN not in digests:
+            return 0
+        if digests == bytes(len(digests)):
+            return self.span(numbers.start, len(numbers))[1]
+        return sum(self.span(number, 1)[1] for number in numbers if not self.knows(number))
 
     def tensor_of(self, number: int) -> str:
         begin = self._offsets[number]

@@ -8,7 +8,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -157,8 +157,8 @@ def missing_chunks(files: Iterable[ChunkedFile], tensors: Container[str]) -> dic
     }
 
 
-def missing_bytes(directory: Path, tensors: Container[str]) -> int:
-    return sum(missing_chunks(open_weights(directory), tensors).values())
+def missing_bytes(directory: Path, tensors: Collection[str]) -> int:
+    return sum(file.missing_bytes(tensor) for file in open_weights(directory) for tensor in tensors)
 
 
 def tensor_bytes(directory: Path, tensors: Container[str]) -> int:
