@@ -123,7 +123,7 @@ class _TokenTable(TokenizerWrapper):
         raise NotImplementedError
 
 
-def table_of(vocabulary: Vocabulary) -> LLTokenizer:
+def build_token_table(vocabulary: Vocabulary) -> LLTokenizer:
     """Build llguidance's token table. This takes a second and 100 MiB for 150,000 tokens."""
     if not vocabulary.eos:
         raise ValueError("it has no end-of-sequence token")
@@ -137,7 +137,7 @@ def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
         piece if piece and (token in kept or len(piece.decode(errors="replace")) == 1) else None
         for token, piece in enumerate(vocabulary.pieces)
     ]
-    return table_of(msgspec.structs.replace(vocabulary, pieces=pieces))
+    return build_token_table(msgspec.structs.replace(vocabulary, pieces=pieces))
 
 
 class _OutputGrammar:

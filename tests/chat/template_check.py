@@ -18,7 +18,7 @@ from llguidance import LLMatcher
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from pxd.chat.conversation import Message, Tool, ToolCall
-from pxd.chat.grammars import LIMITS, ToolConstraint, table_of, write_grammar
+from pxd.chat.grammars import LIMITS, ToolConstraint, build_token_table, write_grammar
 from pxd.chat.message_forms import as_function
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
@@ -99,7 +99,7 @@ class TemplateCheck:
         self._tokenizer.add_tokens(self._ends, special_tokens=True)
         eos = tuple(self._tokenizer.convert_tokens_to_ids(self._ends))
         self.chat = ChatTokenizer(self._tokenizer, eos)
-        self._table = table_of(self.chat.vocabulary)
+        self._table = build_token_table(self.chat.vocabulary)
 
     def _render(self, messages: list[dict[str, Any]]) -> str:
         """Return what follows the question; empty if the template refuses."""
@@ -228,7 +228,9 @@ class TemplateCheck:
 
     def _allows(self, prompt: list[int], tokens: list[int], calls: ToolConstraint) -> bool:
         vocabulary = self.chat.vocabulary
-        grammar = write_grammar(vocabulary, None, calls, thinks=vocabulary.thinks(prompt))
+        grammar = write_grammar(
+            vocabulary, None, calls, thinks=vocabulary.ends_in_reasoning(prompt)
+        )
         matcher = LLMatcher(self._table, grammar.decode(), log_level=0, limits=LIMITS)
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 

@@ -11,7 +11,13 @@ from llguidance import LLMatcher, LLTokenizer
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Constraint, Tool, ToolCall
-from pxd.chat.grammars import LIMITS, GrammarRefused, ToolConstraint, table_of, write_grammar
+from pxd.chat.grammars import (
+    LIMITS,
+    GrammarRefused,
+    ToolConstraint,
+    build_token_table,
+    write_grammar,
+)
 from pxd.chat.reasoning import KNOWN
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.executors.sampling.structured_output import GrammarMask
@@ -152,7 +158,7 @@ def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool)
     for control in (tuple(range(256, len(learned.pieces))), learned.control):
         known = replace(learned, control=control)
         grammar = write_grammar(known, None, ToolConstraint((KNOW, LEARN), needed), thinks=False)
-        table = table_of(known)
+        table = build_token_table(known)
         for _ in range(5):
             tokens, ended = write_at_random(grammar, table, known, random)
             answer = OutputText(known, (), (), (KNOW, LEARN))
@@ -196,7 +202,7 @@ def test_schemas_are_enforced_in_other_notations_than_json(family: str) -> None:
     def allows(**arguments: object) -> bool:
         text = known.tool_format.write([ToolCall("", "plant", json.dumps(arguments))])
         tokens = chat.encode_text(known.tool_format.lead_at_start + text)
-        matcher = LLMatcher(table_of(known), grammar.decode(), log_level=0, limits=LIMITS)
+        matcher = LLMatcher(build_token_table(known), grammar.decode(), log_level=0, limits=LIMITS)
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 
     assert allows(n=9, note=None, tree={"kids": [{"kids": []}]}, code="a/1")

@@ -114,7 +114,7 @@ class FakeTokenizer:
     def vocabulary(self) -> "FakeTokenizer":
         return self
 
-    def thinks(self, _: object) -> bool:
+    def ends_in_reasoning(self, _: object) -> bool:
         return False
 
     def with_think_tags(self) -> "FakeTokenizer":
@@ -214,7 +214,7 @@ class InThisProcess:
         tenant: str,
     ) -> CompiledGrammar:
         vocabulary = self.vocabulary if is_chat else self.vocabulary.without_chat()
-        thinks = vocabulary.thinks(prompt)
+        thinks = vocabulary.ends_in_reasoning(prompt)
         return CompiledGrammar(write_grammar(vocabulary, constraint, calls, thinks=thinks), 0.0)
 
     async def validate(self, schema: str, text: str, *, tenant: str) -> None:

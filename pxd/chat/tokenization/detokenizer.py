@@ -74,9 +74,9 @@ class Vocabulary(msgspec.Struct, frozen=True):
 
     def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
         """Make a parser for the completion of `prompt`, which may end inside the reasoning."""
-        return ReasoningParser(self.markers, begun=self.thinks(prompt))
+        return ReasoningParser(self.markers, begun=self.ends_in_reasoning(prompt))
 
-    def thinks(self, prompt: Sequence[int]) -> bool:
+    def ends_in_reasoning(self, prompt: Sequence[int]) -> bool:
         """Whether a prompt ends inside the reasoning."""
         if self.markers is None:
             return False

@@ -247,7 +247,7 @@ class TokenizerProcess:
                 "structured output is not possible with this model, because the last stage "
                 "would have to run the code of its tokenizer"
             )
-        thinks = is_chat and self.vocabulary.thinks(prompt)
+        thinks = is_chat and self.vocabulary.ends_in_reasoning(prompt)
         command = WriteGrammar(constraint, calls, thinks=thinks, chat=is_chat)
         reply = await self._run(tenant, "grammar", command, GRAMMAR_S)
         assert isinstance(reply, CompiledGrammar)

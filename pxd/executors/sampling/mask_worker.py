@@ -14,7 +14,7 @@ from functools import partial
 import msgspec
 from llguidance import LLMatcher, LLTokenizer
 
-from pxd.chat.grammars import LIMITS, error_of, table_of
+from pxd.chat.grammars import LIMITS, build_token_table, error_of
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.process import memory
 from pxd.process.fork_server import kill_after, serve_forks
@@ -71,7 +71,7 @@ def _work(table: LLTokenizer, connection: socket.socket) -> None:
 def main(descriptor: int) -> None:
     connection = socket.socket(fileno=descriptor)
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(Vocabulary), FRAMES)
-    table = table_of(frames.receive()[0])
+    table = build_token_table(frames.receive()[0])
     frames.send(None)
     memory.release()
     serve_forks(connection, partial(_work, table))

@@ -319,7 +319,9 @@ class ChatIngress:
         stream = RequestStream(self.dispatch, self.loader, hold, prepared, request)
         thinking_enabled = generation.template_options.get("enable_thinking", True)
         may_start_reasoning = bool(tokenizer.vocabulary.markers and thinking_enabled)
-        stream.may_reason = prepared.vocabulary.thinks(prepared.tokens) or may_start_reasoning
+        stream.may_reason = (
+            prepared.vocabulary.ends_in_reasoning(prepared.tokens) or may_start_reasoning
+        )
         if prepared.sampling.grammar:
             stream.check = Validation(tokenizer, generation, request.tenant.id).check
         try:
