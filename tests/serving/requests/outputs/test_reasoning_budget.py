@@ -44,7 +44,7 @@ async def test_the_content_follows_a_spent_budget(path: str, fields: dict[str, A
 async def test_a_grammar_holds_after_a_spent_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     vocabulary = msgspec.structs.replace(demo().vocabulary, markers=THINK)
     monkeypatch.setattr(demo(), "vocabulary", vocabulary)
-    monkeypatch.setattr(type(vocabulary), "thinks", lambda *_: True)
+    monkeypatch.setattr(type(vocabulary), "ends_in_reasoning", lambda *_: True)
     async with serving("", executor=Babbler, dies_at=2) as client:
         fields = {"guided_choice": ["red"], "thinking_token_budget": 6, "max_tokens": 60}
         [choice] = json.loads((await client.ask(**fields)).text)["choices"]
