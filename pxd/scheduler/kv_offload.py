@@ -100,7 +100,7 @@ class OffloadManager:
         """Whether a stage has yet to say what its slots hold from earlier sessions."""
         return bool(self.slots.capacity) and len(self._initial_slots) < len(self._stages)
 
-    def found(self, stage: int, hashes: Mapping[int, BlockHash]) -> None:
+    def restore_slots(self, stage: int, hashes: Mapping[int, BlockHash]) -> None:
         """Record what a stage's slots hold from earlier sessions, the least recently written first.
 
         Slots in which all stages have the same block can be loaded.

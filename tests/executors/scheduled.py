@@ -172,4 +172,4 @@ class ScheduledPipeline:
         if isinstance(report, CopyDone):
             self.scheduler.copy_done(report.event, stage, report.failed)
         else:
-            self.scheduler.kv_cache.offload.found(stage, report.blocks)
+            self.scheduler.kv_cache.offload.restore_slots(stage, report.blocks)

@@ -177,7 +177,7 @@ class Offloading:
         self.stages = Stages(stages, blocks)
         self.pool, self.offload = self.scheduler.kv_cache.pool, self.scheduler.kv_cache.offload
         for stage in range(stages if reports else 0):
-            self.scheduler.kv_cache.offload.found(stage, {})
+            self.scheduler.kv_cache.offload.restore_slots(stage, {})
         self.answers: dict[int, list[int]] = {}
         self.steps: list[PlannedStep] = []
         self.allowed: Stores = "all"

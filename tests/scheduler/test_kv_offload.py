@@ -140,7 +140,7 @@ def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
         stage.slots = old.stages.all[number].slots
         kept = 2 if number == stages - 1 else 3
         names = dict(zip(store.slots[:kept], store.hashes, strict=False))
-        system.scheduler.kv_cache.offload.found(number, names)
+        system.scheduler.kv_cache.offload.restore_slots(number, names)
     ask(system, 1, prompt(1, 3), new=2)
     system.settle()
     assert system.answers[1] == answer(prompt(1, 3), 2)

@@ -39,7 +39,7 @@ class OffloadMachine(SchedulerMachine):
         )
         self.offload = self.scheduler.kv_cache.offload
         for stage in range(stages):
-            self.scheduler.kv_cache.offload.found(stage, {})
+            self.scheduler.kv_cache.offload.restore_slots(stage, {})
 
     @rule(family=st.integers(0, 2), shared=st.sampled_from([128, 192]), new=st.integers(1, 40))
     def a_family_comes_back(self, family: int, shared: int, new: int) -> None:

@@ -28,7 +28,7 @@ def remembering(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
         _outcomes = None
 
 
-def once(name: str, kind: type[ResultT], trial: Callable[[], ResultT]) -> ResultT:
+def run_once(name: str, kind: type[ResultT], trial: Callable[[], ResultT]) -> ResultT:
     """Return the cached result of `trial`, or run it. An exception is not cached."""
     if _outcomes is None:
         return trial()
@@ -47,7 +47,7 @@ def check_once(name: str, check: Callable[[], object]) -> None:
             return str(error)
         return ""
 
-    if reason := once(name, str, mismatch):
+    if reason := run_once(name, str, mismatch):
         raise Mismatch(reason)
 
 

@@ -69,7 +69,7 @@ def distance(actual: Floats, expected: Floats, baseline: Floats | float = 0.0) -
         return float(np.median(errors / sizes)) if np.isfinite(errors).all() else np.nan
 
 
-def judge(
+def check_tolerance(
     what: str, error: float, tolerance: float, rounding: Callable[[], float] = lambda: 0.0
 ) -> None:
     """Check that `error` is tolerable, and not NaN. Raises `Mismatch`, beginning with `what`.
@@ -191,7 +191,7 @@ class Validator:
             ("decoding", [lone_decodes]),
         ):
             error = self.error(outputs, whole, spans)
-            judge(f"{what} differs from a whole prompt", error, self.tolerance)
+            check_tolerance(f"{what} differs from a whole prompt", error, self.tolerance)
 
     def check_batched_decoding(self, nudged: Forward) -> None:
         """Check that requests of different lengths decode the same in a batch as alone.
@@ -214,7 +214,9 @@ class Validator:
             return error(uneven, nudged) + 3 * error([uneven[2]] * 3)
 
         uneven = [length - 2 for length in self._lengths]
-        judge("a batch differs from single requests", error(uneven), self.tolerance, rounding)
+        check_tolerance(
+            "a batch differs from single requests", error(uneven), self.tolerance, rounding
+        )
 
     def check_draft_tokens(self, nudged: Forward) -> None:
         """Check that several tokens in one step give the same outputs as one by one.
@@ -225,7 +227,7 @@ class Validator:
         prefill = [Span(0, 0, draft.start)]
         decodes = token_by_token(draft)
         plain = self.run([prefill, *decodes])
-        judge(
+        check_tolerance(
             "several tokens in one step differ from single ones",
             self.error(self.run([prefill, [draft]]), plain, [draft]),
             self.tolerance,
@@ -237,4 +239,4 @@ class Validator:
         spans = [Span(prompt, 0, 1 + DECODED) for prompt in range(size)]
         steps = token_by_token(*spans)
         error = self.error(self.run(steps, forward), self.run(steps), spans)
-        judge(f"{what} differs from plain decoding", error, self.tolerance)
+        check_tolerance(f"{what} differs from plain decoding", error, self.tolerance)

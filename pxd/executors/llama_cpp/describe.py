@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from pxd.executors.checks.cached_results import once
+from pxd.executors.checks.cached_results import run_once
 from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
@@ -36,7 +36,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     if model.layers != files.layers:
         raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")
     sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
-    splits = once("splits", Splits, SplitProver(header).find_splits)
+    splits = run_once("splits", Splits, SplitProver(header).find_splits)
     description = describe_with(
         files,
         hidden_size=splits.width or model.hidden_size,

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from pxd.cluster.records import VISION_ENCODER
-from pxd.executors.checks.cached_results import once
+from pxd.executors.checks.cached_results import run_once
 from pxd.executors.checks.fast_paths import (
     is_allowed,
     record_fast_path,
@@ -38,9 +38,9 @@ from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.llama_cpp.vision import VisionEncoder
 from pxd.executors.loading.model_files import (
     as_executor_error,
-    explained,
     read_files,
     vision_to_run,
+    wrap_library_errors,
 )
 from pxd.executors.loading.stage_memory import ADVICE, check_fits
 from pxd.executors.protocol import DEFAULT_SCRATCH, ExecutorError, LoadSpec, ModelRefused, Progress
@@ -61,7 +61,7 @@ def _with_fast_paths(options: ContextOptions) -> ContextOptions:
     )
 
 
-@explained()
+@wrap_library_errors()
 @as_executor_error()
 def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     """Load the layers of `spec`, and allocate their KV cache. Raises `ExecutorError`."""
@@ -81,7 +81,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     ports = StagePorts()
     if not is_whole:
         prove = partial(SplitProver(header).prove_stage, spec.start, spec.end, grids=grids)
-        ports = once(f"ports with grids={grids}", StagePorts, prove)
+        ports = run_once(f"ports with grids={grids}", StagePorts, prove)
         stage = stage_header(
             header, spec.start, spec.end, reads_tokens=ports.reads_tokens, grids=grids
         )

@@ -179,7 +179,7 @@ def listed(names: Collection[str]) -> str:
 
 
 @contextmanager
-def explained() -> Iterator[None]:
+def wrap_library_errors() -> Iterator[None]:
     """Turns any exception that a library raises about a model's files into an `ExecutorError`."""
     try:
         yield

@@ -21,7 +21,7 @@ class ThreadCount:
     there is."""
 
     def __init__(self, max_threads: int) -> None:
-        self.now = 1  # the current number of threads
+        self.num_threads = 1  # the current number of threads
         self._max_threads = max_threads
         self._backoff = 1  # how many calm windows it takes to double the count
         self._calm = 0  # calm windows in a row
@@ -33,7 +33,7 @@ class ThreadCount:
     def half(self) -> "ThreadCount":
         """A new count that begins with half of all threads, which a busy machine can spare."""
         count = ThreadCount(self._max_threads)
-        count.now = max(1, self._max_threads // 2)
+        count.num_threads = max(1, self._max_threads // 2)
         return count
 
     @contextmanager
@@ -43,13 +43,13 @@ class ThreadCount:
         This is for health checks: rounding may depend on the count, and contention while a stage is
         idle must not slow its next step.
         """
-        previous = self.now
-        self.now = self.half().now
+        previous = self.num_threads
+        self.num_threads = self.half().num_threads
         self.is_fixed = True
         try:
             yield
         finally:
-            self.now = previous
+            self.num_threads = previous
             self.is_fixed = False
 
     def learn(self, waited: float, seconds: float) -> None:
@@ -58,24 +58,24 @@ class ThreadCount:
         self._waited = waited
         self.seconds = seconds
         self._calm = 0 if disturbed else self._calm + 1
-        if disturbed and self.now > 1:
+        if disturbed and self.num_threads > 1:
             # Each failed attempt with more threads delays the next one.
             self._backoff = min(2 * self._backoff, MAX_BACKOFF)
-            self.now //= 2
+            self.num_threads //= 2
         elif self._calm >= self._backoff:
             self._calm = 0
-            if self.now == self._max_threads:
+            if self.num_threads == self._max_threads:
                 self._backoff = 1
-            self.now = min(2 * self.now, self._max_threads)
+            self.num_threads = min(2 * self.num_threads, self._max_threads)
 
 
 @contextmanager
 def adapted(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[None]:
-    """Compute with `count.now` threads within this context, and adjust the count afterwards."""
-    set_threads(count.now)
+    """Compute with `count.num_threads` threads within this context, and adjust the count afterwards."""
+    set_threads(count.num_threads)
     yield
     seconds = time.process_time()
-    if not count.is_fixed and seconds >= count.seconds + WINDOW_S * count.now:
+    if not count.is_fixed and seconds >= count.seconds + WINDOW_S * count.num_threads:
         count.learn(waited_for_cores(), seconds)
 
 

@@ -23,11 +23,11 @@ from pxd.executors.checks.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.loading.model_files import (
     check_cuts,
     check_tensors,
-    explained,
     listed,
     read_files,
     splits_with_images,
     vision_to_run,
+    wrap_library_errors,
 )
 from pxd.executors.loading.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.mlx.cache.kv_cache import MlxKVCache, example_caches
@@ -82,7 +82,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     if spec.working_bytes:
         mx.set_cache_limit(spec.working_bytes // 4)
     group = ShardGroup(spec.shard) if spec.shard else None
-    with explained():
+    with wrap_library_errors():
         stage, dtype = load_stage(
             Path(spec.path),
             model_files,

@@ -14,7 +14,7 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import infer_quant_config
 from numpy.typing import NDArray
 
-from pxd.executors.loading.model_files import explained
+from pxd.executors.loading.model_files import wrap_library_errors
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
@@ -119,14 +119,14 @@ class MlxMtpHead:
 def mtp_bytes(path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.Dtype) -> int:
     """Return the bytes that plans set aside for the MTP head; 0 if it could not run."""
     try:
-        with explained():
+        with wrap_library_errors():
             return MlxMtpHead(path, model_files, model, dtype).nbytes()
     except ExecutorError as error:
         log.info("the MTP head is left out: %s", error)
         return 0
 
 
-@explained()
+@wrap_library_errors()
 def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.Dtype) -> Any:
     """Return mlx-vlm's drafter with lazy weights, which are random if their files are missing.
 

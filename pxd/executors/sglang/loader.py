@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 from pxd.executors.checks.cached_results import has_passed
-from pxd.executors.loading.model_files import explained, read_files
+from pxd.executors.loading.model_files import read_files, wrap_library_errors
 from pxd.executors.loading.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
@@ -61,7 +61,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
     weight_bytes = cdiv(stage_bytes(model_files, spec.start, spec.end), num_ranks)
-    with explained(), tempfile.TemporaryDirectory(dir=own_directory()) as view:
+    with wrap_library_errors(), tempfile.TemporaryDirectory(dir=own_directory()) as view:
         encoder = None
         encoding_bytes = 0
         if vision is not None and spec.start == 0 and rank == 0:

@@ -31,7 +31,7 @@ from pxd.executors.checks.fast_paths import (
     record_fast_path,
     try_fast_path,
 )
-from pxd.executors.checks.validate import Outputs, Span, Validator, judge
+from pxd.executors.checks.validate import Outputs, Span, Validator, check_tolerance
 from pxd.executors.loading.stage_memory import WeightsDoNotFit
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import ForwardBatch, ForwardOutput
@@ -203,7 +203,9 @@ def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
     expected, _ = qwen.apply_rotary_pos_emb(unrotated, unrotated, cos, sin)
     rotated = expected[..., : cos.shape[-1]]
     error = float(((actual - expected).norm(dim=(1, 2)) / rotated.norm(dim=(1, 2))).median())
-    judge("the positions of images (M-RoPE) differ from transformers'", error, ROTATION_TOLERANCE)
+    check_tolerance(
+        "the positions of images (M-RoPE) differ from transformers'", error, ROTATION_TOLERANCE
+    )
 
 
 class _WholePrompts:
@@ -248,7 +250,9 @@ class _WholePrompts:
         self._compare(message, outputs, self._outputs, Span(0, IMAGE.start, IMAGE.end))
 
     def _compare(self, message: str, actual: Outputs, expected: Outputs, span: Span) -> None:
-        judge(message, self._validator.error(actual, expected, [span]), self._validator.tolerance)
+        check_tolerance(
+            message, self._validator.error(actual, expected, [span]), self._validator.tolerance
+        )
 
     def _forward(self, batch: ForwardBatch) -> ForwardOutput:
         spans = [[self._image] if row.request == 0 else [] for row in batch.rows]

@@ -17,10 +17,10 @@ from pxd.executors.checks.fast_paths import record_fast_path
 from pxd.executors.loading.model_files import (
     check_cuts,
     check_tensors,
-    explained,
     read_files,
     splits_with_images,
     vision_to_run,
+    wrap_library_errors,
 )
 from pxd.executors.loading.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
@@ -61,7 +61,7 @@ def load_runner(
     model_files = read_files(spec)
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
-    with explained():
+    with wrap_library_errors():
         directory = Path(spec.path)
         encoder = None
         vision = vision_to_run(directory, spec.variant)

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.fx.experimental import _config as fx_config
 
-from pxd.executors.checks.cached_results import once
+from pxd.executors.checks.cached_results import run_once
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention, attention_backend
 from pxd.executors.torch.recurrent import State, route_mixers
@@ -122,7 +122,7 @@ def remembered_plan(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
     def meta(dtype: str, shape: tuple[int, ...]) -> torch.Tensor:
         return torch.empty(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device="meta")
 
-    plan, shapes = once("dry run", tuple[TorchSplitPlan, _StateShapes], dry_run)
+    plan, shapes = run_once("dry run", tuple[TorchSplitPlan, _StateShapes], dry_run)
     states = {
         layer: {name: meta(dtype, shape) for name, (dtype, shape) in tensors.items()}
         for layer, tensors in shapes.items()

@@ -20,8 +20,8 @@ from pxd.executors.checks.validate import (
     TOLERANCE_FLOAT32,
     Span,
     Validator,
+    check_tolerance,
     distance,
-    judge,
 )
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch, ForwardOutput
@@ -106,10 +106,10 @@ class _Reference:
         errors = {number: _distance(layers[number], self._layers[number]) for number in layers}
         for number, layer_error in errors.items():
             part = message.format(f"layer {number}")
-            judge(part, layer_error, validator.tolerance, partial(rounding, number))
+            check_tolerance(part, layer_error, validator.tolerance, partial(rounding, number))
         # Relative to the output's magnitude: logits with a large mean are rounded coarsely.
         output_error = _distance(torch.from_numpy(outputs[0]), torch.from_numpy(self._outputs[0]))
-        judge(message.format("the output"), output_error, validator.tolerance)
+        check_tolerance(message.format("the output"), output_error, validator.tolerance)
         log.info(
             "the stage differs by %.3g, but no layer by over %.3g", error, max(errors.values())
         )

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from pxd.executors.checks.probe import PROBE_TOKENS
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.executors.loading.encoder_files import Floats, describe_encoder, read_dense
-from pxd.executors.loading.model_files import explained, read_files
+from pxd.executors.loading.model_files import read_files, wrap_library_errors
 from pxd.executors.protocol import (
     CacheSize,
     ExecutorError,
@@ -106,7 +106,7 @@ class EncoderEngine:
         self._has_types = config.raw.get("type_vocab_size", 2) > 1
         token_bytes = sum(description.kv_bytes_per_token)
         self._batch_tokens = (spec.kv_bytes + spec.scratch_bytes) // token_bytes
-        with explained():
+        with wrap_library_errors():
             self._dense = [read_dense(path, layer) for layer in self._embedding.dense]
             size = sum(description.layer_bytes) + description.embedding_bytes
             self._model = load_encoder(spec, model_files, size)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from pxd.executors.checks.cached_results import once
+from pxd.executors.checks.cached_results import run_once
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import ModelRunner
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -53,7 +53,7 @@ def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], N
 
     while True:
         try:
-            peak, seconds = once(f"{tokens} tokens", tuple[int, float], partial(trial, tokens))
+            peak, seconds = run_once(f"{tokens} tokens", tuple[int, float], partial(trial, tokens))
         except StepRejected as error:
             if error.code != "out-of-memory":
                 raise

@@ -256,7 +256,7 @@ class Head:
         if isinstance(frame, CopyDone):
             scheduler.copy_done(frame.event, stage_index, frame.failed)
         else:
-            scheduler.kv_cache.offload.found(stage_index, frame.blocks)
+            scheduler.kv_cache.offload.restore_slots(stage_index, frame.blocks)
 
     def _handle_nack(self, scheduler: Scheduler, frame: Nack) -> None:
         """Handle a stage's failure, which ends either one step or the whole session."""

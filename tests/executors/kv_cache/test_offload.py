@@ -99,7 +99,7 @@ class Served:
             if word.session != self.engines.session:
                 continue
             if isinstance(word, OffloadedBlocks):
-                self.scheduler.kv_cache.offload.found(stage, word.blocks)
+                self.scheduler.kv_cache.offload.restore_slots(stage, word.blocks)
             else:
                 self.scheduler.copy_done(word.event, stage, word.failed)
 

@@ -18,7 +18,7 @@ def counts(max_threads: int, *windows: float) -> list[int]:
     count, found = ThreadCount(max_threads), []
     for seconds, waited in enumerate(itertools.accumulate(windows), 1):
         count.learn(waited, seconds)
-        found.append(count.now)
+        found.append(count.num_threads)
     return found
 
 
@@ -45,14 +45,14 @@ def test_short_steps_are_judged_together(monkeypatch: pytest.MonkeyPatch) -> Non
         monkeypatch.setattr(time, "process_time", lambda step=step: step * threads.WINDOW_S / 2)
         with threads.adapted(count, lambda _: None):
             pass
-        assert count.now == wanted
+        assert count.num_threads == wanted
 
 
 def test_a_health_check_on_a_busy_machine_does_not_slow_the_next_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     count, used = ThreadCount(8), list[int]()
-    count.now = 8
+    count.num_threads = 8
     monkeypatch.setattr(threads, "waited_for_cores", lambda: 10 * BUSY)
     monkeypatch.setattr(time, "process_time", lambda: 10.0)
     with count.fixed():
