@@ -516,7 +516,7 @@ class Node:
             self._reset_for_new_cluster()
         self.network.set_keys(ring)
         self.gossip.expel(banned)
-        await self.network.shut_out(banned)
+        await self.network.set_banned(banned)
         self.cluster.update(access_digest=self.access.digest, keys=ring.generation)
 
     def _reset_for_new_cluster(self) -> None:
@@ -524,7 +524,7 @@ class Node:
         if choice := self.cluster.record.choice:
             self.cluster.update(choice=msgspec.structs.replace(choice, stamp=0))
         self.events.joining()
-        self.gossip.begin_anew()
+        self.gossip.reset_seniority()
         self.plans.forget()
 
     def _on_plan(self, plan: Plan) -> None:

@@ -54,7 +54,7 @@ async def run(settings: Settings, *, started: Callable[["Started"], None]) -> bo
 
 async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool:
     with identity.lock_data_dir(settings.files.lock):
-        log_output.keep_in_file(settings.files.log)
+        log_output.add_log_file(settings.files.log)
         log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
         # Executors leave files behind if their daemon was killed.
         scratch.remove(settings.files.scratch)

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from pxd.cluster.model_names import called, others
+from pxd.cluster.model_names import resolve_model_name, suggest_names
 from pxd.cluster.records import MAX_CHOSEN, MAX_SOURCES, ModelChoice
 
 
@@ -72,11 +72,11 @@ def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
 def stop(current: ModelChoice, by: str, name: str) -> ModelChoice:
     """Return the choice after node `by` unpins a model.
 
-    `name` is resolved by `called`. Raises `ChoiceError` if it matches no served model.
+    `name` is resolved by `resolve_model_name`. Raises `ChoiceError` if it matches no served model.
     """
-    stopped = called(name, served(current))
+    stopped = resolve_model_name(name, served(current))
     if stopped is None:
-        message = f"the cluster does not serve {name!r}; {others(name, served(current))}"
+        message = f"the cluster does not serve {name!r}; {suggest_names(name, served(current))}"
         raise ChoiceError("unknown_model", message)
     names = tuple(other for other in current.names if other != stopped)
     outgoing = tuple(other for other in current.outgoing if other != stopped) if names else ()

@@ -118,7 +118,7 @@ def is_same_source(source: str, other: str) -> bool:
     return source.lower() == other.lower()
 
 
-def called(asked: str, models: Mapping[str, str]) -> str | None:
+def resolve_model_name(asked: str, models: Mapping[str, str]) -> str | None:
     """Resolve `asked` among `models` (name to source); None if it is unknown or ambiguous.
 
     The case does not matter, nor does Ollama's `:latest`. The owner may be given or left out, but
@@ -173,7 +173,7 @@ def nearest(asked: str, names: Iterable[str]) -> list[str]:
     return sorted(near, key=lambda name: -scores[name])[:MAX_NEAREST]
 
 
-def others(asked: str, names: Collection[str]) -> str:
+def suggest_names(asked: str, names: Collection[str]) -> str:
     """Return a hint for an unknown model name: the closest matches, or else what is available."""
     if alike := nearest(asked, names):
         return f"closest match: {' or '.join(alike)}"

@@ -15,7 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.model_names import called, is_quantization, nearest, others, without_affixes
+from pxd.cluster.model_names import (
+    is_quantization,
+    nearest,
+    resolve_model_name,
+    suggest_names,
+    without_affixes,
+)
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.models.read_cost import scaled_cost
 from pxd.models.vision import with_vision
@@ -201,9 +207,9 @@ def with_repository(name: str) -> str:
 
 
 def asked_for(name: str, models: Mapping[str, str]) -> str | None:
-    """Like `called`, but a model may also have been asked for by its short name."""
+    """Like `resolve_model_name`, but a model may also have been asked for by its short name."""
     for candidate in (name, *repositories_of(name)):
-        if model := called(candidate, models):
+        if model := resolve_model_name(candidate, models):
             return model
     return None
 
@@ -212,8 +218,8 @@ def unknown_model_advice(asked: str, names: Collection[str]) -> str:
     """Return what to say after "there is no such model": the nearest of `names` and of the
     well-known models, and how to find others."""
     if known := entry_called(asked):
-        return f"`pxd pull {known.name}` downloads it; {others(asked, names)}"
-    advice = [others(asked, names)] if names else []
+        return f"`pxd pull {known.name}` downloads it; {suggest_names(asked, names)}"
+    advice = [suggest_names(asked, names)] if names else []
     known_models = {name: name for name in names}
     similar = nearest(asked, (entry.name for entry in catalog()))
     if absent := [name for name in similar if not asked_for(name, known_models)]:
@@ -230,7 +236,7 @@ def other_files(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
             entry.name,
             *(repository.id for repository in (*entry.gguf, *entry.repositories)),
         )
-        if any(called(source, {model: model}) for source in sources):
+        if any(resolve_model_name(source, {model: model}) for source in sources):
             for other in entry.repositories if is_gguf else entry.gguf:
                 if other.runs_on(node) or other.is_gguf:
                     return f"`pxd pull {other.id}` gets it for another engine"

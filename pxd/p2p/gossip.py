@@ -129,9 +129,9 @@ class Gossip:
         self._membership.update(**changes)
         self._dispatch()
 
-    def begin_anew(self) -> None:
+    def reset_seniority(self) -> None:
         """Give up leadership and seniority, because this node moves to a cluster with a leader."""
-        self._leadership.begin_anew(trio.current_time())
+        self._leadership.reset_seniority(trio.current_time())
         self._dispatch()
 
     def expel(self, nodes: frozenset[str]) -> None:

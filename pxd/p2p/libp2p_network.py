@@ -279,7 +279,7 @@ class Libp2pNetwork:
         """Accept exactly these keys from now on. Existing connections stay as they are."""
         self._admission.ring = ring
 
-    async def shut_out(self, banned: frozenset[str]) -> None:
+    async def set_banned(self, banned: frozenset[str]) -> None:
         """Keep exactly these peers out from now on; return when none is connected any more."""
         self._admission.banned = banned
         async with trio.open_nursery() as nursery:

@@ -139,7 +139,7 @@ def set_up(level: LogLevel = "info") -> None:
     logging.captureWarnings(capture=True)
 
 
-def keep_in_file(path: Path) -> None:
+def add_log_file(path: Path) -> None:
     """Write the log of `set_up` to `path`, too, for `pxd logs`."""
     for outputs in _installed_outputs():
         outputs.file = LogFileHandler(path)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pxd.cluster.model_names import called, name_for, nearest, others
+from pxd.cluster.model_names import name_for, nearest, resolve_model_name, suggest_names
 
 HUB = "/home/ann/.cache/huggingface/hub/models--Qwen--Qwen3-8B/snapshots/0123abcd"
 
@@ -61,14 +61,17 @@ SERVED = {
     ],
 )
 def test_clients_need_not_write_the_whole_name(asked: str, name: str | None) -> None:
-    assert called(asked, SERVED) == name
+    assert resolve_model_name(asked, SERVED) == name
 
 
 def test_a_part_that_may_have_meant_another_model_is_refused() -> None:
     left = {"ben/tiny": SERVED["ben/tiny"]}
-    assert called("tiny", left) is None
-    assert others("tiny", left) == "closest match: ben/tiny"
-    assert others("gpt-4o", SERVED) == "available: Qwen3-8B, tiny, ben/tiny, SmolLM2, Qwen3-8B:Q8_0"
+    assert resolve_model_name("tiny", left) is None
+    assert suggest_names("tiny", left) == "closest match: ben/tiny"
+    assert (
+        suggest_names("gpt-4o", SERVED)
+        == "available: Qwen3-8B, tiny, ben/tiny, SmolLM2, Qwen3-8B:Q8_0"
+    )
 
 
 @pytest.mark.parametrize(

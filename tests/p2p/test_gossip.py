@@ -45,7 +45,7 @@ async def test_a_node_that_moves_to_another_cluster_does_not_lead_it(
     for node in (member, newcomer):
         await nursery.start(node.run)
         await node.until(lambda node=node: node.gossip.leads > 0)  # type: ignore[misc]
-    newcomer.gossip.begin_anew()
+    newcomer.gossip.reset_seniority()
     hub.heal("a", "b")
     await settle(member, newcomer)
     assert [node.gossip.leader for node in (member, newcomer)] == ["a", "a"]

@@ -10,7 +10,7 @@ import msgspec
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
-from pxd.cluster.model_names import called
+from pxd.cluster.model_names import resolve_model_name
 from pxd.cluster.records import NodeRecord
 from pxd.control.imagined_nodes import imagined_node
 from pxd.control.inputs import inputs_for, offer_labels
@@ -110,7 +110,7 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
             replicas=live.options.replicas or 1,
         )
     sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
-    stored_name = None if os.path.exists(model) else called(model, sources)
+    stored_name = None if os.path.exists(model) else resolve_model_name(model, sources)
     query = _build_query(sources[stored_name] if stored_name else model, live.nodes)
     if stored_name in live.kv_8_bit and query.kv_bits == 16:
         query = _with_8_bit_kv(query)

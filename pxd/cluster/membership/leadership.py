@@ -96,7 +96,7 @@ class Leadership:
         self._started = now
         self.next_wakeup = now
 
-    def begin_anew(self, now: float) -> None:
+    def reset_seniority(self, now: float) -> None:
         """Take a new seniority in another cluster, behind its members."""
         self.seniority = 0
         self._synced_at = None

@@ -9,14 +9,14 @@ import trio
 
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import (
-    called,
     full_name,
     is_gguf_source,
     is_same_source,
     may_mean,
     name_for,
-    others,
+    resolve_model_name,
     split_adapter,
+    suggest_names,
     with_adapter,
     without_affixes,
 )
@@ -45,7 +45,7 @@ def resolve_alias(cluster: Cluster, asked: str) -> str:
     alias never hides a model, not even one that came after it."""
     table = cluster.model_settings
     alias = table.alias_called(asked)
-    if alias is None or called(asked, known_sources(cluster)) is not None:
+    if alias is None or resolve_model_name(asked, known_sources(cluster)) is not None:
         return asked
     return table.targets[alias]
 
@@ -54,7 +54,9 @@ def aliases_in_force(cluster: Cluster) -> dict[str, str]:
     """Return the model of each alias that `resolve_alias` resolves."""
     targets = cluster.model_settings.targets
     known = known_sources(cluster) if targets else {}
-    return {alias: model for alias, model in targets.items() if called(alias, known) is None}
+    return {
+        alias: model for alias, model in targets.items() if resolve_model_name(alias, known) is None
+    }
 
 
 def known_name(cluster: Cluster, asked: str) -> str | None:
@@ -69,7 +71,7 @@ def known_name(cluster: Cluster, asked: str) -> str | None:
     if "/" in asked:
         name = name_for(asked)
         return None if name.lower() in map(str.lower, known) else name
-    return called(asked, known) or asked
+    return resolve_model_name(asked, known) or asked
 
 
 def remember_source(cluster: Cluster, name: str, asked: str) -> None:
@@ -135,7 +137,7 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
         if not is_same_source(known.get(name, asked), asked):
             raise ModelError(f"{name} is already the name of {known[name]}")
     if "/" not in asked and name not in known and may_mean(asked, known):
-        raise NoSuchModel(f"there is no model {asked!r}; {others(asked, known)}")
+        raise NoSuchModel(f"there is no model {asked!r}; {suggest_names(asked, known)}")
     if name is None:
         name = name_for(asked)
         if not await _has_files_of(cluster, name, asked):
@@ -184,7 +186,7 @@ def _files_digests(cluster: Cluster, name: str) -> set[str]:
 def means_gguf(cluster: Cluster, asked: str) -> bool:
     """Return whether a name or source is that of a GGUF model, as far as that shows without any
     file."""
-    name = called(asked, known_sources(cluster))
+    name = resolve_model_name(asked, known_sources(cluster))
     return any(
         is_gguf_source(source) or ("gguf" in source.lower() and not os.path.isabs(source))
         for source in (cluster.sources_of(name) if name else (asked,))

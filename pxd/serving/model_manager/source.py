@@ -12,9 +12,9 @@ import trio
 
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import (
-    called,
     is_gguf_source,
     may_be_gguf,
+    resolve_model_name,
     split_adapter,
     with_adapter,
     without_affixes,
@@ -214,7 +214,7 @@ class ModelSource:
             if means_gguf(self._cluster, model):
                 raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
             return with_adapter(model, adapter)
-        known = called(asked, known_sources(self._cluster))
+        known = resolve_model_name(asked, known_sources(self._cluster))
         may_be_file = may_be_gguf(asked) or entry_called(asked) is not None
         if os.path.isabs(asked) or (known and not may_be_file):
             return asked

@@ -13,7 +13,7 @@ import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError, served
-from pxd.cluster.model_names import others
+from pxd.cluster.model_names import suggest_names
 from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
 from pxd.executors.kv_cache.offload_files import delete_model
@@ -152,7 +152,7 @@ class ModelRemover:
             if model != asked:
                 remedy = f"`pxd set {model} --unalias {asked}` removes the alias"
                 raise ChoiceError("bad_alias", f"{asked} is an alias of {model}; {remedy}")
-            message = f"no machine has a model named {asked!r}; {others(asked, known)}"
+            message = f"no machine has a model named {asked!r}; {suggest_names(asked, known)}"
             raise ChoiceError("unknown_model", message)
         return name
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.cluster.model_names import called, name_for
+from pxd.cluster.model_names import name_for, resolve_model_name
 from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import inputs_of, present_nodes
 from pxd.models.catalog import CatalogEntry, catalog
@@ -47,7 +47,9 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
     sources = {model.name: model.source or model.name for model in stored}
     for entry in catalog() if nodes else ():
         repositories = (*entry.gguf, *entry.repositories)
-        names = {repository.id: called(repository.id, sources) for repository in repositories}
+        names = {
+            repository.id: resolve_model_name(repository.id, sources) for repository in repositories
+        }
         for held in repositories:
             if not names[held.id]:
                 continue

@@ -162,7 +162,7 @@ async def test_keys_and_bans_take_effect_on_a_running_network(nodes: Nodes) -> N
     a = await nodes.start()
     b = await nodes.start(a)
     assert isinstance(a._host._proof, KeyProof)
-    await a.shut_out(frozenset({b.peer_id}))
+    await a.set_banned(frozenset({b.peer_id}))
     assert not a.peers()
     await eventually(lambda: not b.peers())
     b_to_a = [refusal.reason for refusal in b.refusals()]
@@ -173,7 +173,7 @@ async def test_keys_and_bans_take_effect_on_a_running_network(nodes: Nodes) -> N
     failure_at_a = await a._dialer.dial(b.peer_id)
     assert failure_at_a is not None
     assert failure_at_a.reason == "banned"
-    await a.shut_out(frozenset())
+    await a.set_banned(frozenset())
     await b._host.dial(knock(a))
     assert a.peers() == {b.peer_id}
 

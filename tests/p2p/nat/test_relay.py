@@ -185,12 +185,12 @@ async def test_a_key_of_another_cluster_does_not_help_over_a_relay(star: Star) -
 
 async def test_a_banned_member_is_passed_on_by_nobody(star: Star) -> None:
     a, b = await star.joined()
-    await star.middle.shut_out(frozenset({a.peer_id}))
+    await star.middle.set_banned(frozenset({a.peer_id}))
     await eventually(lambda: not b.peers() - {star.middle.peer_id})
     assert star.circuits == 0
     c = await star.member()
     # A target that the relay does not know to be banned, but the caller's other end does.
-    await b.shut_out(frozenset({c.peer_id}))
+    await b.set_banned(frozenset({c.peer_id}))
     with pytest.raises(PeerUnreachable):
         await c.call(b.peer_id, ECHO, Text("hi"), timeout=10)
     with pytest.raises(DialFailed, match="does not relay this connection"):
