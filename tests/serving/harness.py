@@ -243,7 +243,7 @@ class FakeModels:
     ) -> Path:
         return Path("/models") / name
 
-    verified = directory
+    fetch_verified = directory
 
     async def weight_stamps(self, directory: Path) -> WeightStamps:
         return WeightStamps(directory)

@@ -13,7 +13,7 @@ import msgspec
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import read_model, typed
+from pxd.models.gguf.directory import read_metadata_value, read_model
 from pxd.planning.cost.config import RECURRENT_STATE_BYTES
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.weights import within_bounds
@@ -63,7 +63,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         pass_bytes = 32 * hidden_size + 12 * ffn_size + 8 * (model_files.context or 0)
         kv_bytes = [1 + pass_bytes // num_layers] * num_layers
         windows = ()
-    num_streams = typed(header, ".hyper_connection.count", _Count, 1) or 1
+    num_streams = read_metadata_value(header, ".hyper_connection.count", _Count, 1) or 1
     cost = ModelCost(
         layer_bytes=model_files.layer_bytes,
         embedding_bytes=model_files.embedding_bytes,
@@ -109,7 +109,7 @@ def _count_parameters(tensors: list[GgufTensor]) -> int:
 
 def _per_layer_setting(header: GgufHeader, name: str, layers: int, default: int = 0) -> list[int]:
     """Return a setting's value for each layer. The file may have one value or a list."""
-    value = typed(header, f".{name}", _Count | list[_Count | bool], default)
+    value = read_metadata_value(header, f".{name}", _Count | list[_Count | bool], default)
     return (value + [default] * layers)[:layers] if isinstance(value, list) else [value] * layers
 
 

@@ -39,7 +39,7 @@ def read_model(directory: Path) -> GgufHeader:
     return read_parts(sorted(directory.glob(WEIGHTS)))
 
 
-def typed(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
+def read_metadata_value(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
     """Return a metadata value as the type `kind`. A key that begins with a dot gets the
     architecture as its prefix. Raises `ModelError` if the value has another type, or is missing
     without a `default`."""
@@ -64,14 +64,18 @@ def part_file_names(count: int) -> list[str]:
 
 def auxiliary_kind(header: GgufHeader) -> str:
     """Return what a file is if it only accompanies a model, such as "a draft head"; else empty."""
-    kind = "mmproj" if header.architecture == "clip" else typed(header, "general.type", str, "")
+    kind = (
+        "mmproj"
+        if header.architecture == "clip"
+        else read_metadata_value(header, "general.type", str, "")
+    )
     if kind in _AUXILIARY_TYPES:
         return _AUXILIARY_TYPES[kind]
     has_first_layer = any(name.startswith("blk.0.") for name in header.tensors)
     is_mtp_head = (
         header.setting("nextn_predict_layers")
         and not has_first_layer
-        and typed(header, "split.count", int, 1) <= 1
+        and read_metadata_value(header, "split.count", int, 1) <= 1
     )
     if (
         is_mtp_head

@@ -17,7 +17,7 @@ import msgspec
 
 from pxd.models.describe import contents_digest, describe_files
 from pxd.models.errors import HubUnavailable, ModelError
-from pxd.models.gguf.directory import MMPROJ, part_file_names, typed
+from pxd.models.gguf.directory import MMPROJ, part_file_names, read_metadata_value
 from pxd.models.gguf.hub_repository import GgufRepository, RemoteGguf
 from pxd.models.gguf.linked_directory import metadata_texts
 from pxd.models.gguf.origin import ORIGIN, HubFile, read_origin
@@ -54,7 +54,7 @@ def read_headers(source: str, commit: str = "") -> dict[str, RemoteGguf]:
         if sum(len(part.head) for part in parts) > MAX_METADATA_BYTES:
             raise ModelError(f"the headers of {model} exceed {MAX_METADATA_BYTES >> 20} MiB")
     remotes = dict(zip(part_file_names(len(parts)), parts, strict=True))
-    hidden_size = typed(parts[0].header, ".embedding_length", int)
+    hidden_size = read_metadata_value(parts[0].header, ".embedding_length", int)
     if projector := repository.find_projector(model, hidden_size):
         remotes[MMPROJ] = projector
     return remotes

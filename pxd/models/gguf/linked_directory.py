@@ -24,7 +24,7 @@ from pxd.models.gguf.directory import (
     auxiliary_kind,
     is_projector_for,
     part_file_names,
-    typed,
+    read_metadata_value,
 )
 from pxd.models.gguf.modelfile import generation_config
 from pxd.models.gguf.special_tokens import special_tokens
@@ -141,28 +141,30 @@ def _config(header: GgufHeader) -> Config:
     """Translate a GGUF header into the contents of config.json."""
     if kind := auxiliary_kind(header):
         raise ModelError(f"it is {kind}, not a language model; name the model's own file")
-    name = typed(header, "general.architecture", Annotated[str, msgspec.Meta(max_length=64)])
-    blocks = typed(header, ".block_count", _Size)
-    layers = blocks - typed(header, ".nextn_predict_layers", int, 0)
+    name = read_metadata_value(
+        header, "general.architecture", Annotated[str, msgspec.Meta(max_length=64)]
+    )
+    blocks = read_metadata_value(header, ".block_count", _Size)
+    layers = blocks - read_metadata_value(header, ".nextn_predict_layers", int, 0)
     if not 0 < layers <= blocks <= min(len(header.tensors), MAX_LAYERS):
         raise ModelError(f"it claims {layers} layers, and has {len(header.tensors)} tensors")
     config = {
         "model_type": name,
         "num_hidden_layers": layers,
-        "hidden_size": typed(header, ".embedding_length", _Size),
+        "hidden_size": read_metadata_value(header, ".embedding_length", _Size),
         "vocab_size": header.metadata.array_length("tokenizer.ggml.tokens"),
-        "max_position_embeddings": typed(header, ".context_length", _Size),
+        "max_position_embeddings": read_metadata_value(header, ".context_length", _Size),
         "tie_word_embeddings": "output.weight" not in header.tensors,
     }
-    if (scaling := typed(header, ".rope.scaling.type", str, "none")) != "none":
-        length = typed(header, ".rope.scaling.original_context_length", int, 0)
+    if (scaling := read_metadata_value(header, ".rope.scaling.type", str, "none")) != "none":
+        length = read_metadata_value(header, ".rope.scaling.original_context_length", int, 0)
         config["rope_scaling"] = {
             "rope_type": scaling,
-            "factor": typed(header, ".rope.scaling.factor", float, 1.0),
+            "factor": read_metadata_value(header, ".rope.scaling.factor", float, 1.0),
             "original_max_position_embeddings": length or None,
         }
-    if typed(header, ".attention.causal", bool, name not in _ENCODERS):
-        if typed(header, ".pooling_type", int, 0) == _RANK_POOLING:
+    if read_metadata_value(header, ".attention.causal", bool, name not in _ENCODERS):
+        if read_metadata_value(header, ".pooling_type", int, 0) == _RANK_POOLING:
             raise ModelError(
                 "it is a reranker built on a chat model, which pxd does not support; "
                 "`pxd pull bge-reranker-v2-m3` gets one that works"
@@ -183,7 +185,10 @@ def _config(header: GgufHeader) -> Config:
 def _settings(file: Path, header: GgufHeader) -> dict[str, Config]:
     key = "tokenizer.chat_template"
     templates = [
-        {"name": name[len(key) + 1 :] or DEFAULT, "template": typed(header, name, str)}
+        {
+            "name": name[len(key) + 1 :] or DEFAULT,
+            "template": read_metadata_value(header, name, str),
+        }
         for name in header.metadata
         if f"{name}.".startswith(f"{key}.")
     ]
@@ -197,7 +202,7 @@ def _settings(file: Path, header: GgufHeader) -> dict[str, Config]:
 
 def _pooling(header: GgufHeader, config: Config) -> dict[str, object]:
     """Return the files of sentence-transformers. As in llama.cpp, embeddings are normalized."""
-    pooling = typed(header, ".pooling_type", int, 0)
+    pooling = read_metadata_value(header, ".pooling_type", int, 0)
     task = config["encoder_task"]
     if task == "rerank" or not (task or pooling):
         return {}

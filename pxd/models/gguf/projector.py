@@ -11,7 +11,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import MMPROJ, read_model, typed
+from pxd.models.gguf.directory import MMPROJ, read_metadata_value, read_model
 from pxd.planning.cost.vision import ENCODED_IMAGES, MAX_IMAGE_TOKENS, MIN_CACHE_BYTES
 from pxd.planning.model import VisionCost
 from pxd.units import cdiv
@@ -83,8 +83,8 @@ class Projector:
     def __init__(self, directory: Path) -> None:
         self._header = read_header(directory / MMPROJ)
         model_header = read_model(directory)
-        name = typed(self._header, "clip.projector_type", str, "")
-        self.name = name or typed(self._header, "clip.vision.projector_type", str, "")
+        name = read_metadata_value(self._header, "clip.projector_type", str, "")
+        self.name = name or read_metadata_value(self._header, "clip.vision.projector_type", str, "")
         kind = KINDS.get(self.name)
         if kind is None or model_header.architecture not in kind.architectures:
             raise ModelError(
@@ -94,8 +94,8 @@ class Projector:
         self.kind = kind
         self.mrope = kind is _QWEN
         self.tiled = self.name == "idefics3"
-        self._width = typed(model_header, ".embedding_length", _Size)
-        self.deepstack_layers = typed(model_header, ".n_deepstack_layers", _Size, 0)
+        self._width = read_metadata_value(model_header, ".embedding_length", _Size)
+        self.deepstack_layers = read_metadata_value(model_header, ".n_deepstack_layers", _Size, 0)
         is_small = self._width in (1536, 2560)  # Gemma 4 E2B and E4B
         self.bidirectional = self.name == "gemma3" or (kind is _GEMMA4 and not is_small)
         self._merge = (
@@ -109,7 +109,7 @@ class Projector:
         longest = self._longest or self.tile
         if not 0 < self.side <= self.tile <= longest <= min(128 * self.side, 4096):
             raise ModelError("its mmproj file has impossible sizes; pull it again")
-        min_pixels = typed(self._header, "clip.vision.image_min_pixels", int, 0)
+        min_pixels = read_metadata_value(self._header, "clip.vision.image_min_pixels", int, 0)
         if not self.mrope:
             min_pixels = 0
         self._min_tokens = min(
@@ -117,7 +117,7 @@ class Projector:
         )
 
     def _size(self, name: str) -> int:
-        return int(typed(self._header, f"clip.vision.{name}", _Size, 0))
+        return int(read_metadata_value(self._header, f"clip.vision.{name}", _Size, 0))
 
     def sizes(self, width: int, height: int) -> list[tuple[int, int]]:
         """Return the sizes in pixels to which an image is scaled, one after the other."""

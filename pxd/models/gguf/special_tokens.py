@@ -2,7 +2,7 @@
 
 from pxd.models.config import Config
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import typed
+from pxd.models.gguf.directory import read_metadata_value
 from pxd.models.infill_templates import PREFIX, SUFFIX, family_tokens
 from pxd.weights.gguf import GgufHeader
 
@@ -28,15 +28,17 @@ _FIM = (("fim_pre", "fim_suf", "fim_mid"), ("prefix", "suffix", "middle"))
 def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
     """Return the settings for tokenizer_config.json and generation_config.json. `templates` has the
     text of the chat templates and stop strings. Raises `ModelError`."""
-    tokens = typed(header, "tokenizer.ggml.tokens", list[str])
-    kinds = typed(header, "tokenizer.ggml.token_type", list[int], [1] * len(tokens))
+    tokens = read_metadata_value(header, "tokenizer.ggml.tokens", list[str])
+    kinds = read_metadata_value(header, "tokenizer.ggml.token_type", list[int], [1] * len(tokens))
     if len(kinds) < len(tokens):
         raise ModelError(f"it has {len(tokens)} tokens, but types for only {len(kinds)}")
     ids = {text: token for token, text in enumerate(tokens)}
 
     def named(*keys: str) -> list[int]:
         """Return the token ids under these keys. Like llama.cpp, skip ids that are out of range."""
-        values = (typed(header, f"tokenizer.ggml.{key}_token_id", int, -1) for key in keys)
+        values = (
+            read_metadata_value(header, f"tokenizer.ggml.{key}_token_id", int, -1) for key in keys
+        )
         return [token for token in values if 0 <= token < len(tokens)]
 
     ends = _END_OF_GENERATION & ids.keys()
@@ -55,7 +57,7 @@ def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
             infill = tuple(tokens[token] for token in fim_ids)
             prefix, suffix, middle = infill
             generation["infill_template"] = f"{prefix}{PREFIX}{suffix}{SUFFIX}{middle}"
-    if suppressed := typed(header, "tokenizer.ggml.suppress_tokens", list[int], []):
+    if suppressed := read_metadata_value(header, "tokenizer.ggml.suppress_tokens", list[int], []):
         generation["suppress_tokens"] = suppressed
     for text in (*ends, *infill):
         kinds[ids[text]] = _CONTROL

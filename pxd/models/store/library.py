@@ -93,7 +93,7 @@ class ModelLibrary:
         fingerprint = describe_files(directory).fingerprint
         return Revision(fingerprint, self.revision(name, directory), digest_files(directory))
 
-    def own(self, name: str) -> Path | None:
+    def user_directory(self, name: str) -> Path | None:
         """Return the directory where the user keeps the model here; None for the demo and for hub
         models."""
         directory = self.elsewhere(name) if name != hugging_face.DEMO else None

@@ -8,7 +8,7 @@ from pathlib import Path
 from pxd.cluster.records import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
-from pxd.models.gguf.directory import read_model, typed, weight_files
+from pxd.models.gguf.directory import read_metadata_value, read_model, weight_files
 from pxd.planning.cost.config import cost_from_config
 from pxd.weights.gguf import TYPES
 from pxd.weights.safetensors import read_header
@@ -58,7 +58,7 @@ def _from_gguf(directory: Path) -> tuple[int, str]:
     by_type: Counter[str] = Counter()
     for tensor in header.tensors.values():
         by_type[TYPES[tensor.type][0]] += math.prod(tensor.shape)
-    mix = _MIXES.get(typed(header, "general.file_type", int, 0))
+    mix = _MIXES.get(read_metadata_value(header, "general.file_type", int, 0))
     return by_type.total(), mix or max(by_type, key=by_type.__getitem__, default="")
 
 

@@ -22,7 +22,7 @@ from pxd.models.store.model_store import missing_bytes
 from pxd.planning.context import MIN_CONTEXT, holds_model
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.model_manager.inventory import Inventory
-from pxd.serving.model_manager.name_resolution import named
+from pxd.serving.model_manager.name_resolution import assign_name
 from pxd.serving.model_manager.peers.fetch_chunks import Progress
 from pxd.serving.model_manager.source import ModelSource
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs
@@ -91,12 +91,12 @@ class Downloads:
                 await event.wait()
 
     async def add(self, asked: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
-        """Start to fetch a whole model. See `named` for `wanted`, and `located` for `hub_only`."""
+        """Start to fetch a whole model. `wanted` goes to `assign_name`, `hub_only` to `locate`."""
         notes: list[str] = []
         try:
-            source = await self._models.located(asked, hub_only=hub_only, notes=notes)
+            source = await self._models.locate(asked, hub_only=hub_only, notes=notes)
             async with (
-                named(self._cluster, source, wanted, typed=asked) as name,
+                assign_name(self._cluster, source, wanted, typed=asked) as name,
                 self._inventory.choosing(name),
             ):
                 revision = await self._models.choose(name, update=True)
@@ -234,7 +234,7 @@ class Downloads:
             wanted = self._pending_revisions.get(name, cluster.model_settings.revision_of(name))
             if wanted == fetched:
                 break
-            await self._models.verified(
+            await self._models.fetch_verified(
                 name, wanted.fingerprint, 0, None, progress, commit=wanted.commit
             )
             fetched = wanted

@@ -301,7 +301,7 @@ class Inventory:
             details=read_details(directory, model_files),
             lacks_vision=not model_files.has_data(model_files.vision_tensors),
         )
-        return _ScanResult(held, directory, stamp, directory == self._library.own(name))
+        return _ScanResult(held, directory, stamp, directory == self._library.user_directory(name))
 
 
 def _capabilities(directory: Path) -> tuple[str, ...]:

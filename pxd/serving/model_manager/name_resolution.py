@@ -81,7 +81,7 @@ def remember_source(cluster: Cluster, name: str, asked: str) -> None:
 
 
 @asynccontextmanager
-async def named(
+async def assign_name(
     cluster: Cluster, asked: str, wanted: str = "", *, typed: str = ""
 ) -> AsyncIterator[str]:
     """Yield the model name for the source `asked`, and remember the source unless the block fails.
@@ -98,7 +98,7 @@ async def named(
             yield name
         return
     async with (
-        named(cluster, model) as model,
+        assign_name(cluster, model) as model,
         _named(cluster, with_adapter(model, adapter), wanted) as name,
     ):
         yield name
@@ -129,7 +129,7 @@ def _first_name(cluster: Cluster, source: str, typed: str) -> str:
 
 @asynccontextmanager
 async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str]:
-    """Do the work of `named` for one source. `wanted` overrides the usual name."""
+    """Do the work of `assign_name` for one source. `wanted` overrides the usual name."""
     name = known_name(cluster, asked)
     known = known_sources(cluster)
     if wanted:

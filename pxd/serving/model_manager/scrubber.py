@@ -81,7 +81,7 @@ class Scrubber:
             await self._on_damage(name)
             for start, end in model.runs:
                 last = None if (start, end) == (0, model.layers) else end
-                await self._models.verified(name, "", start, last, lambda _, __="": None)
+                await self._models.fetch_verified(name, "", start, last, lambda _, __="": None)
 
     async def _pause(self, model: HeldModel, seconds: float) -> None:
         """Sleep, then wait until no request runs and no stage loads. Raises `ModelError` if the

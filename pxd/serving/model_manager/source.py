@@ -141,7 +141,7 @@ class ModelSource:
 
     async def _intended_revision(self, name: str, *, update: bool) -> Revision:
         """Return the revision for `choose`. An empty one matches any files."""
-        if await in_thread(self._library.own, name):
+        if await in_thread(self._library.user_directory, name):
             return Revision()
         current = self._cluster.model_settings.revision_of(name)
         originals = self._fetcher.user_directories(name).values()
@@ -194,7 +194,7 @@ class ModelSource:
             )
         return path, actual
 
-    async def located(
+    async def locate(
         self, asked: str, *, hub_only: bool = False, notes: list[str] | None = None
     ) -> str:
         """Return the source that a user means. No weights are fetched.
@@ -210,7 +210,7 @@ class ModelSource:
         model, adapter = split_adapter(asked)
         if adapter:
             if not means_gguf(self._cluster, model):
-                model = await self.located(model, notes=notes)
+                model = await self.locate(model, notes=notes)
             if means_gguf(self._cluster, model):
                 raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
             return with_adapter(model, adapter)
@@ -341,7 +341,7 @@ class ModelSource:
                 step(f"{model} {done:.0%} downloaded{detail}")
 
             async def fetch() -> Path:
-                return await self.verified(model, base.fingerprint, 0, None, report)
+                return await self.fetch_verified(model, base.fingerprint, 0, None, report)
 
             async with self._converting:
                 files_digest = await adapted(
@@ -485,7 +485,7 @@ class ModelSource:
             hub: If false, only other nodes are asked.
             use_peers: If false, a GGUF model of the hub is downloaded only from there.
         """
-        user_directory = await in_thread(self._library.own, name)
+        user_directory = await in_thread(self._library.user_directory, name)
         revision = self.revision(name)
         find = self._library.find_layers
         fingerprint = fingerprint or revision.fingerprint
@@ -529,7 +529,7 @@ class ModelSource:
         model = self._cluster.planned(name)
         return end is None or bool(model and model.spec.is_known and not model.why_no_images)
 
-    async def verified(
+    async def fetch_verified(
         self,
         name: str,
         fingerprint: str,

@@ -54,7 +54,7 @@ async def _fetch(models: ModelSource, layers: _Layers, scope: trio.CancelScope) 
     with scope:
         while True:
             try:
-                await models.verified(
+                await models.fetch_verified(
                     layers.model,
                     layers.fingerprint,
                     layers.start,

@@ -151,7 +151,7 @@ class Tokenizers:
                 fetch = partial(hugging_face.fetch_metadata, source, revision=revision.commit)
                 return await in_thread(partial(fetch, code=True))
             # Another node may have named another directory here for the same model.
-            user_directory = await in_thread(self._library.own, name)
+            user_directory = await in_thread(self._library.user_directory, name)
             trusted_path = Path(source)
             if user_directory == path == await in_thread(trusted_path.resolve):
                 return path

@@ -29,9 +29,9 @@ from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.name_resolution import (
+    assign_name,
     known_name,
     known_sources,
-    named,
     remember_source,
 )
 from pxd.serving.operations.access_control import AccessError
@@ -145,7 +145,7 @@ class ServedModels:
         Args:
             only: Unpin all other models.
             trust_code: Whether the model's remote code may run here. None changes nothing.
-            hub_only: Passed to `located`, which finds the model's source.
+            hub_only: Passed to `locate`, which finds the model's source.
 
         Raises:
             ChoiceError: The model cannot be found or loaded, or the choice cannot be stored.
@@ -158,10 +158,10 @@ class ServedModels:
         with self._preparing_only(wanted=only and not is_here):
             notes: list[str] = []
             try:
-                source = await manager.models.located(asked, hub_only=hub_only, notes=notes)
+                source = await manager.models.locate(asked, hub_only=hub_only, notes=notes)
                 if trust_code is not None:
                     await self._trust(source, trust=trust_code)
-                async with named(cluster, source, typed=asked) as name:
+                async with assign_name(cluster, source, typed=asked) as name:
                     await manager.choose(name, cluster.options_of(name))
                     left_out = (await manager.models.config(name)).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
@@ -264,8 +264,8 @@ class ServedModels:
             while (asked := self._startup_model) is not None:
                 before = self._cluster.choice
                 try:
-                    source = await self._model_manager.models.located(asked)
-                    async with named(self._cluster, source, typed=asked) as name:
+                    source = await self._model_manager.models.locate(asked)
+                    async with assign_name(self._cluster, source, typed=asked) as name:
                         await self._prepare(name, source)
                         self._cluster.update(choice=self._choice_with_startup_model(name, source))
                     break

@@ -460,7 +460,9 @@ class Supervisor:
         hub = not self._host.cluster.is_on_demand(self.assignment.model.name)
         await models.directory(*self._files, partial(progress, "fetch"), hub=hub)
         verifying = partial(progress, "verify")
-        return await models.verified(*self._files, verifying, hub=hub, again=self._may_be_corrupt)
+        return await models.fetch_verified(
+            *self._files, verifying, hub=hub, again=self._may_be_corrupt
+        )
 
     def _report_progress(self, step: LoadStep, done: float, doing: str = "") -> None:
         reason = f"again, {self._reload_reason}" if self._reload_reason else doing

@@ -32,7 +32,7 @@ class Models:
         self.fetched: list[str] = []
         self.latest = Revision()
 
-    async def located(self, asked: str, **_: object) -> str:
+    async def locate(self, asked: str, **_: object) -> str:
         return asked
 
     async def choose(self, name: str, *, update: bool) -> Revision:
@@ -55,7 +55,7 @@ class Models:
         self.fetched.append(name)
         return Path("/models") / name
 
-    verified = directory
+    fetch_verified = directory
 
     def holders(self, name: str) -> list[str]:
         return ["ben"] if name in self.on_peers else []

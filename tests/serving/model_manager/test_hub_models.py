@@ -75,7 +75,7 @@ class Node:
             raise ModelRefused(self.refusal)
 
     async def fetch(self, start: int = 0, end: int | None = None) -> Path:
-        return await self.models.verified(NAME, "", start, end, lambda _, __="": None)
+        return await self.models.fetch_verified(NAME, "", start, end, lambda _, __="": None)
 
     async def finish_pull(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -117,7 +117,7 @@ async def test_a_download_resumes_after_an_outage(node: Node, hub: Hub, parts: l
         if len(retries) == 3:
             hub.fails_after = None
 
-    copy = await node.models.verified(NAME, "", 0, None, progress)
+    copy = await node.models.fetch_verified(NAME, "", 0, None, progress)
     assert retries[-1] > 0.2
     assert contents(weight_files(copy)) == contents(parts)
     assert hub.sent < 1.1 * len(contents(parts))
@@ -141,7 +141,7 @@ async def test_a_download_waits_a_while_for_a_restarting_node(
         steps.append(step)
         monkeypatch.setattr(hub_models, "RESTART_S", 0.0)
 
-    await node.models.verified(NAME, "", 0, 2, progress)
+    await node.models.fetch_verified(NAME, "", 0, 2, progress)
     assert "ben has some of these layers" in steps[0]
 
 

@@ -48,7 +48,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     monkeypatch.setattr(manager, "check_options", AsyncMock())
 
     notes: list[str] = []
-    assert (await manager.models.located(NAME, notes=notes)).endswith(":UD-Q4_K_XL")
+    assert (await manager.models.locate(NAME, notes=notes)).endswith(":UD-Q4_K_XL")
     await manager.choose_at_start(NAME)
     stored = [call.args for call in store_settings.call_args_list]
     assert stored == ([(NAME, {"kv_bits": 8})] if is_halved else [])

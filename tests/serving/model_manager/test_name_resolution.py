@@ -12,7 +12,7 @@ from pxd.cluster.records import HeldModel
 from pxd.models.errors import ModelError
 from pxd.models.store.files_digest import digest_files
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.name_resolution import named
+from pxd.serving.model_manager.name_resolution import assign_name
 from tests.models.files import write_random
 from tests.serving.views import view
 
@@ -35,7 +35,7 @@ def ben(anna: Cluster) -> Cluster:
 
 
 async def name_of(cluster: Cluster, asked: object) -> str:
-    async with named(cluster, str(asked)) as name:
+    async with assign_name(cluster, str(asked)) as name:
         return name
 
 
@@ -67,10 +67,10 @@ async def test_other_files_and_other_owners_get_other_names(
 async def test_a_model_is_called_as_it_was_first_pulled(anna: Cluster, typed: str) -> None:
     file = "/hub/models--unsloth--Qwen3-8B-GGUF/snapshots/abc/Qwen3-8B-Q4_K_M.gguf"
     anna.local_sources[name_for(file)] = file  # as the inventory names a running download
-    async with named(anna, file, typed=typed) as name:
+    async with assign_name(anna, file, typed=typed) as name:
         assert (name, anna.local_sources) == (typed, {typed: file})
     anna.update(choice=use(anna.choice, "anna", typed, file))
-    async with named(anna, file, typed="unsloth/Qwen3-8B-GGUF") as name:
+    async with assign_name(anna, file, typed="unsloth/Qwen3-8B-GGUF") as name:
         assert name == typed
     assert await name_of(anna, name_for(file)) == typed
 
@@ -85,7 +85,7 @@ async def test_a_hub_model_that_another_node_has_keeps_its_name(
 
 async def test_what_cannot_be_served_leaves_no_name_behind(ben: Cluster) -> None:
     with pytest.raises(ModelError):
-        async with named(ben, "acme/broken"):
+        async with assign_name(ben, "acme/broken"):
             raise ModelError("it has no tokenizer")
     assert ben.local_sources == {}
 
@@ -101,8 +101,8 @@ async def test_a_model_with_an_adapter_is_called_as_the_adapter(ben: Cluster) ->
     # The case of a path matters, and so does the model.
     assert await name_of(ben, asked.replace("runs", "RUNS")) == "RUNS/sql"
     assert await name_of(ben, with_adapter("tiny", "/home/ben/runs/sql")) == "ben/runs/sql"
-    async with named(ben, asked, "sql.2") as name:
+    async with assign_name(ben, asked, "sql.2") as name:
         assert name == "sql.2"
     with pytest.raises(ModelError, match="tiny is already the name of"):
-        async with named(ben, asked, "Tiny"):
+        async with assign_name(ben, asked, "Tiny"):
             pass

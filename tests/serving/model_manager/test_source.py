@@ -105,7 +105,7 @@ async def test_the_hub_is_not_asked_for_a_model_on_demand(
     with pytest.raises(ModelError, match="requests do not start downloads"):
         await source.specs.describe(HUB)
     with pytest.raises(ModelError, match="requests do not start downloads"):
-        await source.models.verified(HUB, "f", 1, 3, lambda done, words="": None, hub=False)
+        await source.models.fetch_verified(HUB, "f", 1, 3, lambda done, words="": None, hub=False)
     assert hub.asked == []
     await source.models.choose(HUB)
     assert hub.asked
@@ -256,12 +256,12 @@ async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
     source = Source(nursery, tmp_path, FakeFetcher(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
-    assert await source.models.located("qwen3:8b") == repository
+    assert await source.models.locate("qwen3:8b") == repository
     choice = ModelChoice(1, "a", ("Qwen3-8B",), sources=(("Qwen3-8B", "Qwen/Qwen3-8B"),))
     source.cluster.update(choice=choice)
-    assert await source.models.located("qwen3:8b") == "Qwen/Qwen3-8B", "it is served already"
+    assert await source.models.locate("qwen3:8b") == "Qwen/Qwen3-8B", "it is served already"
     source.cluster.local_sources["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
-    assert await source.models.located("qwen3:8b") == "qwen3:8b"
+    assert await source.models.locate("qwen3:8b") == "qwen3:8b"
 
 
 async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
@@ -279,13 +279,13 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
     monkeypatch.setattr("pxd.serving.model_manager.source.resolve_source", find)
     source, notes = Source(nursery, tmp_path, FakeFetcher(None)), list[str]()
     source.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
-    assert await source.models.located("qwen3:8b", notes=notes) in on_hub
+    assert await source.models.locate("qwen3:8b", notes=notes) in on_hub
     assert on_hub.pop() in notes.pop()
-    assert await source.models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
+    assert await source.models.locate("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
     assert "it is gone" in notes.pop()
     failure = ModelError("Hugging Face cannot be reached")
     with pytest.raises(ModelError, match=r"^Hugging Face cannot be reached$"):
-        await source.models.located("qwen3:8b", notes=notes)
+        await source.models.locate("qwen3:8b", notes=notes)
     assert notes == []
 
 
@@ -298,15 +298,15 @@ async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
     manifest = tmp_path / "manifests/registry.ollama.ai/library/qwen3/8b"
     manifest.parent.mkdir(parents=True)
     write_ollama(tmp_path, file).rename(manifest)
-    assert (await models.located("qwen3:8b", notes=notes), notes) == (str(manifest), [])
+    assert (await models.locate("qwen3:8b", notes=notes), notes) == (str(manifest), [])
     file.write_bytes(file.read_bytes()[:-1000])
     write_ollama(tmp_path, file).rename(manifest)
-    assert await models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
+    assert await models.locate("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
     assert "Ollama has qwen3:8b, but pxd cannot run that file" in notes[0]
     assert "damaged or incomplete" in notes[0]
     manifest.rename(manifest.with_name("mine"))
     with pytest.raises(ModelError, match=r"Ollama has qwen3:mine.*pxd search"):
-        await models.located("qwen3:mine")
+        await models.locate("qwen3:mine")
 
 
 async def test_what_was_put_in_the_place_of_a_model_is_described_anew(
@@ -391,7 +391,7 @@ async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(
 async def test_a_gguf_model_takes_no_adapter(nursery: trio.Nursery, tmp_path: Path) -> None:
     models = Source(nursery, tmp_path, FakeFetcher(None)).models
     with pytest.raises(ModelError, match="--adapter needs the model's safetensors"):
-        await models.located(with_adapter("acme/other-GGUF:Q4_K_M", str(tmp_path)))
+        await models.locate(with_adapter("acme/other-GGUF:Q4_K_M", str(tmp_path)))
 
 
 async def test_a_copy_with_an_adapter_outlives_its_original(

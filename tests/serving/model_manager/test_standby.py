@@ -15,15 +15,17 @@ async def test_it_fetches_once_the_model_serves_and_retries_until_that_is_declin
 ) -> None:
     leader = Leader(Models(description), a=16, b=32)
     source = AsyncMock()
-    source.verified.side_effect = ModelError("the disk is full")
+    source.fetch_verified.side_effect = ModelError("the disk is full")
     nursery.start_soon(stand_by, leader.view, source)
     await leader.run_for(10)
-    source.verified.assert_not_called()
+    source.fetch_verified.assert_not_called()
 
     leader.obey()
     await leader.run_for(RETRY_S + 10)
-    assert [call.args[:4] for call in source.verified.call_args_list] == [("sums", "f", 0, 6)] * 2
+    assert [call.args[:4] for call in source.fetch_verified.call_args_list] == [
+        ("sums", "f", 0, 6)
+    ] * 2
 
     leader.ask(replicas=1)
     await leader.run_for(3 * RETRY_S)
-    assert source.verified.call_count == 2
+    assert source.fetch_verified.call_count == 2

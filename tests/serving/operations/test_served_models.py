@@ -101,7 +101,7 @@ class Models:
 
     specs = models
 
-    async def located(self, asked: str, **_: object) -> str:
+    async def locate(self, asked: str, **_: object) -> str:
         await trio.lowlevel.checkpoint()
         return FILE if asked == "tiny:8b" else asked
 

@@ -88,7 +88,7 @@ def _demo_and_short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
         return DEMO_DIRECTORY
 
     monkeypatch.setattr(FakeModels, "directory", directory)
-    monkeypatch.setattr(FakeModels, "verified", directory)
+    monkeypatch.setattr(FakeModels, "fetch_verified", directory)
     monkeypatch.setattr(group_ranks, "WATCH_EVERY_S", 0.05)
     monkeypatch.setattr(recovery, "RETRY_S", (0.05,))
 
