@@ -1,4 +1,13 @@
-"""Reads the integers and the FP4 of compressed-tensors and ModelOpt. FP8 is in `fp4_fp8`."""
+"""Reads the integer and FP4 weights that the libraries compressed-tensors and ModelOpt write.
+
+A weight is stored as several tensors: its codes (the quantized values) under X.weight or
+X.weight_packed, its scales under X.weight_scale, and so on. A group is a run of columns in a row
+that share a scale.
+
+A reader claims those tensors: `tensors.claim(name, dtypes, shape)` validates one, removes it from
+`tensors` and returns its shape. Like `check`, it raises `ModelError` on a mismatch. The reader
+returns a `StoredWeight`, whose `decode` is called later with the data of its `parts`, in order.
+"""
 
 import math
 
@@ -22,29 +31,34 @@ def read_integers(name: str, tensors: UnclaimedTensors) -> StoredWeight:
     `name` is int8 ``(rows, columns)``, or int32 ``(rows, words)`` of packed unsigned codes. The
     weight has one scale overall, per row or per group, and optionally as many zero points.
     """
-    weight = name.removesuffix("_packed")
-    packed = tensors[name][0] == "I32"
-    rows, columns = tensors.claim(name, ("I8", "I32"))
-    bits = 8
-    if packed:
-        tensors.claim(f"{weight}_shape", ("I32", "I64", *FLOATS), (2,))
-        row_bits = columns * 32
-        columns = int(tensors.load(f"{weight}_shape").tolist()[1])
-        # In a partial download, the data of other stages' layers is all zeros.
+    weight_name = name.removesuffix("_packed")
+    is_packed = tensors.dtype_of(name) == "I32"
+    rows, stored_columns = tensors.claim(name, ("I8", "I32"))
+    if is_packed:
+        # A small tensor holds the unpacked [rows, columns]. The bits per code follow from it.
+        tensors.claim(f"{weight_name}_shape", ("I32", "I64", *FLOATS), (2,))
+        row_bits = stored_columns * 32
+        columns = int(tensors.load(f"{weight_name}_shape").tolist()[1])
+        # Layers that other nodes run may not be downloaded, and then read as zeros. They are never
+        # decoded here, so assume 4 bits.
         columns = columns or row_bits // 4
         bits = row_bits // columns
         check(bits in MLX_BITS and bits * columns == row_bits, name)
+    else:
+        columns = stored_columns
+        bits = 8
 
-    scales_name = f"{weight}_scale"
+    scales_name = f"{weight_name}_scale"
     scales_shape = tensors.claim(scales_name, FLOATS)
     num_groups = scales_shape[1] if len(scales_shape) == 2 else 1
+    # One scale overall (in three spellings), one per row, or one per group.
     valid_shapes = (), (1,), (1, 1), (rows,), (rows, num_groups)
     check(scales_shape in valid_shapes and columns % num_groups == 0, scales_name)
 
-    zeros_name = f"{weight}_zero_point"
+    zeros_name = f"{weight_name}_zero_point"
     has_zeros = zeros_name in tensors
-    packed_zeros = has_zeros and tensors[zeros_name][0] == "I32"
-    if packed_zeros:
+    are_zeros_packed = has_zeros and tensors.dtype_of(zeros_name) == "I32"
+    if are_zeros_packed:
         tensors.claim(zeros_name, ("I32",), (cdiv(rows * bits, 32), num_groups))
     elif has_zeros:
         zeros_shape = tensors.claim(zeros_name, ("I8", *FLOATS))
@@ -52,23 +66,27 @@ def read_integers(name: str, tensors: UnclaimedTensors) -> StoredWeight:
 
     parts = (name, scales_name, zeros_name) if has_zeros else (name, scales_name)
     group_size = columns // num_groups
-    g_idx = tensors.claim_g_idx(f"{weight}_g_idx", columns, num_groups, group_size)
+    # The group of each column, if the quantizer has reordered the columns; else None.
+    g_idx = tensors.claim_g_idx(f"{weight_name}_g_idx", columns, num_groups, group_size)
 
     def decode(codes: Array, scales: Array, zeros: Array = None) -> QuantizedWeight:
-        xp = namespace(codes)
-        middle = 1 << (bits - 1)
-        if packed_zeros:  # along the rows
+        xp = namespace(codes)  # NumPy or MLX
+        # An element is (code - zero point) * scale, and `QuantizedWeight` wants both unsigned.
+        # Packed values already are. Signed ones are shifted by half their range.
+        unsigned_offset = 1 << (bits - 1)
+        if are_zeros_packed:
+            # They are packed down the rows, but `unpack` works on the last axis. Drop the padding.
             zeros = unpack(as_bytes(zeros.T), bits)[:, :rows].T
-        elif zeros is None:
-            zeros = xp.zeros(num_groups) + middle
+        elif zeros is None:  # symmetric quantization: the signed zero point is 0
+            zeros = xp.zeros(num_groups) + unsigned_offset
         else:
-            zeros = float32(zeros).reshape(-1) + middle
+            zeros = float32(zeros).reshape(-1) + unsigned_offset
         scales, zeros = (
             xp.broadcast_to(float32(part).reshape(-1, num_groups), (rows, num_groups))
             for part in (scales, zeros)
         )
         # Flipping the sign bit adds 128, which makes int8 codes unsigned.
-        codes = as_bytes(codes) if packed else as_bytes(codes) ^ 128
+        codes = as_bytes(codes) if is_packed else as_bytes(codes) ^ 128
         return QuantizedWeight(codes, scales, bits, group_size, zero_points=zeros, g_idx=g_idx)
 
     return StoredWeight("int", (rows, columns), bits, group_size, parts, decode)
@@ -80,18 +98,19 @@ def read_fp4(name: str, tensors: UnclaimedTensors) -> StoredWeight:
     `name` is uint8 ``(..., rows, columns / 2)``. ModelOpt multiplies by the global scale, and
     compressed-tensors divides by it.
     """
-    weight = name.removesuffix("_packed")
-    parts = (name, f"{weight}_scale")
-    divisor_name = f"{weight}_global_scale"
-    scale_name = divisor_name if divisor_name in tensors else f"{weight}_scale_2"
-    if scale_name not in tensors:
+    weight_name = name.removesuffix("_packed")
+    parts = (name, f"{weight_name}_scale")
+    divisor_name = f"{weight_name}_global_scale"  # compressed-tensors
+    factor_name = f"{weight_name}_scale_2"  # ModelOpt
+    global_scale_name = divisor_name if divisor_name in tensors else factor_name
+    if global_scale_name not in tensors:
         return read_microscaled("mxfp4", parts, tensors)
-    check(math.prod(tensors.claim(scale_name, FLOATS)) == 1, scale_name)
+    check(math.prod(tensors.claim(global_scale_name, FLOATS)) == 1, global_scale_name)
     stored = read_microscaled("nvfp4", parts, tensors)
 
-    def decode(codes: Array, scales: Array, scale: Array) -> QuantizedWeight:
-        scale = float32(scale).reshape(1)
-        scale = 1 / scale if scale_name == divisor_name else scale
-        return stored.decode(codes, scales)._replace(global_scale=scale)
+    def decode(codes: Array, scales: Array, global_scale: Array) -> QuantizedWeight:
+        global_scale = float32(global_scale).reshape(1)
+        global_scale = 1 / global_scale if global_scale_name == divisor_name else global_scale
+        return stored.decode(codes, scales)._replace(global_scale=global_scale)
 
-    return stored._replace(parts=(*parts, scale_name), decode=decode)
+    return stored._replace(parts=(*parts, global_scale_name), decode=decode)

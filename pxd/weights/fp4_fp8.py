@@ -1,4 +1,15 @@
-"""Reads floats of 4 and 8 bits: FP8 with scales for blocks, and MXFP4 and NVFP4."""
+"""Reads weights that are quantized to floats of 8 or 4 bits.
+
+Each element is stored as a code, the bit pattern of a small float. Its value is ``table[code] *
+scale``. The formats differ in which elements share a scale:
+
+- FP8: a rectangular block of the matrix.
+- MXFP4 and NVFP4 ("microscaled"): a group of 32 or 16 neighbors in a row.
+
+A reader claims a weight's tensors: `tensors.claim(name, dtypes, shape)` validates one, removes it
+from `tensors` and returns its shape. Like `check`, it raises `ModelError` on a mismatch. The reader
+returns a `StoredWeight`, whose `decode` is called later with the data of those tensors.
+"""
 
 import math
 from typing import Literal
@@ -24,81 +35,104 @@ EXPONENTS = ("U8", "F8_E8M0")
 
 # The value of each code. ExMy has x bits of exponent and y bits of mantissa.
 E2M1 = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6, 0, -0.5, -1, -1.5, -2, -3, -4, -6], np.float32)
-_SUBNORMAL = [m / 8 * 2.0**-6 for m in range(8)]
-_NORMAL = [(1 + m / 8) * 2.0 ** (e - 7) for e in range(1, 16) for m in range(8)]
-_POSITIVE = [*_SUBNORMAL, *_NORMAL[:-1], math.nan]
-_E4M3 = np.array([sign * value for sign in (1, -1) for value in _POSITIVE], np.float32)
+# E4M3 has an exponent bias of 7 and no infinity. Its highest code is NaN, and its top bit the sign.
+_E4M3_SUBNORMAL = [m / 8 * 2.0**-6 for m in range(8)]
+_E4M3_NORMAL = [(1 + m / 8) * 2.0 ** (e - 7) for e in range(1, 16) for m in range(8)]
+_E4M3_POSITIVE = [*_E4M3_SUBNORMAL, *_E4M3_NORMAL[:-1], math.nan]
+_E4M3 = np.array([sign * value for sign in (1, -1) for value in _E4M3_POSITIVE], np.float32)
+# E8M0 is only an exponent, with a bias of 127.
 _E8M0 = np.array([*(2.0 ** (e - 127) for e in range(255)), math.inf], np.float32)
 
 
 def _look_up(table: np.ndarray, codes: Array) -> Array:
+    """Return ``table[codes]``, in the library of `codes`: NumPy or MLX."""
     return gather(namespace(codes).array(table), codes)
 
 
 def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None) -> StoredWeight:
     """Claim the tensors of an FP8 weight, and describe it.
 
-    `name` is E4M3 ``(..., rows, columns)``. It has one scale overall, or one per matrix, row or
-    `block`. Blocks at the edges may be smaller.
+    `name` is E4M3 ``(..., rows, columns)``; leading axes stack matrices, such as experts. The shape
+    of the scales shows whether there is one overall, or one per matrix, row or block. `block` is
+    the (height, width) of a block if config.json gives it. Blocks at the edges may be smaller.
     """
-    *stack, rows, columns = shape = tensors.claim(name, ("F8_E4M3",))
-    candidates = *(name + suffix for suffix in SCALES), f"{name.removesuffix('.weight')}.scale"
-    scale_name = next(filter(tensors.__contains__, candidates), "")
+    shape = tensors.claim(name, ("F8_E4M3",))
+    *stack, rows, columns = shape
+    candidates = [name + suffix for suffix in SCALES]
+    candidates.append(f"{name.removesuffix('.weight')}.scale")
+    scale_name = next((candidate for candidate in candidates if candidate in tensors), "")
     check(bool(scale_name), name)
-    scales_are_exponents = tensors[scale_name][0] in EXPONENTS
+    scales_are_exponents = tensors.dtype_of(scale_name) in EXPONENTS
     scales_shape = tensors.claim(scale_name, (*FLOATS, *EXPONENTS))
     has_one_scale = math.prod(scales_shape) == 1
     if has_one_scale or scales_shape == (*stack, 1, 1):
-        block = rows, columns
+        height, width = rows, columns  # A block is a whole matrix.
     elif scales_shape in ((*stack, rows), (*stack, rows, 1)):
-        block = 1, columns
+        height, width = 1, columns  # A block is a row.
     else:
-        block = block or (1, columns // scales_shape[-1])
-        check(scales_shape == (*stack, cdiv(rows, block[0]), cdiv(columns, block[1])), scale_name)
-    height = min(block[0], rows)
-    width = min(block[1], columns)
-    grid = cdiv(rows, height), cdiv(columns, width)
+        # Without a configured size, the scales divide each row evenly.
+        height, width = block or (1, columns // scales_shape[-1])
+        check(scales_shape == (*stack, cdiv(rows, height), cdiv(columns, width)), scale_name)
+    height = min(height, rows)
+    width = min(width, columns)
+    blocks_per_row = cdiv(columns, width)
+    grid = cdiv(rows, height), blocks_per_row
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
         xp = namespace(codes)
-        stack = codes.shape[:-2]
+        leading_axes = codes.shape[:-2]  # The caller may pass only a part of the stack.
         scales = _look_up(_E8M0, scales) if scales_are_exponents else float32(scales)
-        grid_shape = grid if has_one_scale else (*stack, *grid)
+        grid_shape = grid if has_one_scale else (*leading_axes, *grid)
+        # `QuantizedWeight` wants scales for each row. Repeat a block's scale for all its rows, and
+        # trim the excess of the last block.
         scales = xp.repeat(scales.reshape(grid_shape), height, axis=-2)
-        scales = xp.broadcast_to(scales[..., :rows, :], (*stack, rows, grid[1]))
-        return QuantizedWeight(codes, scales, 8, width, table=xp.array(_E4M3))
+        scales = xp.broadcast_to(scales[..., :rows, :], (*leading_axes, rows, blocks_per_row))
+        return QuantizedWeight(codes, scales, bits=8, group_size=width, table=xp.array(_E4M3))
 
+    # To `StoredWeight`, 0 means that the last group of a row is smaller than the others.
     uniform_group_size = 0 if columns % width else width
-    return StoredWeight("fp8", shape, 8, uniform_group_size, (name, scale_name), decode)
+    return StoredWeight(
+        "fp8", shape, bits=8, group_size=uniform_group_size, parts=(name, scale_name), decode=decode
+    )
 
 
 def read_microscaled(
     mode: Literal["mxfp4", "nvfp4"], parts: tuple[str, ...], tensors: UnclaimedTensors
 ) -> StoredWeight:
-    """Read MXFP4 or NVFP4. `parts` are the packed rows in bytes, and one byte of
-    scale for each group, ``(..., rows, groups)``."""
+    """Claim the tensors of an MXFP4 or NVFP4 weight, and describe it.
+
+    `parts` names two tensors of bytes: the codes ``(..., rows, columns / 2)``, and the scales
+    ``(..., rows, groups)``.
+    """
+    codes_name, scales_name = parts
+    scale_dtypes = ("U8", "F8_E4M3") if mode == "nvfp4" else EXPONENTS
     bits, group_size = FLOAT_MODES[mode]
-    *rows, groups = tensors.claim(parts[1], ("U8", "F8_E4M3") if mode == "nvfp4" else EXPONENTS)
-    check(bool(rows), parts[1])
-    size = groups * group_size * bits // 8
-    tensors.claim(parts[0], ("U8", "I8"), (*rows, size))
+    *outer_shape, num_groups = tensors.claim(scales_name, scale_dtypes)
+    check(len(outer_shape) >= 1, scales_name)
+    row_bytes = num_groups * group_size * bits // 8
+    tensors.claim(codes_name, ("U8", "I8"), (*outer_shape, row_bytes))
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
         table = namespace(codes).array(E2M1)
         scales = _look_up(_E4M3 if mode == "nvfp4" else _E8M0, scales)
         return QuantizedWeight(as_bytes(codes), scales, bits, group_size, table=table)
 
-    return StoredWeight(mode, (*rows, groups * group_size), bits, group_size, parts, decode)
+    return StoredWeight(
+        mode, (*outer_shape, num_groups * group_size), bits, group_size, parts, decode
+    )
 
 
 def read_gpt_oss(name: str, tensors: UnclaimedTensors) -> StoredWeight:
     """Read gpt-oss's experts in MXFP4. `name` is uint8 ``(experts, out, groups, 16)``."""
-    dtype, (experts, rows, groups, size) = tensors[name]
-    check(dtype == "U8" and size == 16, name)
-    tensors[name] = dtype, (experts, rows, groups * size)
+    dtype, (experts, rows, groups, group_bytes) = tensors[name]
+    check(dtype == "U8" and group_bytes == 16, name)  # 32 codes of 4 bits
+    # With its last two axes merged, this is ordinary MXFP4. Rewrite the entry in `tensors` so that
+    # `read_microscaled` accepts it; `decode` reshapes the data to match.
+    tensors[name] = dtype, (experts, rows, groups * group_bytes)
     stored = read_microscaled("mxfp4", (name, f"{name.removesuffix('_blocks')}_scales"), tensors)
 
     def decode(blocks: Array, scales: Array) -> QuantizedWeight:
-        return stored.decode(blocks.reshape(*blocks.shape[:-2], groups * size), scales)
+        return stored.decode(blocks.reshape(*blocks.shape[:-2], groups * group_bytes), scales)
 
+    # The model's code holds the experts as (experts, in, out).
     return stored._replace(decode=decode, transposed=True)

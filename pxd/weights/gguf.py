@@ -36,6 +36,7 @@ TYPES = {
 }  # fmt: skip
 """By ggml's number for a type of tensor: its name, and the values and bytes of a block."""
 
+# GGUF's numbers for the types of metadata values.
 UINT32 = 4
 INT32 = 5
 FLOAT32 = 6
@@ -43,6 +44,7 @@ BOOL = 7
 STRING = 8
 ARRAY = 9
 _FORMATS = dict(zip((*range(8), 10, 11, 12), "BbHhIif?Qqd", strict=True))
+"""The `struct` code of each scalar type. In this file, "I" is a uint32 and "Q" a uint64."""
 _LENGTH = struct.Struct("<Q")
 
 
@@ -91,6 +93,7 @@ class Metadata(Mapping[str, Any]):
         """Return how many items a value has, without decoding it; None if it is no array, or
         missing."""
         data = self.encoded.get(key, b"")
+        # An array begins with ARRAY (4 bytes), its items' type (4 bytes) and its length.
         return _LENGTH.unpack_from(data, 8)[0] if data[:4] == struct.pack("<I", ARRAY) else None
 
     def item_type(self, key: str) -> int:
@@ -175,7 +178,7 @@ def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
     tensors = header.tensors
     alignment = header.metadata.get("general.alignment", DEFAULT_ALIGNMENT)
     offsets = _offsets(tensors.values(), alignment)
-    parts = [MAGIC, struct.pack("<IQQ", 3, len(tensors), len(encoded))]
+    parts = [MAGIC, struct.pack("<IQQ", 3, len(tensors), len(encoded))]  # version 3
     parts += (_encode_string(key) + value for key, value in encoded.items())
     for (name, tensor), offset in zip(tensors.items(), offsets, strict=False):
         rank = len(tensor.shape)
@@ -199,7 +202,7 @@ def encode_metadata(values: Mapping[str, Any]) -> Metadata:
 
 def write_file(path: Path, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
     """Write a whole file. `arrays` are NumPy's, in float32, float16 or int32."""
-    types = {"float32": 0, "float16": 1, "int32": 26}
+    types = {"float32": 0, "float16": 1, "int32": 26}  # keys of TYPES
     tensors = {
         name: GgufTensor(array.shape[::-1], types[array.dtype.name])
         for name, array in arrays.items()
@@ -232,6 +235,8 @@ def _damaged(path: Path, why: str) -> ModelError:
 
 @lru_cache(maxsize=8)
 def _read_header(path: Path, _inode: int, size: int, _changed: int) -> GgufHeader:
+    """Map a file and parse its header. `_inode` and `_changed` serve only as parts of the cache
+    key."""
     if not os.path.isfile(path):
         raise ModelError(f"{path} is not a file")
     check_pointer(path)
@@ -249,6 +254,7 @@ def _read_header(path: Path, _inode: int, size: int, _changed: int) -> GgufHeade
 
 
 def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
+    """Parse and validate what follows the magic bytes, in a file of `size` bytes."""
     if (version := reader.number("I")) not in (2, 3):
         raise ValueError("it is big-endian" if version >> 24 else f"its version is {version}")
     tensor_count = reader.number("Q")
@@ -330,6 +336,7 @@ class _Reader:
         return self._take(end - start)
 
     def tensor(self) -> GgufTensor:
+        """Read a tensor's entry, after its name. Its offset still counts from the first tensor."""
         rank = self.number("I")
         if not 0 < rank <= 4:
             raise ValueError(f"a tensor has {rank} dimensions")
@@ -338,6 +345,7 @@ class _Reader:
         offset = self.number("Q")
         if kind not in TYPES:
             raise ValueError(f"a tensor has the type {kind}, which this llama.cpp does not know")
-        if shape[0] % TYPES[kind][1]:
-            raise ValueError(f"a tensor of {TYPES[kind][0]} has rows of {shape[0]} values")
+        type_name, block_values, _ = TYPES[kind]
+        if shape[0] % block_values:
+            raise ValueError(f"a tensor of {type_name} has rows of {shape[0]} values")
         return GgufTensor(shape, kind, offset=offset)

@@ -1,4 +1,10 @@
-"""Reads GPTQ and AWQ. Both store a weight transposed, with packed zero points."""
+"""Reads GPTQ and AWQ. Both store a weight transposed, with packed zero points.
+
+An element is (code - zero point) * scale, and a group of input columns shares a scale and a zero
+point. Codes and zero points are packed into words of 32 bits. `rows` and `columns` are those of the
+decoded weight, ``(out, in)``. `tensors.claim` validates a tensor, removes it from `tensors` and
+returns its shape.
+"""
 
 from pxd.units import cdiv
 from pxd.weights.quant_config import GPTQ_BITS, QuantConfig
@@ -33,6 +39,7 @@ def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredW
         check(width == rows and not remainder, weight_name)
     check(columns % 2 == 0, weight_name)
     group_size = config.group_size
+    # -1 means one group per row. Then, or if the default does not fit, the scales show the size.
     if group_size < 1 or cdiv(columns, group_size) != num_groups:
         group_size, remainder = divmod(columns, num_groups)
         check(not remainder, scales_name)
@@ -43,16 +50,19 @@ def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredW
         if is_awq:
             codes = _unpack_awq(words)
             zeros = _unpack_awq(zeros)
+            # AWQ packs along the outputs. Repack along the inputs, two codes to a byte.
             codes = as_bytes((codes[::2] | (codes[1::2] << 4)).T)
         else:
             codes = as_bytes(words.T)
             zeros = unpack(as_bytes(zeros), bits)
+        # The original GPTQ format stores each zero point minus one, modulo 2 ** bits.
         zeros = float32((zeros + config.zero_offset) & ((1 << bits) - 1))
         return QuantizedWeight(
             codes, float32(scales).T, bits, group_size, zero_points=zeros.T, g_idx=g_idx
         )
 
     parts = weight_name, zeros_name, scales_name
+    # To `StoredWeight`, 0 means that the last group of a row is smaller than the others.
     uniform_group_size = 0 if columns % group_size else group_size
     return StoredWeight("gptq", (rows, columns), bits, uniform_group_size, parts, decode)
 

@@ -29,12 +29,15 @@ def map_tensors(path: Path) -> dict[str, np.ndarray]:
 def read_mapped(array: np.ndarray, rows: Any = slice(None)) -> np.ndarray:
     """Copy `rows` of an array of any shape: a slice, or integers ``(rows,)``. If it is a view of
     a mapped file, unmap the pages that were read."""
+    # Contiguous ("C") and owning its data ("O"). Unlike `copy`, this never copies twice.
     copy: np.ndarray = np.require(array[rows], requirements=["C", "O"])
+    # Follow the chain of views to the object that owns the memory.
     mapping: Any = array
     while isinstance(mapping, np.ndarray):
         mapping = mapping.base
     if isinstance(mapping, mmap.mmap) and copy.size:
         span = rows if isinstance(rows, slice) else slice(rows.min(), rows.max() + 1)
+        # Turn the addresses that were read into offsets in the mapping, and add a margin.
         origin = byte_bounds(np.frombuffer(mapping, np.uint8))[0]
         low, high = (address - origin for address in byte_bounds(array[span]))
         start = max(0, low - _FAULT_AROUND_BYTES) // _FAULT_AROUND_BYTES * _FAULT_AROUND_BYTES

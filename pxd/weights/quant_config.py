@@ -19,6 +19,7 @@ class QuantConfig(NamedTuple):
     method: str
     """One of `METHODS`, or gpt-oss's "mxfp4"."""
     group_size: int = 0
+    """For GPTQ and AWQ, the columns that share a scale; -1 for a whole row. 0 for other methods."""
     zero_offset: int = 0
     """Added to stored zero points: those of the original GPTQ format are one too small."""
     block: tuple[int, int] | None = None

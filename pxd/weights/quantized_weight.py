@@ -56,6 +56,8 @@ class QuantizedWeight(NamedTuple):
         xp = namespace(self.codes)
         *rows, columns = self.shape
         codes = unpack(self.codes, self.bits)
+        # Equal, contiguous groups get an axis of their own, over which the scales broadcast.
+        # Otherwise, each column looks up its group in `g_idx`.
         g_idx = self.g_idx
         if g_idx is None and columns % self.group_size:
             g_idx = np.arange(columns) // self.group_size
@@ -115,7 +117,7 @@ def unpack(stream: Array, bits: int) -> Array:
     for first_bit in range(0, 8 * width, bits):
         byte, shift = divmod(first_bit, 8)
         code = stream[..., byte::width] >> shift
-        if shift + bits > 8:
+        if shift + bits > 8:  # The code continues in the next byte.
             code |= stream[..., byte + 1 :: width] << (8 - shift)
         codes.append(code & ((1 << bits) - 1))
     *rows, size = codes[0].shape

@@ -1,4 +1,9 @@
-"""Finds the quantized weights among a model's tensors, and chooses the reader of each."""
+"""Finds the quantized weights among a model's tensors, and chooses the reader of each.
+
+A quantized weight is stored as one tensor of codes, plus scales and perhaps more. The name and
+dtype of the codes show the format. Its reader claims all the weight's tensors, which removes them
+from `UnclaimedTensors`.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -44,6 +49,7 @@ def _read(name: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWe
         return fp4_fp8.read_gpt_oss(name, tensors) if part.endswith("_blocks") else None
     if part == "qweight":
         return gptq_awq.read(module, tensors, config)
+    # This case must precede the next two, which match the same names and dtypes.
     if part == "weight" and dtype in ("I8", "U8") and f"{module}.scale" in tensors:  # DeepSeek V4
         return fp4_fp8.read_microscaled("mxfp4", (name, f"{module}.scale"), tensors)
     if part in ("weight", "weight_packed") and dtype in ("I8", "I32"):

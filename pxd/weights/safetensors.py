@@ -23,7 +23,7 @@ DTYPE_BITS = {
 }  # fmt: skip
 
 
-_LFS = b"version https://git-lfs.github.com/spec/"
+_LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/"
 
 
 def check_pointer(path: Path) -> None:
@@ -31,7 +31,7 @@ def check_pointer(path: Path) -> None:
     a large file. A missing file is fine."""
     try:
         with path.open("rb") as file:
-            is_pointer = file.read(len(_LFS)) == _LFS
+            is_pointer = file.read(len(_LFS_POINTER_PREFIX)) == _LFS_POINTER_PREFIX
     except FileNotFoundError:
         return
     except OSError as error:
@@ -67,7 +67,7 @@ def read_header(path: Path) -> dict[str, TensorInfo]:
         with path.open("rb") as file:
             length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
             if size < _LENGTH_BYTES or length > min(MAX_HEADER_BYTES, size - _LENGTH_BYTES):
-                raise _damaged(path, "its header does not fit into it")
+                raise _damage_error(path, "its header does not fit into it")
             data = file.read(length)
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
@@ -81,7 +81,7 @@ def data_offset(header: Mapping[str, TensorInfo], file_size: int) -> int:
     return file_size - sum(tensor.nbytes for tensor in header.values())
 
 
-def _damaged(path: Path, why: str) -> ModelError:
+def _damage_error(path: Path, why: str) -> ModelError:
     return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
 
 
@@ -94,7 +94,7 @@ def _decode(path: Path, data: bytes) -> dict[str, TensorInfo]:
             if name != "__metadata__"
         }
     except DECODE_ERRORS as error:
-        raise _damaged(path, f"its header is unreadable: {error}") from error
+        raise _damage_error(path, f"its header is unreadable: {error}") from error
 
 
 def _check(path: Path, tensors: dict[str, TensorInfo], data_size: int) -> None:
@@ -103,10 +103,10 @@ def _check(path: Path, tensors: dict[str, TensorInfo], data_size: int) -> None:
     for name, tensor in sorted(tensors.items(), key=lambda item: item[1].data_offsets):
         begin, end = tensor.data_offsets
         if begin != position or end < begin:
-            raise _damaged(path, f"tensor {name} does not follow the one before it")
+            raise _damage_error(path, f"tensor {name} does not follow the one before it")
         bits = DTYPE_BITS.get(tensor.dtype)
         if bits is not None and math.prod(tensor.shape) * bits != tensor.nbytes * 8:
-            raise _damaged(path, f"tensor {name} has a size that does not match its shape")
+            raise _damage_error(path, f"tensor {name} has a size that does not match its shape")
         position = end
     if position != data_size:
-        raise _damaged(path, f"it holds {data_size} bytes of tensors instead of {position}")
+        raise _damage_error(path, f"it holds {data_size} bytes of tensors instead of {position}")

@@ -1,4 +1,8 @@
-"""Describes a quantized weight as its files hold it, before its data is read."""
+"""Describes a quantized weight as its files hold it, before its data is read.
+
+One weight is stored as several tensors: codes, scales and perhaps more. The reader of a format
+claims them from `UnclaimedTensors`. The tensors that remain at the end are not quantized.
+"""
 
 from collections.abc import Callable, Collection, Mapping
 from typing import Literal, NamedTuple
@@ -40,6 +44,10 @@ class UnclaimedTensors(dict[str, Header]):
     def __init__(self, headers: Mapping[str, Header], load: Callable[[str], Array]) -> None:
         super().__init__(headers)
         self.load = load
+
+    def dtype_of(self, name: str) -> str:
+        dtype, _ = self[name]
+        return dtype
 
     def claim(
         self, name: str, dtypes: Collection[str], shape: tuple[int, ...] | None = None
