@@ -3,6 +3,9 @@
 catalog.json lists them, the most capable first, each repository with its cost. So nothing is
 fetched to compare them. `python -m scripts.catalog` writes that part, and finds out which
 executors run each repository.
+
+An entry is one model, under a short name such as qwen3:8b. Each of its repositories has the model
+in one format and quantization. A cost (`ModelCost`) is the bytes and FLOPs of each layer.
 """
 
 import re
@@ -29,7 +32,7 @@ from pxd.planning.cost.encoders import encoder_cost, max_positions
 from pxd.planning.model import ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
-"""GGUF files of models with experts keep all other tensors in about so many bits."""
+"""About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
 _PER_LAYER = (
     *("layer_bytes", "kv_bytes_per_token", "layer_flops", "attention_flops"),
     *("windows", "state_bytes", "experts"),
@@ -44,13 +47,18 @@ class StoredCost(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, cost: ModelCost) -> "StoredCost":
+        """Compress a cost. Its per-layer fields are the columns of a table with one row for each
+        layer; only the distinct rows are kept."""
         columns = {name: values for name in _PER_LAYER if (values := getattr(cost, name))}
-        layers = list(zip(*columns.values(), strict=True))
-        kinds = list(dict.fromkeys(layers))
-        short = dict(zip(columns, zip(*kinds, strict=True), strict=True))
-        return cls(replace(cost, splits=(), **short), tuple(map(kinds.index, layers)))
+        rows = list(zip(*columns.values(), strict=True))
+        distinct_rows = list(dict.fromkeys(rows))
+        distinct_columns = dict(zip(columns, zip(*distinct_rows, strict=True), strict=True))
+        return cls(
+            replace(cost, splits=(), **distinct_columns), tuple(map(distinct_rows.index, rows))
+        )
 
     def expanded(self) -> ModelCost:
+        """Undo `of`. The result allows a split between any two layers."""
         columns = {name: values for name in _PER_LAYER if (values := getattr(self.kinds, name))}
         whole = {name: tuple(values[n] for n in self.layers) for name, values in columns.items()}
         return replace(self.kinds, splits=tuple(range(1, len(self.layers))), **whole)
@@ -83,6 +91,7 @@ class Repository(msgspec.Struct, frozen=True):
     def label(self) -> str:
         """Its format and quantization, such as GGUF Q4, MLX 4-bit or FP8."""
         if self.is_gguf:
+            # "OWNER/NAME:UD-Q4_K_XL" becomes "GGUF Q4".
             return "GGUF " + self.id.partition(":")[2].removeprefix("UD-").partition("_")[0]
         if mlx := self.quantization.get("quantization"):
             return f"MLX {mlx['bits']}-bit"
@@ -140,12 +149,16 @@ def _gguf_cost(cost: ModelCost, size: int) -> ModelCost:
     cost = replace(cost, activation_bytes=4)
     if not any(cost.experts):
         return scaled_cost(cost, size)
+    # Experts have fewer bits than the other tensors, so one factor does not fit all. Estimate the
+    # other tensors first, and divide the rest of the file among the experts.
     non_expert_bytes = []
     for stored, flops, experts in zip(
         cost.layer_bytes, cost.layer_flops, cost.experts, strict=True
     ):
-        parameters = flops / 2  # the active ones
+        parameters = flops / 2  # two FLOPs for each active parameter
         if experts is not None:
+            # `stored * expansion` is the layer's size at 2 bytes per parameter. The inactive
+            # parameters show the size of an expert. Subtract the active experts.
             inactive = stored * cost.expansion / 2 - parameters
             parameters -= inactive * experts.active / (experts.total - experts.active)
         non_expert_bytes.append(max(0, round(parameters * NON_EXPERT_BITS / 8)))
@@ -207,7 +220,8 @@ def with_repository(name: str) -> str:
 
 
 def asked_for(name: str, models: Mapping[str, str]) -> str | None:
-    """Like `resolve_model_name`, but a model may also have been asked for by its short name."""
+    """Return the model that `name` means among `models`, which maps names to sources; else None. A
+    short name also matches a model from any of its repositories."""
     for candidate in (name, *repositories_of(name)):
         if model := resolve_model_name(candidate, models):
             return model

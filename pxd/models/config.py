@@ -1,4 +1,8 @@
-"""Reads the settings that pxd needs from a model's config.json and generation_config.json."""
+"""Reads the settings that pxd needs from a model's config.json and generation_config.json.
+
+Families name the same setting differently, so several keys are tried in order. A multimodal model
+nests its language model's settings, which then take precedence over the top level.
+"""
 
 import json
 import re
@@ -20,9 +24,15 @@ Config = dict[str, Any]
 
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
 """Matches where JSON may have a surrogate: escaped, in UTF-8, or in UTF-16."""
-_TEXT_CONFIGS = ("text_config", "llm_config", "language_config", "language_model")
-_LAYERS = ("num_hidden_layers", "n_layers", "n_layer", "num_layers", "num_transformer_layers")
-_HIDDEN = ("hidden_size", "n_embd", "d_model", "model_dim", "dim")
+_TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config", "language_model")
+_NUM_LAYERS_KEYS = (
+    "num_hidden_layers",
+    "n_layers",
+    "n_layer",
+    "num_layers",
+    "num_transformer_layers",
+)
+_HIDDEN_SIZE_KEYS = ("hidden_size", "n_embd", "d_model", "model_dim", "dim")
 CONTEXT_NAMES = (
     "max_position_embeddings",
     "n_positions",
@@ -61,6 +71,7 @@ class Modelfile(msgspec.Struct, frozen=True):
     messages: tuple[ModelfileMessage, ...] = ()
     has_template: bool = False
     num_predict: int = -1
+    """The limit for output tokens. Here and in `seed`, -1 means not set."""
     seed: int = -1
     left_out: tuple[str, ...] = ()
 
@@ -89,7 +100,7 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
         # Not msgspec: real configurations contain NaN and Infinity.
         value = json.loads(data)
         if _SURROGATE.search(data):
-            # Python takes half of a pair for a character, which then cannot be encoded.
+            # `loads` accepts a lone surrogate, which cannot be encoded. Fail here, not later.
             json.dumps(value, ensure_ascii=False).encode()
     except (ValueError, RecursionError) as error:
         raise ModelError(f"{path} is damaged: {error}") from error
@@ -115,8 +126,8 @@ class ModelConfig:
     def __init__(self, config: Config, generation: Config | None = None) -> None:
         self.raw = config
         self._generation = generation or {}
-        self._text: Config = next(
-            (config[key] for key in _TEXT_CONFIGS if isinstance(config.get(key), dict)), {}
+        self._text_config: Config = next(
+            (config[key] for key in _TEXT_CONFIG_KEYS if isinstance(config.get(key), dict)), {}
         )
 
     @classmethod
@@ -135,10 +146,10 @@ class ModelConfig:
         return cls(config, generation)
 
     def _get(self, key: str) -> Any:
-        value = self._text.get(key)
+        value = self._text_config.get(key)
         return self.raw.get(key) if value is None else value
 
-    def _count(self, keys: tuple[str, ...], limit: int) -> int | None:
+    def _first_integer(self, keys: tuple[str, ...], limit: int) -> int | None:
         """Return the first of `keys` that has an integer value, which must be in (0, limit]."""
         for key in keys:
             value = self._get(key)
@@ -157,20 +168,20 @@ class ModelConfig:
 
     @property
     def layers(self) -> int | None:
-        return self._count(_LAYERS, MAX_LAYERS)
+        return self._first_integer(_NUM_LAYERS_KEYS, MAX_LAYERS)
 
     @property
     def hidden_size(self) -> int | None:
-        return self._count(_HIDDEN, 1 << 20)
+        return self._first_integer(_HIDDEN_SIZE_KEYS, 1 << 20)
 
     @property
     def vocabulary(self) -> int | None:
-        return self._count(("vocab_size", "padded_vocab_size"), 1 << 26)
+        return self._first_integer(("vocab_size", "padded_vocab_size"), 1 << 26)
 
     @property
     def context(self) -> int | None:
         """The longest possible sequence, in positions."""
-        return self._count(CONTEXT_NAMES, 1 << 40)
+        return self._first_integer(CONTEXT_NAMES, 1 << 40)
 
     @property
     def rope(self) -> Config:
@@ -204,7 +215,7 @@ class ModelConfig:
     @property
     def dtype(self) -> str:
         """The floating-point type of activations: bfloat16, float16 or float32."""
-        return dtype_of(self.raw, self._text)
+        return dtype_of(self.raw, self._text_config)
 
     @property
     def upcast(self) -> bool:
@@ -218,14 +229,14 @@ class ModelConfig:
         (None, 1, 0, 0) if the model has no preference.
         """
         if self._generation.get("do_sample") is False:
-            return 0.0, 1.0, 0, 0.0
+            return 0.0, 1.0, 0, 0.0  # greedy
         if not {"do_sample", "temperature", "top_p", "top_k", "min_p"} & self._generation.keys():
             return None, 1.0, 0, 0.0
         return (
-            self._setting("temperature", 100.0, 1.0),
-            self._setting("top_p", 1.0, 1.0),
-            int(self._setting("top_k", 1 << 31, 0.0)),
-            self._setting("min_p", 1.0, 0.0),
+            self._generation_number("temperature", limit=100.0, default=1.0),
+            self._generation_number("top_p", limit=1.0, default=1.0),
+            int(self._generation_number("top_k", limit=1 << 31, default=0.0)),
+            self._generation_number("min_p", limit=1.0, default=0.0),
         )
 
     @property
@@ -235,22 +246,22 @@ class ModelConfig:
         window = self._generation.get("repeat_last_n")
         if not (isinstance(window, int) and -1 <= window < 1 << 31):
             window = None
-        penalty = self._setting("repetition_penalty", limit=100.0, default=1.0) or 1.0
+        penalty = self._generation_number("repetition_penalty", limit=100.0, default=1.0) or 1.0
         return max(penalty, 0.01), window
 
     @property
     def modelfile(self) -> Modelfile:
         """Empty unless the model is one of Ollama."""
-        return self._typed("modelfile", Modelfile) or Modelfile()
+        return self._generation_value("modelfile", Modelfile) or Modelfile()
 
     @property
     def infill_template(self) -> str:
         """Empty unless the model's GGUF file says how it fills in the middle."""
-        return str(self._typed("infill_template", str) or "")
+        return str(self._generation_value("infill_template", str) or "")
 
     @property
     def defaults(self) -> RequestDefaults:
-        stop = self._typed("stop_strings", str | list[str]) or ()
+        stop = self._generation_value("stop_strings", str | list[str]) or ()
         modelfile = self.modelfile
         return RequestDefaults(
             (stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
@@ -287,13 +298,14 @@ class ModelConfig:
         )
         return *unused, *self.modelfile.left_out
 
-    def _typed(self, key: str, kind: Any) -> Any:
+    def _generation_value(self, key: str, kind: Any) -> Any:
+        """Return a generation setting as the type `kind`; None if it is missing."""
         try:
             return msgspec.convert(self._generation.get(key), kind | None)
         except msgspec.ValidationError as error:
             raise ModelError(f"generation_config.json is damaged: {key}: {error}") from error
 
-    def _setting(self, key: str, limit: float, default: float) -> float:
+    def _generation_number(self, key: str, limit: float, default: float) -> float:
         """Return a generation setting if it is a number in [0, limit], else `default`."""
         value = self._generation.get(key)
         if isinstance(value, int | float) and 0 <= value <= limit:
@@ -302,7 +314,8 @@ class ModelConfig:
 
     @property
     def eos(self) -> tuple[int, ...]:
-        for source in (self._generation, self._text, self.raw):
+        """The ids of the tokens that end generation, from the first configuration that has any."""
+        for source in (self._generation, self._text_config, self.raw):
             value = source.get("eos_token_id")
             values = value if isinstance(value, list) else [value]
             token_ids = tuple(token for token in values if isinstance(token, int) and token >= 0)

@@ -1,6 +1,13 @@
 """Describes a model directory from its configuration and the headers of its weights alone.
 
 Also works with only config.json and the index; byte counts are then estimates.
+
+The result, `ModelFiles`, says which tensors a stage (a range of layers on one device) needs, and
+which of them are here. The index, model.safetensors.index.json, maps each tensor to its file, or
+shard. An MTP head is an optional extra layer that drafts tokens for speculative decoding.
+
+Nodes compare models by fingerprint. Its first half hashes the configuration and the tensors'
+layout, and its second half identifies the weights. It must not depend on which parts a node has.
 """
 
 import hashlib
@@ -20,7 +27,7 @@ from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model, weight_files
 from pxd.models.rope_scaling import Yarn
-from pxd.models.store.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled, tensor_spans
+from pxd.models.store.chunks import SIDE_DIRECTORY, ChunkedFile, is_sparse_copy, tensor_spans
 from pxd.models.store.manifest import MAX_FILES, read_label
 from pxd.models.store.stamps import cached_by_files
 from pxd.models.store.weight_digests import READ_BYTES, file_digests
@@ -45,9 +52,11 @@ log = logging.getLogger("pxd.models")
 INDEX_NAME = "model.safetensors.index.json"
 MAX_INDEX_BYTES = 256 << 20
 HALF_DIGITS = 32
+"""The hex digits in each half of a fingerprint."""
 LISTED_FILES = 8
 
 Headers = Mapping[str, Mapping[str, TensorInfo]]
+"""The safetensors header of each file, by the file's name."""
 
 _SHARD_NAME = re.compile(r"model[\w.-]{0,200}\.safetensors")
 _NUMBERED = re.compile(r"(model[\w.-]*-)(\d+)-of-(\d+)\.safetensors")
@@ -85,7 +94,9 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     vision_bytes: int
     """The size of the vision encoder's tensors; an estimate while files are missing."""
     tied: bool
+    """Whether the files have no `lm_head`, so that the embedding serves as one."""
     may_tie: bool
+    """Whether the model's code may use the embedding as `lm_head`, even if the files have one."""
     eos: tuple[int, ...]
     dtype: str
     upcast: bool
@@ -242,15 +253,16 @@ def describe_files(
         index = None
     shards = _map_tensors_to_files(directory, index, headers)
     missing = tuple(sorted(set(shards.values()) - headers.keys()))
-    if missing and not to_plan and not _is_filled(directory):
+    if missing and not to_plan and not _may_be_partial(directory):
         raise ModelError(
             f"{directory} lacks {_format_files(missing)}: copy the rest of the model there"
         )
     tensors = {tensor: headers[file][tensor] for tensor, file in shards.items() if file in headers}
+    # Hash before adding the MTP head: a model has the same fingerprint with and without it.
     layout = _layout_digest(config, index, tensors)
-    if head := _read_mtp_head(directory):
-        headers[MTP_HEAD] = head
-        shards = dict.fromkeys(head, MTP_HEAD) | shards
+    if mtp_header := _read_mtp_head(directory):
+        headers[MTP_HEAD] = mtp_header
+        shards = dict.fromkeys(mtp_header, MTP_HEAD) | shards
     prefix, layers = find_layers(shards, config.layers)
     if layers is None:
         raise ModelError("neither config.json nor the tensors' names show the number of layers")
@@ -260,13 +272,13 @@ def describe_files(
         )
     _check_no_extra_layers(directory, shards, prefix, layers)
     tied = not any(LM_HEAD.search(name) for name in _tensors_outside_layers(shards, prefix))
-    loaded = {name: info.loaded_bytes(upcast=config.upcast) for name, info in tensors.items()}
+    loaded_bytes = {name: info.loaded_bytes(upcast=config.upcast) for name, info in tensors.items()}
     if missing:
         sizes = _estimated_sizes(config, index, layers, tied)
         vision_bytes = _vision_bytes(config, shards)
     else:
-        sizes = sort_tensors(loaded, layers)
-        vision_bytes = sum(size for name, size in loaded.items() if VISION.search(name))
+        sizes = sort_tensors(loaded_bytes, layers)
+        vision_bytes = sum(size for name, size in loaded_bytes.items() if VISION.search(name))
     return ModelFiles(
         architecture=config.architecture,
         layers=layers,
@@ -294,11 +306,11 @@ def describe_files(
 
 def _read_mtp_head(directory: Path) -> dict[str, TensorInfo]:
     try:
-        head = read_header(directory / MTP_HEAD) if (directory / MTP_HEAD).is_file() else {}
+        mtp_header = read_header(directory / MTP_HEAD) if (directory / MTP_HEAD).is_file() else {}
     except ModelError as error:
         log.warning("the MTP head is left out: %s", error)
         return {}
-    return head if all(name.startswith("mtp.") for name in head) else {}
+    return mtp_header if all(name.startswith("mtp.") for name in mtp_header) else {}
 
 
 def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -> ModelFiles:
@@ -308,6 +320,7 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
     if layers is None:
         raise ModelError(f"{directory} has a GGUF file; name that file instead of its directory")
     headers = {path.name: gguf.read_header(path) for path in paths}
+    # Reversed, so that the first file wins if two have a tensor of the same name.
     shards = {tensor: file for file in reversed(headers) for tensor in headers[file].tensors}
     sizes = sort_tensors({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
     vision = headers[MMPROJ].tensors.values() if MMPROJ in headers else ()
@@ -369,7 +382,7 @@ def _check_no_extra_layers(
 
 def _absent_tensors(directory: Path, files: Iterable[str]) -> frozenset[str]:
     """Return the tensors that are incomplete, in a directory that pxd fills."""
-    paths = filter(is_filled, (directory / file for file in files))
+    paths = filter(is_sparse_copy, (directory / file for file in files))
     try:
         return frozenset(name for path in paths for name in ChunkedFile(path).absent())
     except OSError as error:
@@ -442,12 +455,14 @@ def _weight_files(directory: Path, index: _Index | None) -> list[str]:
 def _is_stale(index: _Index, headers: Headers, layers: int | None) -> bool:
     """Return whether an index belongs to another copy: some of its files are absent, and those
     present have all of its tensors, or all layers but none of its files."""
-    named = set(index.weight_map.values())
-    here = {tensor for header in headers.values() for tensor in header}
-    if named <= headers.keys():
+    indexed_names = set(index.weight_map.values())
+    present_tensors = {tensor for header in headers.values() for tensor in header}
+    if indexed_names <= headers.keys():
         return False
-    whole = not named & headers.keys() and find_layers(here, layers)[0] is not None
-    return whole or index.weight_map.keys() <= here
+    is_complete_without_index = (
+        not indexed_names & headers.keys() and find_layers(present_tensors, layers)[0] is not None
+    )
+    return is_complete_without_index or index.weight_map.keys() <= present_tensors
 
 
 def _map_tensors_to_files(
@@ -494,7 +509,7 @@ def _hash_tensor(path: Path, tensor: str) -> bytes:
     return digest.digest()
 
 
-def _is_filled(directory: Path) -> bool:
+def _may_be_partial(directory: Path) -> bool:
     """Return whether files arrive one by one, from the hub or from other nodes."""
     return bool(revision_of(directory)) or (directory / SIDE_DIRECTORY).is_dir()
 
@@ -531,6 +546,7 @@ def _estimated_sizes(
     vision = _vision_bytes(config, index.weight_map)
     if config.upcast and _has_16_bits(config, total - vision):
         total *= 2
+    # The caps of 3/4 and 1/3 leave bytes for the layers even if an estimate is far too high.
     total -= min(vision, total * 3 // 4)
     elements = (config.vocabulary or 0) * (config.hidden_size or 0)
     embedding_bytes = min(int(elements * config.element_bytes), total // 3)
@@ -542,6 +558,7 @@ def _estimated_sizes(
 def _has_16_bits(config: ModelConfig, stored: int) -> bool:
     """Return whether the `stored` bytes are far too few for a language model in float32."""
     try:
+        # Weights of 16 bits take half the size; the rest allows for errors of the estimate.
         return stored < 0.65 * cost_from_config(config.raw).total_bytes
     except ValueError:
         return False  # Only the model's own code knows its shape.
@@ -580,7 +597,9 @@ def _weights_digest(directory: Path, files: Collection[str]) -> str:
     hub's commit, or the label of a copy."""
     if commit := revision_of(directory):
         return _half_digest(commit.encode())
-    if (directory / SIDE_DIRECTORY).is_dir() and all(is_filled(directory / file) for file in files):
+    if (directory / SIDE_DIRECTORY).is_dir() and all(
+        is_sparse_copy(directory / file) for file in files
+    ):
         label = read_label(directory)
         return label.fingerprint[HALF_DIGITS:] if label else ""
     return contents_digest({file: file_digests.of(directory / file) for file in files})

@@ -1,4 +1,7 @@
-"""Reads what an encoder's files say about its size and the length of its texts."""
+"""Reads what an encoder's files say about its size and the length of its texts.
+
+An encoder is a model with bidirectional attention, such as BERT. It embeds or reranks texts.
+"""
 
 import math
 from pathlib import Path
@@ -13,7 +16,7 @@ from pxd.planning.model import EncoderTask, ModelCost
 from pxd.weights.safetensors import read_header
 
 MIN_CONTEXT = 8
-_NOMIC = {
+_NOMIC_ASSUMPTIONS = {
     "activation_function": "swiglu",
     "causal": False,
     "prenorm": False,
@@ -40,7 +43,7 @@ def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         raise ModelError(f"this {config.architecture} encoder cannot be served: {flaw}")
     if is_gguf:
         return read_gguf_cost(directory, model_files)
-    if model_files.exact:
+    if model_files.exact:  # All weights files are here.
         headers = (read_header(directory / file) for file in set(model_files.shards.values()))
         parameters = sum(
             math.prod(tensor.shape) for header in headers for tensor in header.values()
@@ -69,6 +72,7 @@ def _tokenizer_limit(directory: Path) -> float:
 
 
 def _why_unsupported(config: ModelConfig) -> str:
+    """Return why pxd cannot run this safetensors encoder correctly; empty if it can."""
     raw = config.raw
     if config.architecture not in FAMILIES:
         return f"pxd runs the encoders {', '.join(FAMILIES)}"
@@ -79,7 +83,7 @@ def _why_unsupported(config: ModelConfig) -> str:
     if positions != "absolute" and config.architecture not in ("modernbert", "nomic_bert"):
         return f"its position_embedding_type is {positions!r:.40}, which pxd does not support"
     if config.architecture == "nomic_bert":
-        assumed = _NOMIC | {"rotary_emb_base": config.rope.get("rope_theta", 1000)}
+        assumed = _NOMIC_ASSUMPTIONS | {"rotary_emb_base": config.rope.get("rope_theta", 1000)}
         for name, value in assumed.items():
             if raw.get(name, value) != value:
                 return f"its {name} is {raw[name]!r:.40}, which pxd does not support"

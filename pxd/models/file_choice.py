@@ -1,7 +1,11 @@
-"""Chooses the files of a well-known model for some machines, by planning each of them.
+"""Chooses the format and quantization in which to download a model of pxd's catalog.
 
-Drawbacks are counted in places of the catalog, which lists the most capable models first. So the
-same penalty ranks the files of one model, and the models among each other.
+Each candidate is planned on the given nodes, and gets a penalty for lost precision, slowness and a
+short context. The lowest penalty wins. Speed is the estimated time of a typical coding agent's
+session. A plan without pipelines means that the model does not fit.
+
+The catalog lists the most capable models first, and a penalty of 1 is as bad as moving one place
+down that list. So the same penalty ranks the files of one model, and the models among each other.
 """
 
 import math
@@ -32,6 +36,7 @@ BEARABLE_SESSION_S = 720.0
 SLOW_PENALTY = 7.0
 """Each doubling of a session's time costs one place, and so many more once it is unbearable."""
 KV_8_BIT_SHARE = 8.5 / 16
+"""The size of an 8-bit KV cache, with its scales, relative to one of 16 bits."""
 
 
 class FileChoice(NamedTuple):
@@ -80,14 +85,17 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
     native = [
         repository for repository in entry.repositories if fast_executor in repository.executors
     ]
+    # Safetensors compete only if all nodes have the same fast executor. The first are the smallest.
     if native and not other_executors:
         choices.append(plan_files(entry, native[0], nodes))
     gguf = list(_gguf_choices(entry, nodes))
-    # Groups need safetensors, and a CPU with llama.cpp is slower than a GPU without it.
+    # GGUF competes only if some node would use it on its main device. Tensor parallelism needs
+    # safetensors, and a CPU with llama.cpp is slower than a GPU without it.
     if any(node.devices[0].runs(gguf=True) and not _forms_groups(node) for node in nodes):
         choices += gguf
     if best := _best(choices):
         return best
+    # No preferred candidate fits. Try any usable safetensors, then any GGUF file.
     safetensors = plan_files(entry, safetensors_for(entry, nodes), nodes)
     if safetensors.repository.lacks_chat_template:
         return _best(gguf) or plan_files(entry, entry.gguf[-1], nodes)
@@ -115,10 +123,11 @@ def _gguf_choices(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Iterato
             return
         choice = plan_files(entry, repository, nodes)
         yield choice
+        # An 8-bit KV cache is considered only to save a stage or to lengthen the context.
         if choice.num_stages > 1 or 0 < choice.context_share < 1:
-            halved = plan_files(entry, repository, nodes, kv_bits=8)
-            if halved.num_stages < choice.num_stages or choice.context_share < 1:
-                choice = halved
+            with_8_bit_kv = plan_files(entry, repository, nodes, kv_bits=8)
+            if with_8_bit_kv.num_stages < choice.num_stages or choice.context_share < 1:
+                choice = with_8_bit_kv
                 yield choice
         is_fast = choice.num_stages == 1 or choice.session_s <= BEARABLE_SESSION_S
         if choice.context_share == 1 and is_fast:
@@ -171,6 +180,8 @@ def safetensors_for(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repos
     fits, choose the smallest that any of them runs."""
 
     def rank(repository: Repository) -> tuple[int, int, bool]:
+        """Return (nodes that run it, those with a fast executor, whether any node runs it). The
+        counts are 0 if it does not fit."""
         running = [node for node in nodes if repository.runs_on(node)]
         if not holds_model(_inputs(repository, entry.cost(repository), running)):
             return 0, 0, bool(running)
@@ -185,8 +196,8 @@ def safetensors_for(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repos
 def better_than(
     entry: CatalogEntry, held: Repository, nodes: Collection[NodeRecord]
 ) -> Repository | None:
-    """Return what would be chosen now, if that is another format or has more bits, or fits at
-    last."""
+    """Return the repository to suggest instead of `held`, the one already downloaded; else None.
+    Today's choice is suggested if it has another format or more bits, or if `held` does not fit."""
     choice = choose_files(entry, nodes)
     best = choice.repository
     if best == held or not choice.plan.pipelines:

@@ -37,7 +37,7 @@ _FAMILIES = (
 def family_tokens(tokens: Container[str]) -> tuple[str, ...]:
     """Return the FIM tokens of a well-known family among a model's `tokens`; empty if there are
     none."""
-    return _family(tokens)[::2]
+    return _family(tokens)[::2]  # without the placeholders between them
 
 
 def infill_template(added_tokens: Container[str], declared: str = "") -> str:
@@ -47,6 +47,8 @@ def infill_template(added_tokens: Container[str], declared: str = "") -> str:
 
 
 def is_template(text: str) -> bool:
+    """Return whether a text is short enough, and has exactly one prefix and one suffix
+    placeholder."""
     placeholders = sorted(
         match.replace(" ", "") for match in PLACEHOLDER.findall(text[:MAX_TEMPLATE])
     )
@@ -54,6 +56,8 @@ def is_template(text: str) -> bool:
 
 
 def _family(tokens: Container[str]) -> tuple[str, ...]:
+    """Return the template parts of the first family whose tokens are all in `tokens`; else
+    empty."""
     for parts in _FAMILIES:
         # Tokens and placeholders alternate.
         if all(token in tokens for token in parts[::2]):

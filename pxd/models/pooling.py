@@ -2,6 +2,9 @@
 
 The files are those of sentence-transformers. Most language models have none; then the embedding is
 the mean over the text's tokens, normalized to length 1.
+
+modules.json lists the steps in order: Transformer, Pooling, any Dense layers, and Normalize.
+Pooling and Dense have their settings in folders of their own.
 """
 
 import math
@@ -20,9 +23,9 @@ from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.model import EncoderTask
 from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, MAX_VECTOR_BYTES, Pooling
 
-_FILE = "modules.json"
-_GENERAL = "config_sentence_transformers.json"
-_OLD_NAMES = {
+_MODULES_FILE = "modules.json"
+_GENERAL_FILE = "config_sentence_transformers.json"
+_LEGACY_POOLING_FLAGS = {
     "pooling_mode_mean_tokens": "mean",
     "pooling_mode_weightedmean_tokens": "weightedmean",
     "pooling_mode_lasttoken": "lasttoken",
@@ -95,6 +98,8 @@ class _Module(msgspec.Struct):
 
 
 class _General(msgspec.Struct):
+    """The contents of config_sentence_transformers.json."""
+
     prompts: dict[str, str | None] | None = None
     default_prompt_name: str | None = None
     activation_fn: str | None = None
@@ -102,6 +107,8 @@ class _General(msgspec.Struct):
 
 
 class _Transformer(msgspec.Struct):
+    """The contents of sentence_*_config.json."""
+
     max_seq_length: Annotated[int, msgspec.Meta(ge=1)] | None = None
     do_lower_case: bool = False
     modality_config: dict[str, Any] = {}
@@ -115,7 +122,11 @@ def read_embedding(directory: Path) -> EmbeddingConfig:
     try:
         config = ModelConfig.read(directory)
         task = encoder_task(config.raw)
-        modules = _modules(directory / _FILE) if (directory / _FILE).is_file() else None
+        modules = (
+            _read_modules(directory / _MODULES_FILE)
+            if (directory / _MODULES_FILE).is_file()
+            else None
+        )
         embedding = _read(directory, config, task, modules)
     except ModelError as error:
         embedding = EmbeddingConfig(flaw=str(error), encoder=task)
@@ -127,9 +138,9 @@ def _read(
 ) -> EmbeddingConfig:
     if config.raw.get("is_causal") is False and not task:
         raise ModelError("its attention is bidirectional, which pxd does only for encoders")
-    general = _settings(directory / _GENERAL, _General)
+    general = _read_settings(directory / _GENERAL_FILE, _General)
     first = next(iter(sorted(directory.glob("sentence_*_config.json"))), None)
-    transformer = _settings(first, _Transformer) if first else _Transformer()
+    transformer = _read_settings(first, _Transformer) if first else _Transformer()
     if "message" in transformer.modality_config:
         raise ModelError(
             "its modality_config puts texts into a chat template, which pxd does not support"
@@ -145,7 +156,7 @@ def _read(
         prompts=_prompts(general),
     )
     if task == "rerank":
-        _check_kinds(modules or [], "(Transformer )?")
+        _check_module_order(modules or [], "(Transformer )?")
         activation = _reranker_activation(config, general)
         return replace(plain, size=1, normalizes=False, activation=activation)
     if general.model_type == "CrossEncoder":
@@ -168,13 +179,15 @@ def _reranker_activation(config: ModelConfig, general: _General) -> Activation:
 def _with_modules(
     directory: Path, plain: EmbeddingConfig, modules: list[_Module]
 ) -> EmbeddingConfig:
+    """Return `plain` with the pooling, dense layers and normalization that `modules` ask for."""
     dense = "(Dense )*" if plain.encoder else ""
-    _check_kinds(modules, f"(Transformer )?Pooling {dense}(Normalize )?")
+    _check_module_order(modules, f"(Transformer )?Pooling {dense}(Normalize )?")
     embedding = replace(plain, normalizes=modules[-1].type == "Normalize")
     for module in modules:
         folder = directory / module.path
+        # The path is untrusted. Allow only the model's directory, or a folder directly in it.
         if folder.name == ".." or "\0" in module.path or directory not in (folder, folder.parent):
-            raise names_file(directory / _FILE, "path")
+            raise names_file(directory / _MODULES_FILE, "path")
         if module.type == "Pooling":
             settings = read_json(folder / "config.json")
             if settings.get("include_prompt") is False and any(embedding.prompts.values()):
@@ -182,8 +195,8 @@ def _with_modules(
             embedding = replace(embedding, pooling=_pooling(settings))
         elif module.type == "Dense":
             if not re.fullmatch("[0-9]{1,2}_Dense", module.path):
-                raise names_file(directory / _FILE, "path")
-            layer = replace(_settings(folder / "config.json", DenseLayer), folder=module.path)
+                raise names_file(directory / _MODULES_FILE, "path")
+            layer = replace(_read_settings(folder / "config.json", DenseLayer), folder=module.path)
             if layer.in_features != embedding.size:
                 raise ModelError(
                     f"{module.path} does not take vectors of {embedding.size} dimensions"
@@ -192,7 +205,7 @@ def _with_modules(
     return embedding
 
 
-def _settings(path: Path, kind: type[SettingsT]) -> SettingsT:
+def _read_settings(path: Path, kind: type[SettingsT]) -> SettingsT:
     """Read a settings file as the type `kind`. An absent file counts as empty."""
     settings = read_json(path) if path.is_file() else {}
     for name in _UNSUPPORTED:
@@ -210,7 +223,7 @@ def _prompts(general: _General) -> dict[str, str]:
     prompts = {name: text or "" for name, text in (general.prompts or {}).items() if name}
     if default := general.default_prompt_name:
         if default not in prompts:
-            raise ModelError(f"{_GENERAL} lacks its default prompt {default[:100]!r}")
+            raise ModelError(f"{_GENERAL_FILE} lacks its default prompt {default[:100]!r}")
         prompts[""] = prompts[default]
     return prompts
 
@@ -222,7 +235,7 @@ def _activation(name: object) -> Activation:
     raise ModelError(f"its activation function is {name!r:.100}, which pxd does not support")
 
 
-def _modules(path: Path) -> list[_Module]:
+def _read_modules(path: Path) -> list[_Module]:
     """Return the modules, each with the last part of its type."""
     try:
         modules = msgspec.json.decode(path.read_bytes(), type=list[_Module])
@@ -231,14 +244,15 @@ def _modules(path: Path) -> list[_Module]:
     return [replace(module, type=module.type.rpartition(".")[2]) for module in modules]
 
 
-def _check_kinds(modules: list[_Module], pattern: str) -> None:
+def _check_module_order(modules: list[_Module], pattern: str) -> None:
+    """Raise `ModelError` unless the modules' types, each followed by a space, match a regex."""
     if not re.fullmatch(pattern, "".join(f"{module.type} " for module in modules)):
         kinds = ", ".join(module.type for module in modules)[:200] or "nothing"
-        raise ModelError(f"{_FILE} asks for {kinds}, which pxd does not support")
+        raise ModelError(f"{_MODULES_FILE} asks for {kinds}, which pxd does not support")
 
 
 def _pooling(config: Config) -> Pooling:
-    old = [name for key, name in _OLD_NAMES.items() if config.get(key)]
+    old = [name for key, name in _LEGACY_POOLING_FLAGS.items() if config.get(key)]
     wanted: Any = config.get("pooling_mode", old or ["mean"])
     names = wanted if isinstance(wanted, list) else [wanted]
     for known in get_args(Pooling):

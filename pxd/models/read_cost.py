@@ -47,8 +47,11 @@ def read_cost(directory: Path) -> ModelCost:
 
 
 def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
-    """Return the cost of the same model with its vision encoder, or why it has none; that is empty
-    for a text model. Raises `ModelError`."""
+    """Add the vision encoder to `text`, the cost of the language model alone.
+
+    Returns a string instead if there is no usable encoder: the reason why pxd cannot run it, or ""
+    for a text-only model. Raises `ModelError`.
+    """
     config = ModelConfig.read(directory)
     has_layout = _has_layout(directory)
     vision = read_vision(directory) if has_layout else vision_of(config)
@@ -59,6 +62,7 @@ def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
 
 
 def _has_layout(directory: Path) -> bool:
+    """Return whether the tensors' names are known, from an index or from weights files."""
     return (directory / INDEX_NAME).is_file() or bool(weight_files(directory))
 
 

@@ -1,4 +1,8 @@
-"""Finds the rope scaling with which a model reads more than its own context."""
+"""Finds the rope scaling with which a model reads more than its own context.
+
+Only YaRN is used, and only where config.json already sets it up, or the family's model card
+documents it. All lengths are in tokens.
+"""
 
 import msgspec
 
@@ -34,18 +38,18 @@ def yarn_for(config: ModelConfig, context: int) -> Yarn | None:
     if context <= native_context:
         return None
     kind = rope.get("rope_type") or rope.get("type") or "default"
-    original = rope.get("original_max_position_embeddings")
+    trained_context = rope.get("original_max_position_embeddings")
     factor = rope.get("factor")
-    maximum = native_context
+    max_context = native_context
     documented = family_of(config.architecture).yarn
-    if kind == "yarn" and isinstance(original, int) and isinstance(factor, int | float):
+    if kind == "yarn" and isinstance(trained_context, int) and isinstance(factor, int | float):
         # Model cards have people add YaRN, but leave `max_position_embeddings` as it is.
-        if context <= original * factor:
-            return Yarn(context, original, factor)
-        maximum = int(max(native_context, original * factor))
+        if context <= trained_context * factor:
+            return Yarn(context, trained_context, factor)
+        max_context = int(max(native_context, trained_context * factor))
     elif kind == "default" and native_context in documented:
-        original, maximum = documented[native_context]
-        if context <= maximum:
-            return Yarn(context, original, context / original)
-    why = "with RoPE scaling" if maximum > native_context else "and pxd cannot extend it"
-    raise ModelError(f"--context {context} is too long: its maximum is {maximum} tokens, {why}")
+        trained_context, max_context = documented[native_context]
+        if context <= max_context:
+            return Yarn(context, trained_context, context / trained_context)
+    why = "with RoPE scaling" if max_context > native_context else "and pxd cannot extend it"
+    raise ModelError(f"--context {context} is too long: its maximum is {max_context} tokens, {why}")

@@ -34,6 +34,7 @@ def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, st
         path = directory / name
         if path.is_file():
             templates |= _by_name(path, read_json(path).get("chat_template"))
+    # Jinja files override the templates in JSON files.
     for path in (*sorted(directory.glob(NAMED)), *directory.glob(JINJA)):
         if text := _read_text(path):
             templates[DEFAULT if path.parent == directory else path.stem] = text
@@ -62,6 +63,7 @@ def write_templates(directory: Path, templates: dict[str, str]) -> None:
 
 
 def _by_name(path: Path, value: Any) -> dict[str, str]:
+    """Normalize a `chat_template` setting: one text, a dict, or a list of names and templates."""
     if isinstance(value, list) and all(isinstance(entry, dict) for entry in value):
         value = {str(entry.get("name")): entry.get("template") for entry in value}
     named = value if isinstance(value, dict) else {DEFAULT: value or ""}

@@ -23,8 +23,9 @@ from pxd.weights.safetensors import read_header
 IMAGE_PROCESSOR_CONFIG = "preprocessor_config.json"
 PROCESSOR_CONFIG = "processor_config.json"
 _DEFAULT_DEEPSTACK = (8, 16, 24)
+"""The encoder layers whose outputs DeepStack uses, if config.json names none."""
 _IMAGE_WORD = re.compile("image|img", re.IGNORECASE)
-_PACKED = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
+_QUANTIZED_DTYPES = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
 
 
 class Vision(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,14 +67,14 @@ def read_vision(directory: Path) -> Vision | None:
     vision = vision_of(config)
     if vision is None or vision.refusal:
         return vision
-    refusal = _lacks_encoder(tensor_names(directory)) or _lacks_processor(directory)
-    return msgspec.structs.replace(vision, refusal=refusal or _lacks_template(directory))
+    refusal = _why_no_encoder(tensor_names(directory)) or _why_no_processor(directory)
+    return msgspec.structs.replace(vision, refusal=refusal or _why_no_template(directory))
 
 
 def _read_gguf_vision(directory: Path) -> Vision:
     """Return a `Vision` with only the architecture and refusal. `Projector` knows the rest."""
     try:
-        return Vision(architecture=Projector(directory).name, refusal=_lacks_template(directory))
+        return Vision(architecture=Projector(directory).name, refusal=_why_no_template(directory))
     except ModelError as error:
         return Vision(architecture="", refusal=str(error))
 
@@ -108,7 +109,9 @@ def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
     config = ModelConfig.read(directory).raw
     processor = read_image_processor(directory) or {}
     try:
-        return vision_cost(config, processor, _plain_bytes(directory), vision.deepstack_layers)
+        return vision_cost(
+            config, processor, _unquantized_encoder_bytes(directory), vision.deepstack_layers
+        )
     except ValueError as error:
         raise ModelError(f"{directory / 'config.json'}: {error}") from error
 
@@ -124,11 +127,12 @@ def with_vision(
     return msgspec.structs.replace(
         text,
         vision=encoder or vision_cost(config, {}, deepstack=vision.deepstack_layers),
+        # The layers that get DeepStack embeddings must stay with the encoder, in the first stage.
         splits=tuple(cut for cut in text.splits if cut >= vision.deepstack_layers),
     )
 
 
-def _plain_bytes(directory: Path) -> int:
+def _unquantized_encoder_bytes(directory: Path) -> int:
     """Return the bytes of the encoder's weights. Return 0 if some are missing, or quantized, which
     executors may undo."""
     files = [path for path in directory.glob("model*.safetensors") if path.is_file()]
@@ -139,7 +143,9 @@ def _plain_bytes(directory: Path) -> int:
                 tensors[name] = info
     if not tensors or {*filter(is_vision_tensor, tensor_names(directory))} - tensors.keys():
         return 0
-    is_packed = any(info.dtype in _PACKED and len(info.shape) > 1 for info in tensors.values())
+    is_packed = any(
+        info.dtype in _QUANTIZED_DTYPES and len(info.shape) > 1 for info in tensors.values()
+    )
     upcast = ModelConfig.read(directory).upcast
     return 0 if is_packed else sum(info.loaded_bytes(upcast=upcast) for info in tensors.values())
 
@@ -155,19 +161,19 @@ def read_image_processor(directory: Path) -> Config | None:
     return read_json(path) if path.is_file() else None
 
 
-def _lacks_encoder(tensors: Iterable[str]) -> str:
+def _why_no_encoder(tensors: Iterable[str]) -> str:
     if any(map(is_vision_tensor, tensors)):
         return ""
     return "this copy of it lacks the weights of the vision encoder"
 
 
-def _lacks_processor(directory: Path) -> str:
+def _why_no_processor(directory: Path) -> str:
     if read_image_processor(directory) is not None:
         return ""
     return f"this copy of it lacks {IMAGE_PROCESSOR_CONFIG}"
 
 
-def _lacks_template(directory: Path) -> str:
+def _why_no_template(directory: Path) -> str:
     """Return a reason if the chat template ignores images, else "". Base models have no template,
     and some fine-tuned ones have one for text alone."""
     if _IMAGE_WORD.search(read_templates(directory, for_images=True).get(DEFAULT, "")):

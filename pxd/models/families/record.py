@@ -1,4 +1,8 @@
-"""The facts about a family of models that its files do not state."""
+"""The facts about a family of models that its files do not state.
+
+A family is the models that share a `model_type` in config.json. `table.py` has the values. MLX,
+PyTorch and SGLang are the engines that run safetensors models.
+"""
 
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
@@ -30,6 +34,7 @@ class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
     interleaves_mrope: bool = False
     """Whether the three take frequencies by turns, instead of a section each."""
     deepstack: bool = False
+    """Whether features from inner layers of the encoder are added to the first decoder layers."""
     bidirectional: Literal["never", "always", "in windows, if configured"] = "never"
     """Where an image's tokens attend to each other."""
     scales_embeddings: bool = False

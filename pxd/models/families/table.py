@@ -1,4 +1,9 @@
-"""One record for each family, by the `model_type` in config.json."""
+"""One record for each family, by the `model_type` in config.json.
+
+A family needs an entry only where it differs from the defaults of `Family`, which explains each
+field. A `not_on_*` text tells the user why that engine refuses the family. `yarn` maps the context
+in config.json to the trained length and the longest context with YaRN, all in tokens.
+"""
 
 from msgspec.structs import replace
 

@@ -1,6 +1,7 @@
 """Estimates what a GGUF model of any architecture costs, from its tensors and settings.
 
-For a plan, llama.cpp itself gives the sizes of weights, KV and state.
+The cost is the bytes and FLOPs of each layer. Only the header is read. Before layers are placed on
+nodes, llama.cpp itself supplies the sizes of the weights, the KV cache and the recurrent state.
 """
 
 import math
@@ -21,9 +22,11 @@ from pxd.planning.model import Experts, ModelCost
 from pxd.weights.gguf import GgufHeader, GgufTensor
 
 _WINDOW_PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "olmo2": 4}
-"""llama.cpp's defaults: the last of so many layers has no window."""
+"""llama.cpp's defaults. With a period of n, every nth layer has full attention, and the others have
+a sliding window."""
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 _RECURRENT = ("ssm_", "time_mix_", "shortconv.")
+"""The prefixes of tensors that only recurrent layers have."""
 
 
 def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
@@ -31,9 +34,10 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     header = read_model(directory)
     num_layers = model_files.layers
     hidden_size = model_files.hidden_size or 0
-    layers: defaultdict[int | None, dict[str, GgufTensor]] = defaultdict(dict)
+    layer_tensors: defaultdict[int | None, dict[str, GgufTensor]] = defaultdict(dict)
     for name, tensor in header.tensors.items():
-        layers[model_files.layer_of(name)][name.split(".", 2)[-1]] = tensor
+        # "blk.7.attn_q.weight" becomes layer_tensors[7]["attn_q.weight"].
+        layer_tensors[model_files.layer_of(name)][name.split(".", 2)[-1]] = tensor
     windows = _windows(header, num_layers, model_files.context or 0)
     num_experts = _per_layer_setting(header, "expert_count", num_layers)
     num_active = _per_layer_setting(header, "expert_used_count", num_layers)
@@ -50,19 +54,23 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     state_bytes = [0] * num_layers
     experts: list[Experts | None] = [None] * num_layers
     for n in range(num_layers):
-        flops[n], experts[n] = _flops_and_experts(layers[n], num_experts[n], num_active[n])
-        if any(name.startswith(_RECURRENT) for name in layers[n]):
+        flops[n], experts[n] = _flops_and_experts(layer_tensors[n], num_experts[n], num_active[n])
+        if any(name.startswith(_RECURRENT) for name in layer_tensors[n]):
             state_bytes[n] = RECURRENT_STATE_BYTES * hidden_size
         elif kv_heads[n] > 0:
             attention_flops[n] = 2 * heads[n] * (key_dims[n] + value_dims[n])
+            # Latent attention (MLA) caches one vector that serves as both key and value.
             cached_dim = key_dims[n] if is_latent else key_dims[n] + value_dims[n]
-            kv_bytes[n] = 2 * kv_heads[n] * cached_dim
+            kv_bytes[n] = 2 * kv_heads[n] * cached_dim  # float16
     task = encoder_task(ModelConfig.read(directory).raw)
-    if task:  # The memory of a forward pass, with its masks, stands where other models have KV.
+    if task:
+        # An embedding model or reranker has no KV cache. Count instead a rough estimate of the
+        # bytes per token of a forward pass (hidden states, MLP, masks), spread over the layers.
         ffn_size = max(_per_layer_setting(header, "feed_forward_length", num_layers))
         pass_bytes = 32 * hidden_size + 12 * ffn_size + 8 * (model_files.context or 0)
         kv_bytes = [1 + pass_bytes // num_layers] * num_layers
         windows = ()
+    # With hyper-connections, several residual streams pass from layer to layer.
     num_streams = read_metadata_value(header, ".hyper_connection.count", _Count, 1) or 1
     cost = ModelCost(
         layer_bytes=model_files.layer_bytes,
@@ -78,7 +86,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         experts=tuple(experts),
         lm_head_flops=2 * hidden_size * (model_files.vocabulary or 0),
         hidden_size=hidden_size * num_streams,
-        activation_bytes=4,
+        activation_bytes=4,  # float32
         context=model_files.context or 0,
         encoder=task,
         gguf=True,
@@ -92,7 +100,8 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
 def _flops_and_experts(
     tensors: dict[str, GgufTensor], num_experts: int, num_active: int
 ) -> tuple[int, Experts | None]:
-    """Return a layer's FLOPs per token, and its routed experts if it has any."""
+    """Return a layer's FLOPs per token, two for each parameter used, and its routed experts if it
+    has any."""
     num_parameters = _count_parameters(list(tensors.values()))
     routed = [tensor for name, tensor in tensors.items() if "_exps." in name]
     if not routed or not num_experts:
@@ -117,6 +126,7 @@ def _windows(header: GgufHeader, layers: int, context: int) -> tuple[int, ...]:
     """Return each layer's sliding window in tokens; 0 for full attention."""
     name = "attention.sliding_window_pattern"
     period = _WINDOW_PERIODS.get(header.architecture, 1)
+    # The setting is either a flag for each layer, or a single number: the period.
     slides = _per_layer_setting(header, name, layers, period)
     if not isinstance(header.setting(name), list):
         period = slides[0]  # The last layer of each period has no window; with 0, all have one.

@@ -12,8 +12,9 @@ WEIGHTS = "model*.gguf"
 MMPROJ = "mmproj.gguf"
 """The vision encoder."""
 MTP_HEAD = "mtp.head"
-"""An MTP head from a repository of its own, in safetensors format. It changes no output, so a model
-has the same fingerprint without it. Other programs would take a *.safetensors file for weights."""
+"""A multi-token prediction (MTP) head, which drafts tokens for speculative decoding. It is in
+safetensors format, but other programs would take a *.safetensors file for the model's weights. It
+changes no output, so a model has the same fingerprint without it."""
 
 _AUXILIARY_TYPES = {
     "adapter": "an adapter",
@@ -24,7 +25,7 @@ _DRAFT_ARCHITECTURES = ("dflash", "dspark", "eagle3", "gemma4-assistant")
 
 
 def is_gguf(directory: Path) -> bool:
-    """Return whether a directory holds a GGUF model. If it also has safetensors, those count."""
+    """Return whether a directory holds a GGUF model. Safetensors take precedence if it has both."""
     return any(directory.glob(WEIGHTS)) and not any(directory.glob("model*.safetensors*"))
 
 
@@ -72,6 +73,7 @@ def auxiliary_kind(header: GgufHeader) -> str:
     if kind in _AUXILIARY_TYPES:
         return _AUXILIARY_TYPES[kind]
     has_first_layer = any(name.startswith("blk.0.") for name in header.tensors)
+    # A file with MTP layers but no layer 0 is only the head, unless layer 0 is in another part.
     is_mtp_head = (
         header.setting("nextn_predict_layers")
         and not has_first_layer

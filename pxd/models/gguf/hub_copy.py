@@ -1,4 +1,11 @@
-"""Makes a sparse copy of a GGUF model on the hub, and downloads chunks into it.
+"""Downloads a GGUF model from the Hugging Face hub, so that a node stores only the layers it runs.
+
+1. `read_headers` downloads the header of each GGUF file: all bytes before its first tensor.
+2. `store_headers` makes a sparse copy: full-size files with a header each, followed by holes.
+3. `download_chunks` fills holes by HTTP range requests. A chunk is up to 256 KiB of one tensor.
+
+A large model comes in several GGUF files, its parts. A projector (vision encoder) is one more file.
+The copy gives them fixed local names, such as model.gguf, whatever their paths on the hub.
 
 Everything here blocks, and raises `ModelError` and `OSError`.
 """
@@ -44,18 +51,21 @@ CHUNKS_PER_WRITE = 32
 
 
 def read_headers(source: str, commit: str = "") -> dict[str, RemoteGguf]:
-    """Download the headers of OWNER/REPO:TAG and of its projector, by their names in a copy."""
-    name, _, tag = source.partition(":")
-    repository = GgufRepository(name, commit)
-    model = repository.find_model(tag)
+    """Download the headers of the model OWNER/REPO:TAG and of its projector, and return them by
+    local name. Without a `commit`, use the latest."""
+    repository_id, _, tag = source.partition(":")
+    repository = GgufRepository(repository_id, commit)
+    first_part_path = repository.find_model(tag)
     parts: list[RemoteGguf] = []
-    for path in part_names(Path(model)):
+    for path in part_names(Path(first_part_path)):
         parts.append(repository.read(str(path)))
-        if sum(len(part.head) for part in parts) > MAX_METADATA_BYTES:
-            raise ModelError(f"the headers of {model} exceed {MAX_METADATA_BYTES >> 20} MiB")
+        if sum(len(part.header_bytes) for part in parts) > MAX_METADATA_BYTES:
+            raise ModelError(
+                f"the headers of {first_part_path} exceed {MAX_METADATA_BYTES >> 20} MiB"
+            )
     remotes = dict(zip(part_file_names(len(parts)), parts, strict=True))
     hidden_size = read_metadata_value(parts[0].header, ".embedding_length", int)
-    if projector := repository.find_projector(model, hidden_size):
+    if projector := repository.find_projector(first_part_path, hidden_size):
         remotes[MMPROJ] = projector
     return remotes
 
@@ -63,26 +73,36 @@ def read_headers(source: str, commit: str = "") -> dict[str, RemoteGguf]:
 def store_headers(
     store: model_store.ModelStore, name: str, remotes: Mapping[str, RemoteGguf]
 ) -> Path:
-    """Return the copy of the model `name` with these headers. Weights that are here stay."""
-    parts = [remote for file, remote in remotes.items() if file != MMPROJ]
+    """Create or repair the sparse copy of the model `name`, and return its directory.
+
+    `remotes` is the result of `read_headers`. Chunks that were downloaded earlier are kept.
+    """
+    parts = [remote for local_name, remote in remotes.items() if local_name != MMPROJ]
     header = join_parts({Path(part.file.path): part.header for part in parts})
-    texts = metadata_texts(Path(parts[0].file.path), header)
-    origin = {file: remote.file for file, remote in remotes.items()}
+    first_part = parts[0].file
+    texts = metadata_texts(Path(first_part.path), header)  # config.json and other small files
+    hub_files = {local_name: remote.file for local_name, remote in remotes.items()}
     store.root.mkdir(parents=True, exist_ok=True)
-    # The name of the copy's directory depends on the files in it.
+    # The copy's directory is named after two digests of its files. To compute them, write the
+    # files to a scratch directory first. The store deletes any ".*.part" that a crash leaves.
     with TemporaryDirectory(prefix=".", suffix=".part", dir=store.root) as temporary:
         scratch = Path(temporary)
         _write_files(scratch, texts, remotes)
+        # The fingerprint identifies configuration and weights. No weights are here yet, so the
+        # hub's digests stand for them. The files digest also covers the small files.
         fingerprint = describe_files(scratch, layout_only=True).layout
-        fingerprint += contents_digest({file: origin[file].digest for file in origin})
+        fingerprint += contents_digest(
+            {local_name: hub_files[local_name].digest for local_name in hub_files}
+        )
         files_digest = digest_metadata(scratch, fingerprint)
-    label = ModelLabel(name, fingerprint, files_digest, parts[0].file.commit)
+    label = ModelLabel(name, fingerprint, files_digest, first_part.commit)
     directory = store.directory_of(name, label)
     model_store.make_directory(directory)
     for earlier in store.directories(name):
-        _link_unchanged(earlier, directory, origin)
-    _write_files(directory, texts | {ORIGIN: msgspec.json.encode(origin).decode()}, remotes)
-    # The same bytes in a later commit are the same revision, and keep their label.
+        _link_unchanged(earlier, directory, hub_files)
+    _write_files(directory, texts | {ORIGIN: msgspec.json.encode(hub_files).decode()}, remotes)
+    # The label file comes last, because it makes the store list the directory. An intact label is
+    # kept: the same bytes in a later commit are the same revision.
     if not (directory / LABEL).exists() or damaged_metadata(directory):
         model_store.write_label(directory, label)
     return directory
@@ -91,28 +111,40 @@ def store_headers(
 def _write_files(
     directory: Path, texts: Mapping[str, str], remotes: Mapping[str, RemoteGguf]
 ) -> None:
-    heads: dict[MetadataFile | WeightsFile, bytes] = {}
-    for name, text in texts.items():
+    """Write the small files and the sparse GGUF files. Leave alone those that are already right."""
+    leading_bytes: dict[MetadataFile | WeightsFile, bytes] = {}
+    for local_name, text in texts.items():
         data = text.encode()
-        heads[MetadataFile(name, len(data), digest_of(data))] = data
-    for name, remote in remotes.items():
-        data = remote.head
-        heads[WeightsFile(name, remote.file.size, len(data), digest_of(data))] = data
-    for file, data in heads.items():
-        if not model_store.has_header(directory, file):
-            model_store.write_header(directory, file, data)
+        leading_bytes[MetadataFile(local_name, len(data), digest_of(data))] = data
+    for local_name, remote in remotes.items():
+        data = remote.header_bytes
+        leading_bytes[WeightsFile(local_name, remote.file.size, len(data), digest_of(data))] = data
+    for entry, data in leading_bytes.items():
+        # To the store, all of a small file is its "header".
+        if not model_store.has_header(directory, entry):
+            model_store.write_header(directory, entry, data)
 
 
-def _link_unchanged(earlier: Path, directory: Path, origin: Mapping[str, HubFile]) -> None:
-    """Reuse the files of an earlier revision. A new chat template changes only the first part."""
-    for name, file in read_origin(earlier).items():
-        is_same = name in origin and origin[name].digest == file.digest
-        if is_same and journal_path(earlier / name).exists() and not (directory / name).exists():
+def _link_unchanged(earlier: Path, directory: Path, hub_files: Mapping[str, HubFile]) -> None:
+    """Hard-link the unchanged GGUF files of an `earlier` copy into `directory`.
+
+    A new chat template, for example, changes only the first part. Each file's journal, which lists
+    the chunks that are present, is copied along.
+    """
+    for local_name, hub_file in read_origin(earlier).items():
+        is_same = local_name in hub_files and hub_files[local_name].digest == hub_file.digest
+        if (
+            is_same
+            and journal_path(earlier / local_name).exists()
+            and not (directory / local_name).exists()
+        ):
             try:
-                os.link(earlier / name, directory / name)
-                shutil.copyfile(journal_path(earlier / name), journal_path(directory / name))
+                os.link(earlier / local_name, directory / local_name)
+                shutil.copyfile(
+                    journal_path(earlier / local_name), journal_path(directory / local_name)
+                )
             except OSError as error:
-                log.info("%s will be downloaded again: %s", file.path, error)
+                log.info("%s will be downloaded again: %s", hub_file.path, error)
 
 
 def download_chunks(
@@ -127,29 +159,33 @@ def download_chunks(
     Args:
         numbers: The chunks, in ascending order.
         on_received: Gets the size of each chunk. If it raises, the download stops.
-        max_seconds: After this time, no further request is begun.
+        max_seconds: After this time, no further request is begun, so chunks may remain missing.
     """
     deadline = time.monotonic() + max_seconds
     with closing(reader):
-        for run in _requests(numbers):
+        for run in _consecutive_runs(numbers):
             last_offset, last_size = file.span(run[-1], 1)
-            end = last_offset + last_size
+            run_end_offset = last_offset + last_size
             for index in range(0, len(run), CHUNKS_PER_WRITE):
                 chunks = []
                 try:
                     for number in run[index : index + CHUNKS_PER_WRITE]:
-                        chunks.append(reader.read(*file.span(number, 1), read_ahead_to=end))
+                        offset, size = file.span(number, 1)
+                        # Reading ahead lets one HTTP response serve the whole run.
+                        chunks.append(reader.read(offset, size, read_ahead_to=run_end_offset))
                         on_received(len(chunks[-1]))
                 except HubUnavailable:
                     _write_chunks(file, run[index], chunks)
                     raise
                 _write_chunks(file, run[index], chunks)
+            # Without range requests, the next call would have to start at byte 0, so go on.
             if reader.supports_ranges and time.monotonic() > deadline:
                 return
 
 
-def _requests(numbers: Sequence[int]) -> Iterator[list[int]]:
+def _consecutive_runs(numbers: Sequence[int]) -> Iterator[list[int]]:
     """Split chunks into consecutive runs, one for each request."""
+    # In (index, number), the difference stays the same while the numbers are consecutive.
     for _, group in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
         run = [number for _, number in group]
         for index in range(0, len(run), CHUNKS_PER_REQUEST):

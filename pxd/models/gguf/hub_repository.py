@@ -1,6 +1,9 @@
 """Finds the GGUF files that OWNER/REPO:TAG means on the hub, and reads their headers.
 
 Everything here blocks, and raises `ModelError`.
+
+A tag is a quantization (Q4_K_M), a file name or a folder. A large model is split into several
+files, its parts, and goes by the path of the first. A projector is a vision encoder.
 """
 
 import logging
@@ -45,9 +48,11 @@ RETRY_PAUSES_S = (0.5, 2.0, 5.0)
 
 
 class RemoteGguf(NamedTuple):
+    """A GGUF file on the hub, with its header both parsed and raw."""
+
     file: HubFile
     header: GgufHeader
-    head: bytes
+    header_bytes: bytes
     """All bytes before the first tensor."""
 
 
@@ -92,6 +97,8 @@ class GgufRepository:
     def find_projector(self, model: str, hidden_size: int) -> RemoteGguf | None:
         """Find the vision encoder in the model's folder or above it."""
         nearby = [path for path in self.paths if Path(path).parent in Path(model).parents]
+        # Try the files whose names fit the model, the nearest first, then any other. The header
+        # decides.
         by_name = choose_projectors(model, nearby)
         by_name.sort(key=lambda path: -path.count("/"))
         others = [path for path in nearby if model_stem(path) != model_stem(model)]
@@ -120,6 +127,8 @@ class GgufRepository:
         return _read_header(self.name, file)
 
     def _describe(self, path: str) -> HubFile:
+        """Look up a file's size and digest. The listing has the digest only for files in Git
+        LFS."""
         from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
         if path not in self._listing:
@@ -167,6 +176,8 @@ def _with_tag(paths: list[str], tag: str) -> Iterator[str]:
 
 @lru_cache(maxsize=1)  # A model's header is read to resolve its name, and then to store it.
 def _read_header(repository: str, file: HubFile) -> RemoteGguf:
+    """Download a header. GGUF does not state its length, so read in doubling steps until it
+    parses."""
     limit = min(file.size, MAX_HEADER_BYTES)
     data = b""
     header = None
@@ -178,5 +189,6 @@ def _read_header(repository: str, file: HubFile) -> RemoteGguf:
         size = header.size if header and header.tensors else file.size
         if header is None or size > limit:
             raise ModelError(f"{file.path} on Hugging Face is damaged; choose another quantization")
+        # The padding before the first tensor may still be missing.
         data += reader.read(len(data), max(0, size - len(data)))
     return RemoteGguf(file, header, data[:size])

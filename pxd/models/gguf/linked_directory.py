@@ -1,7 +1,12 @@
-"""Makes a model's directory for a GGUF file, or for Ollama's manifest of one.
+"""Presents a local GGUF model as a Hugging Face model directory, which the rest of pxd expects.
 
-It has links to the weights, and small files in Hugging Face's layout that repeat what pxd needs of
-the metadata. No architecture is refused here: llama.cpp reads the header itself.
+The directory has symbolic links to the weights, and small JSON files (config.json and others) that
+are generated from the GGUF header. They are only for pxd. llama.cpp reads the header itself, so no
+architecture is refused here.
+
+Throughout, `source_path` is what the user named: a GGUF file, the first part of a split one, or an
+Ollama manifest, which lists a GGUF file and its settings. A metadata key with a leading dot is
+relative to the architecture: ".block_count" may mean "llama.block_count".
 """
 
 import hashlib
@@ -34,11 +39,12 @@ from pxd.models.store.local_models import gguf_of, layers_of, parts_of, projecto
 from pxd.models.template_files import DEFAULT, TOKENIZER_CONFIG
 from pxd.weights.gguf import GgufHeader, read_header, read_parts
 
-_Size = Annotated[int, msgspec.Meta(ge=1)]
+_PositiveInt = Annotated[int, msgspec.Meta(ge=1)]
 _POOLINGS = {0: "mean", 1: "mean", 2: "cls", 3: "lasttoken"}
-"""By llama.cpp's numbers. 0 is no pooling, which is of no use to clients."""
+"""The pooling mode for each of llama.cpp's pooling types. Type 0 is no pooling, but clients need
+one vector per text, so it becomes the mean."""
 _RANK_POOLING = 4
-_ENCODERS = ("gemma-embedding", "llama-embed", "t5encoder")
+_ENCODER_ARCHITECTURES = ("gemma-embedding", "llama-embed", "t5encoder")
 """Their files need not say that attention is bidirectional."""
 
 
@@ -49,19 +55,21 @@ class _Contents(NamedTuple):
     links: dict[str, str]
 
 
-def write_directory(file: Path, target: Path) -> None:
+def write_directory(source_path: Path, target: Path) -> None:
     """Fill the new or empty directory `target`. Raises `ModelError` and `OSError`."""
-    _write(_contents(file), target)
+    _write(_current_contents(source_path), target)
 
 
-def linked_directory(file: Path, root: Path) -> Path:
-    """Return the directory below `root` for the file as it is now; made if need be. Raises
+def linked_directory(source_path: Path, root: Path) -> Path:
+    """Return the model's directory below `root`, and create it if necessary. Raises
     `ModelError`."""
-    contents = _contents(file)
+    contents = _current_contents(source_path)
+    # The name is a hash of the contents, so an existing directory never needs an update.
     directory = root / hashlib.sha256(ascii(contents).encode()).hexdigest()[:16]
     try:
         if not directory.is_dir():
             root.mkdir(parents=True, exist_ok=True)
+            # Fill and then rename, so that nobody sees a half-written directory.
             staging = Path(tempfile.mkdtemp(dir=root))
             try:
                 _write(contents, staging)
@@ -70,15 +78,15 @@ def linked_directory(file: Path, root: Path) -> Path:
                 shutil.rmtree(staging, ignore_errors=True)
     except OSError as error:
         if not os.path.isdir(directory):  # Otherwise, another thread was faster.
-            raise disk_error(file.name, error) from error
+            raise disk_error(source_path.name, error) from error
     return directory
 
 
 @contextmanager
-def temporary_directory(file: Path) -> Iterator[Path]:
+def temporary_directory(source_path: Path) -> Iterator[Path]:
     """Yield a model directory for a GGUF file, and delete it afterward. Raises `ModelError`."""
     with tempfile.TemporaryDirectory(prefix="pxd-") as root:
-        yield linked_directory(file, Path(root))
+        yield linked_directory(source_path, Path(root))
 
 
 def why_unusable(source: str) -> str:
@@ -86,13 +94,14 @@ def why_unusable(source: str) -> str:
     if nothing is, and for any other source."""
     try:
         if os.path.isabs(source) and os.path.isfile(source):
-            _contents(Path(source))
+            _current_contents(Path(source))
     except ModelError as error:
         return str(error)
     return ""
 
 
 def _write(contents: _Contents, target: Path) -> None:
+    # This marks the directory as pxd's own. In any other, links that lead outside are refused.
     (target / SIDE_DIRECTORY).mkdir(parents=True)
     for name, text in contents.texts.items():
         (target / name).parent.mkdir(exist_ok=True)
@@ -101,59 +110,75 @@ def _write(contents: _Contents, target: Path) -> None:
         (target / name).symlink_to(path)
 
 
-def _contents(file: Path) -> _Contents:
-    paths = (file, *layers_of(file).values(), *parts_of(gguf_of(file)), *projectors_of(file))
+def _current_contents(source_path: Path) -> _Contents:
+    """Return what the directory must hold. The result is cached until an input file changes."""
+    # The "layers" of an Ollama manifest are files, as in a container image.
+    paths = (
+        source_path,
+        *layers_of(source_path).values(),
+        *parts_of(gguf_of(source_path)),
+        *projectors_of(source_path),
+    )
     stamps = []
     for path in paths:
-        with suppress(OSError):  # Whoever needs the file says that it is missing.
+        with suppress(OSError):  # A missing file is reported when it is read.
             stat = path.stat()
             stamps.append((os.path.realpath(path), stat.st_ino, stat.st_size, stat.st_ctime_ns))
-    return _read(file, tuple(stamps))
+    return _build_contents(source_path, tuple(stamps))
 
 
 @lru_cache(maxsize=64)
-def _read(file: Path, _stamps: object) -> _Contents:
-    parts = parts_of(gguf_of(file))
+def _build_contents(source_path: Path, _stamps: object) -> _Contents:
+    """Read the headers and generate the contents. `_stamps` serves only as part of the cache
+    key."""
+    parts = parts_of(gguf_of(source_path))
     header = read_parts(parts)
-    texts = metadata_texts(file, header)
+    texts = metadata_texts(source_path, header)
     links = dict(zip(part_file_names(len(parts)), parts, strict=True))
-    if projector := next(_fitting_projectors(file, header.setting("embedding_length")), None):
+    if projector := next(
+        _fitting_projectors(source_path, header.setting("embedding_length")), None
+    ):
         links[MMPROJ] = projector
     return _Contents(texts, {name: os.path.realpath(path) for name, path in links.items()})
 
 
-def metadata_texts(file: Path, header: GgufHeader) -> dict[str, str]:
+def metadata_texts(source_path: Path, header: GgufHeader) -> dict[str, str]:
     """Return the small files of a model's directory, by name. Raises `ModelError`."""
     try:
-        config = _config(header)
-        settings = {"config.json": config, **_settings(file, header), **_pooling(header, config)}
+        config = _build_config(header)
+        settings = {
+            "config.json": config,
+            **_tokenizer_and_generation_files(source_path, header),
+            **_pooling_files(header, config),
+        }
         texts = {
             name: json.dumps(content, indent=1, default=str) for name, content in settings.items()
         }
         if max(map(len, texts.values())) > MAX_CONFIG_BYTES:
             raise ModelError(f"its templates and settings have over {MAX_CONFIG_BYTES} bytes")
     except ModelError as error:
-        raise ModelError(f"{file} cannot be used: {error}") from error
+        raise ModelError(f"{source_path} cannot be used: {error}") from error
     return texts
 
 
-def _config(header: GgufHeader) -> Config:
+def _build_config(header: GgufHeader) -> Config:
     """Translate a GGUF header into the contents of config.json."""
     if kind := auxiliary_kind(header):
         raise ModelError(f"it is {kind}, not a language model; name the model's own file")
-    name = read_metadata_value(
+    architecture = read_metadata_value(
         header, "general.architecture", Annotated[str, msgspec.Meta(max_length=64)]
     )
-    blocks = read_metadata_value(header, ".block_count", _Size)
-    layers = blocks - read_metadata_value(header, ".nextn_predict_layers", int, 0)
-    if not 0 < layers <= blocks <= min(len(header.tensors), MAX_LAYERS):
-        raise ModelError(f"it claims {layers} layers, and has {len(header.tensors)} tensors")
+    num_blocks = read_metadata_value(header, ".block_count", _PositiveInt)
+    # The block count includes multi-token prediction layers, which only draft tokens.
+    num_layers = num_blocks - read_metadata_value(header, ".nextn_predict_layers", int, 0)
+    if not 0 < num_layers <= num_blocks <= min(len(header.tensors), MAX_LAYERS):
+        raise ModelError(f"it claims {num_layers} layers, and has {len(header.tensors)} tensors")
     config = {
-        "model_type": name,
-        "num_hidden_layers": layers,
-        "hidden_size": read_metadata_value(header, ".embedding_length", _Size),
+        "model_type": architecture,
+        "num_hidden_layers": num_layers,
+        "hidden_size": read_metadata_value(header, ".embedding_length", _PositiveInt),
         "vocab_size": header.metadata.array_length("tokenizer.ggml.tokens"),
-        "max_position_embeddings": read_metadata_value(header, ".context_length", _Size),
+        "max_position_embeddings": read_metadata_value(header, ".context_length", _PositiveInt),
         "tie_word_embeddings": "output.weight" not in header.tensors,
     }
     if (scaling := read_metadata_value(header, ".rope.scaling.type", str, "none")) != "none":
@@ -163,14 +188,17 @@ def _config(header: GgufHeader) -> Config:
             "factor": read_metadata_value(header, ".rope.scaling.factor", float, 1.0),
             "original_max_position_embeddings": length or None,
         }
-    if read_metadata_value(header, ".attention.causal", bool, name not in _ENCODERS):
+    is_causal_by_default = architecture not in _ENCODER_ARCHITECTURES
+    is_causal = read_metadata_value(header, ".attention.causal", bool, is_causal_by_default)
+    has_classifier = "cls.weight" in header.tensors or "cls.output.weight" in header.tensors
+    if is_causal:
         if read_metadata_value(header, ".pooling_type", int, 0) == _RANK_POOLING:
             raise ModelError(
                 "it is a reranker built on a chat model, which pxd does not support; "
                 "`pxd pull bge-reranker-v2-m3` gets one that works"
             )
-        config["encoder_task"] = ""
-    elif header.tensors.keys() & {"cls.weight", "cls.output.weight"}:
+        config["encoder_task"] = ""  # not an encoder
+    elif has_classifier:
         config["encoder_task"] = "rerank"
         # As in llama.cpp, the score is the logit.
         config["sentence_transformers"] = {"activation_fn": "torch.nn.modules.linear.Identity"}
@@ -182,39 +210,46 @@ def _config(header: GgufHeader) -> Config:
     return config
 
 
-def _settings(file: Path, header: GgufHeader) -> dict[str, Config]:
-    key = "tokenizer.chat_template"
+def _tokenizer_and_generation_files(source_path: Path, header: GgufHeader) -> dict[str, Config]:
+    """Return the contents of tokenizer_config.json and generation_config.json, by file name."""
+    # The default template is under this key, and any other under "tokenizer.chat_template.NAME".
+    template_key = "tokenizer.chat_template"
     templates = [
         {
-            "name": name[len(key) + 1 :] or DEFAULT,
-            "template": read_metadata_value(header, name, str),
+            "name": key[len(template_key) + 1 :] or DEFAULT,
+            "template": read_metadata_value(header, key, str),
         }
-        for name in header.metadata
-        if f"{name}.".startswith(f"{key}.")
+        for key in header.metadata
+        if key == template_key or key.startswith(f"{template_key}.")
     ]
-    generation = generation_config(file, header.metadata)
-    tokenizer, tokens = special_tokens(header, f"{templates} {generation}")
+    generation = generation_config(source_path, header.metadata)
+    # The text is only searched for a token that the templates or stop strings may mention.
+    tokenizer, token_settings = special_tokens(header, f"{templates} {generation}")
     return {
         TOKENIZER_CONFIG: tokenizer | {"chat_template": templates},
-        "generation_config.json": generation | tokens,
+        "generation_config.json": generation | token_settings,
     }
 
 
-def _pooling(header: GgufHeader, config: Config) -> dict[str, object]:
-    """Return the files of sentence-transformers. As in llama.cpp, embeddings are normalized."""
+def _pooling_files(header: GgufHeader, config: Config) -> dict[str, object]:
+    """Return the sentence-transformers files that say how to pool hidden states into an embedding;
+    none unless the model makes embeddings. As in llama.cpp, embeddings are normalized."""
     pooling = read_metadata_value(header, ".pooling_type", int, 0)
     task = config["encoder_task"]
-    if task == "rerank" or not (task or pooling):
+    is_text_generator = not task and not pooling
+    if task == "rerank" or is_text_generator:
         return {}
-    kinds = {"": "Transformer", "1_Pooling": "Pooling", "2_Normalize": "Normalize"}
+    modules_by_folder = {"": "Transformer", "1_Pooling": "Pooling", "2_Normalize": "Normalize"}
     return {
-        "modules.json": [{"path": path, "type": kind} for path, kind in kinds.items()],
+        "modules.json": [{"path": path, "type": kind} for path, kind in modules_by_folder.items()],
         "1_Pooling/config.json": {"pooling_mode": _POOLINGS.get(pooling, "rank")},
     }
 
 
-def _fitting_projectors(file: Path, hidden_size: int) -> Iterator[Path]:
-    for path in projectors_of(file):
+def _fitting_projectors(source_path: Path, hidden_size: int) -> Iterator[Path]:
+    """Yield the vision encoders that come with the model and match its hidden size, the best
+    first."""
+    for path in projectors_of(source_path):
         with suppress(ModelError):  # The model runs without it.
             if is_projector_for(read_header(path), hidden_size):
                 yield path

@@ -14,8 +14,11 @@ bytes can be in many commits."""
 
 
 class HubFile(msgspec.Struct, frozen=True):
+    """A file in a Hugging Face repository. Other nodes send this, so every field is bounded."""
+
     commit: Annotated[str, msgspec.Meta(pattern=r"\A\w{1,64}\Z")]
     path: Annotated[str, msgspec.Meta(pattern=r"\A(?!/|(.*/)?\.\./).{1,512}\Z")]
+    """Relative to the repository: no leading slash, and no "../"."""
     size: Annotated[int, msgspec.Meta(ge=1, le=MAX_MODEL_BYTES)]
     digest: Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,128}\Z")]
     """The published SHA-256, or else the file's ETag."""

@@ -2,6 +2,10 @@
 
 The node that takes a request has neither the encoder's weights nor, perhaps, llama.cpp. So pxd
 chooses an image's size, as the model's makers do, and gives llama.cpp an image of that size.
+
+The encoder cuts an image into square patches, and merges a square of patches into each token. A
+tiled encoder (Idefics3) runs once for each tile of the image, and once for a thumbnail of all of
+it.
 """
 
 import math
@@ -32,6 +36,7 @@ class Kind(NamedTuple):
     token: str
     """The token that embeddings replace."""
     around: tuple[str, str] = ("", "")
+    """The text before and after an image's tokens."""
     merge: int = 1
     """By default, the patches along the side of a token."""
     tokens: tuple[int, int] = (8, MAX_IMAGE_TOKENS)
@@ -93,20 +98,29 @@ class Projector:
             )
         self.kind = kind
         self.mrope = kind is _QWEN
+        """Whether image tokens have positions by row and column (multimodal RoPE)."""
         self.tiled = self.name == "idefics3"
-        self._width = read_metadata_value(model_header, ".embedding_length", _Size)
+        self._hidden_size = read_metadata_value(model_header, ".embedding_length", _Size)
         self.deepstack_layers = read_metadata_value(model_header, ".n_deepstack_layers", _Size, 0)
-        is_small = self._width in (1536, 2560)  # Gemma 4 E2B and E4B
+        is_small = self._hidden_size in (1536, 2560)  # Gemma 4 E2B and E4B
         self.bidirectional = self.name == "gemma3" or (kind is _GEMMA4 and not is_small)
+        """Whether the tokens of an image attend to each other in both directions."""
         self._merge = (
-            self._size("projector.scale_factor") or self._size("spatial_merge_size") or kind.merge
+            self._vision_setting("projector.scale_factor")
+            or self._vision_setting("spatial_merge_size")
+            or kind.merge
         )
-        self.side = self._size("patch_size") * self._merge
+        self.side = self._vision_setting("patch_size") * self._merge
         """The pixels along the side of a token."""
-        self.tile = self._size("image_size") if self.tiled or self.name == "gemma3" else self.side
+        self.tile = (
+            self._vision_setting("image_size") if self.tiled or self.name == "gemma3" else self.side
+        )
         """An image's sides are multiples of this."""
-        self._longest = self._size("preproc_image_size") or (4 * self.tile if self.tiled else 0)
-        longest = self._longest or self.tile
+        self._max_edge_pixels = self._vision_setting("preproc_image_size") or (
+            4 * self.tile if self.tiled else 0
+        )
+        """The limit for an image's longer edge; 0 if the encoder has none."""
+        longest = self._max_edge_pixels or self.tile
         if not 0 < self.side <= self.tile <= longest <= min(128 * self.side, 4096):
             raise ModelError("its mmproj file has impossible sizes; pull it again")
         min_pixels = read_metadata_value(self._header, "clip.vision.image_min_pixels", int, 0)
@@ -116,21 +130,22 @@ class Projector:
             max(min_pixels // self.side**2, kind.tokens[0]), MAX_IMAGE_TOKENS // 4
         )
 
-    def _size(self, name: str) -> int:
+    def _vision_setting(self, name: str) -> int:
+        """Return an integer from the encoder's metadata; 0 if it is missing."""
         return int(read_metadata_value(self._header, f"clip.vision.{name}", _Size, 0))
 
     def sizes(self, width: int, height: int) -> list[tuple[int, int]]:
         """Return the sizes in pixels to which an image is scaled, one after the other."""
         if self.name == "gemma3":
             return [(self.tile, self.tile)]
-        if self._longest:
+        if self._max_edge_pixels:
             return self._fit_longest_edge(width, height)
         return [self._fit_token_limits(width, height)]
 
     def _fit_longest_edge(self, width: int, height: int) -> list[tuple[int, int]]:
         """Scale to the limit for the longer edge, then round up to whole tiles."""
         longer = max(width, height)
-        edge = self._longest if self.tiled else min(self._longest, longer)
+        edge = self._max_edge_pixels if self.tiled else min(self._max_edge_pixels, longer)
         width = max(1, width * edge // longer)
         height = max(1, height * edge // longer)
         sizes = []
@@ -146,7 +161,7 @@ class Projector:
         nudge = 0 if self.mrope else 1e-6  # Only Qwen rounds halves to even numbers.
         columns = max(1, round(width / self.tile + nudge))
         rows = max(1, round(height / self.tile + nudge))
-        max_tokens = self.kind.tokens[1]
+        _, max_tokens = self.kind.tokens
         is_too_small = columns * rows < self._min_tokens
         if is_too_small or columns * rows > max_tokens:
             limit = self._min_tokens if is_too_small else max_tokens
@@ -175,21 +190,23 @@ class Projector:
     @property
     def max_tokens(self) -> int:
         """The max number of tokens from one pass of the encoder, without separators."""
-        edge = self.tile if self.tile > self.side else self._longest
+        edge = self.tile if self.tile > self.side else self._max_edge_pixels
+        # Without a limit for the edge, the projector's limit for tokens applies.
         return math.ceil(edge / self.side) ** 2 or self.kind.tokens[1]
 
     def cost(self) -> VisionCost:
         """Estimate the encoder's memory. llama.cpp computes in float32, and reuses the memory of
         each layer."""
         patches = self.max_tokens * self._merge**2
-        values_per_patch = 4 * self._size("embedding_length")
-        values_per_patch += 2 * self._size("feed_forward_length")
+        values_per_patch = 4 * self._vision_setting("embedding_length")
+        values_per_patch += 2 * self._vision_setting("feed_forward_length")
         if self.name == "qwen2.5vl_merger":
             values_per_patch += 2 * patches  # the mask of its windows
-        passes = math.ceil(self._longest / self.tile) ** 2 + 1 if self.tiled else 1
+        passes = math.ceil(self._max_edge_pixels / self.tile) ** 2 + 1 if self.tiled else 1
         tokens = passes * self.max_tokens
+        # Below, 4 is the bytes of a float32.
         pixel_bytes = 4 * 3 * 3 * tokens * self.side**2
-        embedding_bytes = 4 * (1 + self.deepstack_layers) * tokens * self._width
+        embedding_bytes = 4 * (1 + self.deepstack_layers) * tokens * self._hidden_size
         cache_bytes = max(ENCODED_IMAGES * embedding_bytes, MIN_CACHE_BYTES)
         pass_bytes = 4 * patches * values_per_patch + pixel_bytes + 2 * embedding_bytes
         return VisionCost(

@@ -9,6 +9,7 @@ from pxd.models.store.manifest import TOKENIZERS
 from pxd.models.template_files import NAMED
 
 CONFIG = "adapter_config.json"
+# The adapter's weights, as the libraries PEFT and mlx-lm name them.
 PEFT = "adapter_model.safetensors"
 MLX = "adapters.safetensors"
 BESIDE = (*TOKENIZERS, "*token*.json", "merges.txt", "chat_template*", NAMED)
@@ -21,13 +22,14 @@ def find_adapter(name: str) -> Path:
         directory = Path(name)
     elif is_hub_id(name):
         directory = fetch_files(name, (CONFIG, *BESIDE))
+        # Download weights only from a repository that is an adapter.
         if (directory / CONFIG).is_file():
             fetch_large(name, directory, (PEFT, MLX))
     else:
         raise ModelError(
             f"{name!r} is not an adapter: it is neither a directory nor a Hugging Face ID"
         )
-    checked_directory(directory)
+    checked_directory(directory)  # Raises for links that lead out of it.
     if not (directory / CONFIG).is_file():
         raise ModelError(f"{name} is not an adapter: it has no {CONFIG}")
     return directory

@@ -3,6 +3,9 @@ former. Everything here blocks, and may raise `OSError`.
 
 pxd writes a receipt for each file that it downloads. Receipts lie in the repository's directory,
 so they go when a user deletes that. One counts only while its file's modification time is as noted.
+
+In the cache, `root` is a repository's directory, models--OWNER--NAME. The bytes of a file are in
+blobs/DIGEST (`data` below), and snapshots/COMMIT/PATH links to them (`file` is that COMMIT/PATH).
 """
 
 import hashlib
@@ -62,7 +65,7 @@ def write_receipt(repository: str, data: Path, file: str) -> None:
     changed = data.stat().st_mtime_ns if data.exists() else 0
     receipt = _Receipt(data.relative_to(root).as_posix(), file, changed)
     (root / RECEIPTS).mkdir(exist_ok=True)
-    _path_of(root, receipt).write_bytes(msgspec.json.encode(receipt))
+    _receipt_path(root, receipt).write_bytes(msgspec.json.encode(receipt))
 
 
 @contextmanager
@@ -70,11 +73,14 @@ def with_receipts(repository: str, patterns: Collection[str]) -> Iterator[None]:
     """Write receipts for the new files that match `patterns` after the block, even if it fails."""
     keep_blobs_unshared()
     root = repository_directory(repository)
-    before = {*root.glob("blobs/*"), *(data for _, data in _entries(root) if data.exists())}
+    before = {
+        *root.glob("blobs/*"),
+        *(data for _, data in _snapshot_entries(root) if data.exists()),
+    }
     try:
         yield
     finally:
-        for file, data in _entries(root):
+        for file, data in _snapshot_entries(root):
             name = file.partition("/")[2]
             asked = any(name == pattern or fnmatch(name, pattern) for pattern in patterns)
             if asked and data not in before and data.is_file():
@@ -87,7 +93,7 @@ def downloaded_sources() -> list[str]:
     return sorted(
         root.name.removeprefix("models--").replace("--", "/")
         for root in roots
-        if any(_downloaded(root, receipt) for receipt in _receipts(root))
+        if any(_files_of_receipt(root, receipt) for receipt in _receipts(root))
     )
 
 
@@ -95,10 +101,10 @@ def cached_files(source: str) -> CachedFiles:
     """Return what the cache has of a hub id; nothing for any other source."""
     if (root := _root_of(source)) is None:
         return CachedFiles()
-    downloaded = {path for receipt in _receipts(root) for path in _downloaded(root, receipt)}
+    downloaded = {path for receipt in _receipts(root) for path in _files_of_receipt(root, receipt)}
     # Each GGUF file is a model of its own.
     all_files = {
-        data for file, data in _entries(root) if not file.endswith(GGUF) and data.is_file()
+        data for file, data in _snapshot_entries(root) if not file.endswith(GGUF) and data.is_file()
     }
     return CachedFiles(
         frozenset(downloaded), frozenset(path.resolve() for path in all_files - downloaded)
@@ -110,15 +116,15 @@ def delete_downloads(source: str) -> None:
     if (root := _root_of(source)) is None or not (root / RECEIPTS).is_dir():
         return
     downloaded = cached_files(source).downloaded
-    for file, data in list(_entries(root)):
+    for file, data in list(_snapshot_entries(root)):
         if data in downloaded:
             (root / "snapshots" / file).unlink(missing_ok=True)
     for path in downloaded:
         path.unlink(missing_ok=True)
     for receipt in _receipts(root):
-        _path_of(root, receipt).unlink(missing_ok=True)
+        _receipt_path(root, receipt).unlink(missing_ok=True)
     kept = (path.relative_to(root).parts[0] for path in files_below(root))
-    # These only say what the hub has.
+    # These folders hold only the hub client's bookkeeping.
     if not root.is_symlink() and {*kept} <= {"refs", "trees", ".no_exist"}:
         shutil.rmtree(root)
 
@@ -128,7 +134,7 @@ def delete_commit(source: str, commit: str) -> None:
     if (root := _root_of(source)) is None:
         return
     downloaded = cached_files(source).downloaded
-    entries = dict(_entries(root))
+    entries = dict(_snapshot_entries(root))
     outdated = {file for file in entries if file.startswith(f"{commit}/")}
     in_use = {data for file, data in entries.items() if file not in outdated}
     for file in outdated:
@@ -144,7 +150,7 @@ def _root_of(source: str) -> Path | None:
     return None
 
 
-def _entries(root: Path) -> Iterator[tuple[str, Path]]:
+def _snapshot_entries(root: Path) -> Iterator[tuple[str, Path]]:
     """Each file of each snapshot as COMMIT/PATH, and the blob or the file that has its bytes."""
     for path in files_below(root / "snapshots"):
         file = path.relative_to(root / "snapshots").as_posix()
@@ -156,7 +162,7 @@ def _entries(root: Path) -> Iterator[tuple[str, Path]]:
                 yield file, target
 
 
-def _path_of(root: Path, receipt: _Receipt) -> Path:
+def _receipt_path(root: Path, receipt: _Receipt) -> Path:
     return root / RECEIPTS / hashlib.sha256(receipt.data.encode()).hexdigest()[:32]
 
 
@@ -171,8 +177,9 @@ def _receipts(root: Path) -> list[_Receipt]:
     return receipts
 
 
-def _downloaded(root: Path, receipt: _Receipt) -> list[Path]:
+def _files_of_receipt(root: Path, receipt: _Receipt) -> list[Path]:
     """Return the file that a receipt is valid for, if any."""
+    # `changed` is 0 for an unfinished download, whose file is still growing under another name.
     path = root / (receipt.data if receipt.changed else f"{receipt.data}.incomplete")
     # Other users may write to a shared cache.
     inside = path.parent.resolve().is_relative_to(root.resolve())

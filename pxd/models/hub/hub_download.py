@@ -2,6 +2,9 @@
 
 The hub's client deletes a partial file when it gives up, and never reuses one. Everything here
 blocks, and raises whatever that client raises.
+
+The cache keeps a file's bytes as a blob, named by its ETag. This module downloads the blob itself,
+then lets the client link it into the commit's snapshot. `name` is a repository's id.
 """
 
 import hashlib
@@ -39,18 +42,20 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
     if isinstance(cached := try_to_load_from_cache(name, file, revision=commit), str):
         return Path(cached)
     url = hf_hub_url(name, file, revision=commit)
-    meter = _meter(progress)
+    meter = _progress_bar_class(progress)
     metadata = get_hf_file_metadata(url)
     if metadata.size and _ETAG.fullmatch(metadata.etag or ""):
         blobs = _blobs(name)
+        # The hub's client locks the same file, so no two programs write one blob.
         lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{metadata.etag}.lock"
         for directory in (blobs, lock.parent):
             directory.mkdir(parents=True, exist_ok=True)
         with WeakFileLock(lock):
             blob = blobs / metadata.etag
             if not blob.exists():
+                # A receipt lets `pxd rm` delete a file. The first one covers the partial file.
                 write_receipt(name, blob, f"{commit}/{file}")
-                _complete(url, blob, metadata.size, meter)
+                _finish_blob(url, blob, metadata.size, meter)
                 write_receipt(name, blob, f"{commit}/{file}")
     # If the blob is there, this only links it into the snapshot.
     with with_receipts(name, [file]):
@@ -75,7 +80,7 @@ def _blobs(name: str) -> Path:
     return repository_directory(name) / "blobs"
 
 
-def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
+def _finish_blob(url: str, blob: Path, size: int, meter: Any) -> None:
     """Fetch the rest of a blob. Its name is its digest, so the part that is here belongs to it."""
     from huggingface_hub.file_download import http_get
     from huggingface_hub.utils import build_hf_headers
@@ -105,7 +110,7 @@ def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
     if resume_offset and not _is_intact(partial, blob.name, size):
         log.warning("%s is damaged, and is being downloaded from the start", partial)
         partial.unlink()
-        _complete(url, blob, size, meter)
+        _finish_blob(url, blob, size, meter)
     else:
         partial.replace(blob)
 
@@ -119,7 +124,7 @@ def _is_intact(path: Path, etag: str, size: int) -> bool:
         return hashlib.file_digest(file, "sha256").hexdigest() == etag
 
 
-def _meter(report: Progress) -> Any:
+def _progress_bar_class(report: Progress) -> Any:
     """A progress bar class that shows nothing and calls `report` with the fraction done."""
     from huggingface_hub.utils import tqdm
 

@@ -1,4 +1,8 @@
-"""Reads parts of a file on the hub with HTTP range requests. Everything here blocks."""
+"""Reads parts of a file on the hub with HTTP range requests. Everything here blocks.
+
+One streaming response stays open between reads. A read within the rest of that response uses it,
+and any other starts a new request.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -17,8 +21,8 @@ class HubReader:
         self._response = ExitStack()
         self._body: Iterator[bytes] = iter(())
         self._buffer = bytearray()
-        self._position = 0  # of the buffer, in the file
-        self._end = 0  # of the response, in the file
+        self._buffer_offset = 0  # where in the file the buffer begins
+        self._response_end = 0  # where in the file the response ends; 0 if none is open
         self.supports_ranges = True
         """Some mirrors answer every request with the whole file."""
 
@@ -33,25 +37,26 @@ class HubReader:
         with hub_errors(self._repository):
             while len(data) < size:
                 start = offset + len(data)
-                if not self._position <= start < self._end:
+                if not self._buffer_offset <= start < self._response_end:
                     self._request(start, max(offset + size, read_ahead_to))
                 if not self._buffer:
                     self._buffer += next(self._body, b"")
                 if not self._buffer:
                     raise HubUnavailable("the connection to Hugging Face broke off")
-                wanted_end = min(offset + size, self._end)
-                consumed = min(len(self._buffer), wanted_end - self._position)
-                data += self._buffer[start - self._position : consumed]
+                # Consume the buffer up to the end of this read, dropping any bytes before `start`.
+                wanted_end = min(offset + size, self._response_end)
+                consumed = min(len(self._buffer), wanted_end - self._buffer_offset)
+                data += self._buffer[start - self._buffer_offset : consumed]
                 del self._buffer[:consumed]
-                self._position += consumed
-                if self._position == self._end:
+                self._buffer_offset += consumed
+                if self._buffer_offset == self._response_end:
                     next(self._body, None)  # A finished response keeps its connection open.
         return bytes(data)
 
     def close(self) -> None:
         self._response.close()
         self._buffer.clear()
-        self._end = 0
+        self._response_end = 0
 
     def _request(self, start: int, end: int) -> None:
         from huggingface_hub import constants, hf_hub_url
@@ -66,27 +71,28 @@ class HubReader:
         stream = get_session().stream("GET", url, headers=headers, timeout=timeout)
         response = self._response.enter_context(stream)
         # The hub describes the file, and then redirects to its CDN.
-        described = (response.history or [response])[0].headers
-        etag = described.get("x-linked-etag") or described.get("etag", "")
-        has_moved_on = described.get("x-repo-commit", file.commit) != file.commit
-        if response.status_code == 404 or (has_moved_on and etag and file.digest not in etag):
+        hub_headers = (response.history or [response])[0].headers
+        etag = hub_headers.get("x-linked-etag") or hub_headers.get("etag", "")
+        is_other_commit = hub_headers.get("x-repo-commit", file.commit) != file.commit
+        # An answer from another commit is accepted unless its ETag shows that the file differs.
+        if response.status_code == 404 or (is_other_commit and etag and file.digest not in etag):
             raise ModelError(
                 f"Hugging Face no longer has this revision of {file.path}; pull or pin the model "
                 "again to get the latest one"
             )
         hf_raise_for_status(response)
-        self.supports_ranges = response.status_code == 206
+        self.supports_ranges = response.status_code == 206  # Partial Content
         if self.supports_ranges:
-            is_right = (
+            has_expected_range = (
                 response.headers.get("content-range") == f"bytes {start}-{end - 1}/{file.size}"
             )
         else:
             start, end = 0, file.size
-            is_right = response.headers.get("content-length") == str(file.size)
-        if not is_right:
+            has_expected_range = response.headers.get("content-length") == str(file.size)
+        if not has_expected_range:
             raise HubUnavailable(
                 f"Hugging Face sent something other than {file.path}; check any proxy or mirror"
             )
         self._body = response.iter_bytes()
-        self._position = start
-        self._end = end
+        self._buffer_offset = start
+        self._response_end = end

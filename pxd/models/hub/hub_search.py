@@ -38,6 +38,8 @@ ResponseT = TypeVar("ResponseT")
 
 
 class _Listed(msgspec.Struct):
+    """One search result. This struct and the next three mirror the hub's JSON."""
+
     id: str
     downloads: Count = 0
 
@@ -52,7 +54,7 @@ class _Gguf(msgspec.Struct):
 
 
 class _Info(msgspec.Struct):
-    siblings: list[_File] = []
+    siblings: list[_File] = []  # the hub's name for a repository's files
     gated: bool | str = False
     gguf: _Gguf | None = None
     config: dict[str, Any] | None = None
@@ -71,7 +73,7 @@ class HubModel(msgspec.Struct, frozen=True):
     refusal: str = ""
     """Why pxd cannot run it."""
     tested: bool = False
-    """Whether pxd is known to run its family. If neither is set, only loading it will tell."""
+    """Whether pxd is known to run its family. Without this or a `refusal`, only loading tells."""
     vision: bool = False
     """Whether it has a vision encoder that pxd runs, and the settings of its processor."""
 
@@ -107,6 +109,7 @@ def _describe_repository(listed: _Listed) -> HubModel:
             has_vision = vision is not None and not vision.refusal and has_processor
             return msgspec.structs.replace(model, tested=tested or has_vision, vision=has_vision)
         if files := [name for name in sizes if is_model(name)]:
+            # Describe the file that a pull without a tag would choose.
             return _describe_gguf(model, matching_files(files, "")[0], sizes, info.gguf or _Gguf())
         raise ModelError("it has neither model*.safetensors nor a GGUF file")
     except ModelError as error:
@@ -125,6 +128,7 @@ def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _Ggu
         model,
         name=f"{model.name}:{kind if is_unique else Path(file).name}",
         size=_gguf_size(file, sizes),
+        # `FAMILIES` lists encoders. For others, `Family()` stands for an unknown family.
         tested=family in FAMILIES or family_of(family) != Family(),
     )
 
@@ -133,7 +137,7 @@ def _check_family(config: Config) -> bool:
     """Return whether a model is of a tested family. Raises `ModelError` if no executor runs it."""
     settings = config.get("quantization_config")
     if isinstance(settings, dict) and "quant_method" in settings:
-        hub_config(settings)
+        hub_config(settings)  # Raises for a quantization that pxd cannot read.
     family = config.get("model_type")
     classes = str(config.get("architectures") or "")
     if not isinstance(family, str):

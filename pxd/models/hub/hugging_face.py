@@ -2,6 +2,11 @@
 
 Everything here blocks, so call it in a worker thread. The hub client's settings apply: HF_HOME,
 HF_ENDPOINT, HF_TOKEN, HF_HUB_OFFLINE.
+
+A hub id is OWNER/REPO. Its files go into the hub client's cache, which has a snapshot directory for
+each commit: `directory.name` is that commit. Fetching has two steps. `fetch_metadata` gets the
+small files, including the index, which maps tensors to files. `fetch_layers` then gets only the
+weights files that a range of layers needs.
 """
 
 import errno
@@ -52,7 +57,7 @@ def fetch_metadata(
         return directory
     with hub_errors(name):
         if code and revision:
-            _check_merged(name, revision)
+            _check_on_main_branch(name, revision)
         directory = fetch_files(name, (*METADATA, "*.py") if code else METADATA, revision)
         _repair(name, directory)
         if not (directory / "config.json").is_file():
@@ -61,7 +66,7 @@ def fetch_metadata(
                 f"GGUF files, name one: {name}:{DEFAULT_QUANTIZATION}"
             )
         if not _has_index(name, directory):
-            _fetch_files(name, directory.name, _weight_files(name, directory), progress)
+            _download_resumably(name, directory.name, _weight_files(name, directory), progress)
     return directory
 
 
@@ -115,8 +120,8 @@ def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
     there. Raises `ModelError`."""
     if not any((directory / file).is_file() for file in files):
         with hub_errors(name):
-            wanted = sorted({*files} & {*_files_of(name, directory)})
-            _fetch_files(name, directory.name, wanted, lambda _: None)
+            wanted = sorted({*files} & {*_list_hub_files(name, directory)})
+            _download_resumably(name, directory.name, wanted, lambda _: None)
 
 
 def fetch_layers(
@@ -140,7 +145,7 @@ def fetch_layers(
     wanted = [file for file in needed if file in model_files.missing]
     if wanted:
         with hub_errors(name):
-            _fetch_files(name, directory.name, wanted, progress)
+            _download_resumably(name, directory.name, wanted, progress)
         if last == model_files.layers:
             fetch_mtp_head(name, directory)
     progress(1.0)
@@ -153,10 +158,12 @@ def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: No
     for repository in head_repositories(name, directory):
         try:
             try:
-                head = fetch_files(repository, ["config.json"])
-                check_head(head, directory)
+                mtp_directory = fetch_files(repository, ["config.json"])
+                check_head(mtp_directory, directory)
                 with hub_errors(repository):
-                    [file] = _fetch_files(repository, head.name, ["model.safetensors"], progress)
+                    [file] = _download_resumably(
+                        repository, mtp_directory.name, ["model.safetensors"], progress
+                    )
                 add_head(file, name, directory)
             finally:
                 delete_downloads(repository)  # or it would be listed as a model
@@ -189,6 +196,7 @@ def is_hub_id(name: str) -> bool:
 def hub_gguf_source(source: str) -> str:
     """Return OWNER/REPO:TAG if a source is a GGUF file on the hub or in its cache; else empty."""
     if gguf_commit(source):
+        # The source is .../snapshots/COMMIT/PATH in the cache. PATH becomes the tag.
         path = source.rpartition("/snapshots/")[2].partition("/")[2]
         source = f"{full_name(source).partition(':')[0]}:{path}"
     repository, _, tag = source.partition(":")
@@ -238,7 +246,7 @@ def checked_directory(directory: Path) -> Path:
     return directory
 
 
-def _check_merged(name: str, revision: str) -> None:
+def _check_on_main_branch(name: str, revision: str) -> None:
     """Raise `ModelError` unless a commit is on the main branch. The hub also has the commits of
     pull requests, and another node may have named one of those."""
     from huggingface_hub import HfApi
@@ -257,10 +265,10 @@ def _has_index(name: str, directory: Path) -> bool:
     indexed = indexed_files(directory)
     if not indexed or any(directory.glob(_WEIGHTS)):
         return bool(indexed)
-    return indexed <= set(_files_of(name, directory))
+    return indexed <= set(_list_hub_files(name, directory))
 
 
-def _files_of(name: str, directory: Path) -> list[str]:
+def _list_hub_files(name: str, directory: Path) -> list[str]:
     from huggingface_hub import HfApi
 
     return list(HfApi().list_repo_files(name, revision=directory.name))
@@ -270,7 +278,7 @@ def _weight_files(name: str, directory: Path) -> list[str]:
     present = [path.name for path in directory.glob(_WEIGHTS)]
     if present:
         return [*present, *missing_numbered(present)]
-    files = _files_of(name, directory)
+    files = _list_hub_files(name, directory)
     weights = [file for file in files if Path(file).match(_WEIGHTS) and "/" not in file]
     if not weights:
         raise ModelError(
@@ -280,7 +288,7 @@ def _weight_files(name: str, directory: Path) -> list[str]:
     return weights
 
 
-def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -> list[Path]:
+def _download_resumably(name: str, commit: str, files: list[str], progress: Progress) -> list[Path]:
     """Fetch large files; a download that was interrupted goes on."""
     for file in files:
         if any(part in ("", "..") for part in f"{commit}/{file}".split("/")):
@@ -288,24 +296,25 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
                 f"{name} on Hugging Face names {file!r}, which is outside the repository"
             )
     sizes = [sizes_of(name, commit, file) for file in files]
-    total = sum(size for size, _ in sizes)
+    total_bytes = sum(size for size, _ in sizes)
     paths = []
-    missing = total - sum(cached for _, cached in sizes)
+    missing_bytes = total_bytes - sum(cached for _, cached in sizes)
     with (
-        reserve_disk(name, cache_root(), missing, IN_HUB_CACHE) as written,
-        tracked(name, total, total - missing) as running,
+        reserve_disk(name, cache_root(), missing_bytes, IN_HUB_CACHE) as report_written,
+        tracked(name, total_bytes, total_bytes - missing_bytes) as running,
     ):
         for index, file in enumerate(files):
             log.info("fetching %s of %s (%d of %d)", file, name, index + 1, len(files))
 
             def report(fraction: float, index: int = index) -> None:
                 later_bytes = sum(size - cached for size, cached in sizes[index + 1 :])
-                remaining = round((1 - fraction) * sizes[index][0]) + later_bytes
-                running.advance(total - remaining)
-                written(1 - remaining / max(1, missing))
-                progress(1 - remaining / max(1, total))
+                file_bytes, _ = sizes[index]
+                remaining = round((1 - fraction) * file_bytes) + later_bytes
+                running.advance(total_bytes - remaining)
+                report_written(1 - remaining / max(1, missing_bytes))
+                progress(1 - remaining / max(1, total_bytes))
 
-            running.advance(running.done)
+            running.advance(running.done)  # Raises if the download has been cancelled.
             paths.append(download(name, commit, file, report))
     return paths
 

@@ -1,7 +1,8 @@
-"""Makes an MTP head that has a repository of its own one of its model's files.
+"""Adds a separately published MTP head to a model's snapshot in the Hugging Face cache.
 
-MLX's copies of a model lack the head: that of OWNER/NAME-4bit is in OWNER/NAME-MTP-4bit. Everything
-here blocks, and may raise `ModelError` and `OSError`.
+A multi-token prediction (MTP) head drafts tokens for speculative decoding. MLX conversions of a
+model lack it: the head of OWNER/NAME-4bit is in OWNER/NAME-MTP-4bit. Everything here blocks, and
+may raise `ModelError` and `OSError`.
 """
 
 import hashlib
@@ -31,14 +32,17 @@ def head_repositories(name: str, directory: Path) -> list[str]:
     match = _MLX_COPY.fullmatch(name) if revision_of(directory) else None
     if match is None or not family_of(ModelConfig.read(directory).architecture).has_mlx_drafter:
         return []
-    kinds = () if describe_files(directory).mtp_tensors else (match[2], "4bit", "bf16")
-    return [f"{match[1]}-MTP-{kind}" for kind in dict.fromkeys(kinds)]
+    if describe_files(directory).mtp_tensors:
+        return []
+    base_name, precision = match.groups()
+    kinds = precision, "4bit", "bf16"
+    return [f"{base_name}-MTP-{kind}" for kind in dict.fromkeys(kinds)]
 
 
-def check_head(head: Path, directory: Path) -> None:
+def check_head(mtp_directory: Path, directory: Path) -> None:
     """Raise `ModelError` unless the head's configuration fits the model's. The executor compares
     the tensors."""
-    config = ModelConfig.read(head)
+    config = ModelConfig.read(mtp_directory)
     model = ModelConfig.read(directory)
     if not config.architecture.endswith("_mtp") or config.hidden_size != model.hidden_size:
         raise ModelError("it is no MTP head of this model")
@@ -52,16 +56,17 @@ def add_head(source: Path, name: str, directory: Path) -> None:
     tensors = read_header(source)
     blobs = repository_directory(name) / "blobs"
     renamed = {f"mtp.{tensor}": info for tensor, info in tensors.items()}
-    header = msgspec.json.encode({"__metadata__": {"format": "mlx"}, **renamed})
+    safetensors_header = msgspec.json.encode({"__metadata__": {"format": "mlx"}, **renamed})
     with TemporaryDirectory(dir=blobs) as scratch, source.open("rb") as data:
         copy = Path(scratch, MTP_HEAD)
         with copy.open("w+b") as file:
-            file.write(len(header).to_bytes(8, "little") + header)
+            file.write(len(safetensors_header).to_bytes(8, "little") + safetensors_header)
             data.seek(data_offset(tensors, source.stat().st_size))
             shutil.copyfileobj(data, file)
             file.seek(0)
             digest = hashlib.file_digest(file, "sha256").hexdigest()
         blob = copy.replace(blobs / digest)
+    # The receipt lets `pxd rm` delete the file.
     write_receipt(name, blob, f"{directory.name}/{MTP_HEAD}")
     (directory / MTP_HEAD).unlink(missing_ok=True)
     (directory / MTP_HEAD).symlink_to(os.path.relpath(blob, directory))

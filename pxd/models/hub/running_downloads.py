@@ -28,6 +28,7 @@ class RunningDownload:
 
 
 _running: list[RunningDownload] = []
+"""Shared between threads without a lock: each access is one list operation, and readers copy it."""
 
 
 @contextmanager

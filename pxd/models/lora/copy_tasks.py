@@ -37,6 +37,7 @@ def run_tasks(tasks: Iterable[Task], size: int, threads: int) -> Iterator[float]
     with ThreadPoolExecutor(threads) as pool:
         for task in tasks:
             pending.append(pool.submit(task))
+            # Queue just enough to keep the threads busy, so that `tasks` is consumed lazily.
             if len(pending) > 2 * threads:
                 done += pending.popleft().result()
                 yield done / size

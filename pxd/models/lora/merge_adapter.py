@@ -3,6 +3,14 @@
 It reads the adapters of mlx-lm and of PEFT. Whatever would change the output is merged, or refused
 by name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
 the adapter.
+
+`merge` works in three steps:
+
+1. Read the adapter into one `WeightDelta` per matrix (`changes`, by the adapter's names).
+2. Match those to the model's tensors (`fitted`, by the names in the model's files).
+3. Write each weights file again with the same header, a slice of rows at a time.
+
+`expert` is an index into the leading axes of stacked experts, and () for a plain matrix.
 """
 
 import math
@@ -33,15 +41,17 @@ from pxd.weights.mapped_file import map_tensors, read_mapped
 from pxd.weights.safetensors import TensorInfo, data_offset, read_header
 
 SAMPLE = 1 << 16
+"""How many values of a tensor are compared with what mlx-lm loads."""
 LISTED = 4
+"""How many names an error message lists."""
 MIN_KEPT = 0.98
 """The share of a change that rounding to the nearest value must keep."""
 
-_OUTER = {"base_layer", "base_model", "language_model", "model", "modules_to_save"}
+_WRAPPER_NAMES = {"base_layer", "base_model", "language_model", "model", "modules_to_save"}
 """Parts of tensors' names that differ between libraries, files and releases."""
 
 _PEFT_PART = re.compile(r"(.+)\.(lora_(?:embedding_)?[AB]|lora_magnitude_vector)(?:\.weight)?")
-_TRAINING = {
+_TRAINING_SETTINGS = {
     "auto_mapping", "base_model_name_or_path", "bias", "eva_config", "exclude_modules",
     "inference_mode", "layers_pattern", "layers_to_transform", "lora_dropout", "megatron_core",
     "modules_to_save", "peft_version", "qalora_group_size", "revision", "target_modules",
@@ -126,7 +136,7 @@ def merge(
     if is_peft:
         _check_tied(fitted, model_files)
     else:
-        _check_loaded(model, changes, fitted, model_files, load)
+        _check_mlx_loads_unchanged(model, changes, fitted, model_files, load)
     make_empty(target)
     _copy_metadata(model, adapter, target)
     tasks = (
@@ -146,8 +156,8 @@ def _file_tasks(
     adapter does not change are copied."""
     data = np.asarray(np.memmap(source, np.uint8, "r"))
     tensors = map_tensors(source)
-    first = data_offset(header, data.size)
-    target.write_bytes(data[:first].data)
+    data_start = data_offset(header, data.size)
+    target.write_bytes(data[:data_start].data)
 
     def copy(start: int, end: int) -> int:
         return write_rows(target, start, 0, read_mapped(data, slice(start, end)))
@@ -164,7 +174,7 @@ def _file_tasks(
         return write_rows(target, start, rows.start, new)
 
     for name, info in sorted(header.items(), key=lambda item: item[1].data_offsets):
-        start, end = (first + offset for offset in info.data_offsets)
+        start, end = (data_start + offset for offset in info.data_offsets)
         if name not in fitted:
             for part in row_slices(end - start, 1):
                 yield partial(copy, start + part.start, start + part.stop)
@@ -186,7 +196,7 @@ def _read_peft(raw: Config, adapter: Path) -> Deltas:
     config: _PeftConfig = _parse_config(raw, _PeftConfig)
     if config.peft_type != "LORA":
         raise ModelError(f"it is of the kind {config.peft_type!r}; pxd merges LoRA and DoRA")
-    known = {*_TRAINING, *_PeftConfig.__struct_fields__}
+    known = {*_TRAINING_SETTINGS, *_PeftConfig.__struct_fields__}
     if unknown := [key for key, value in raw.items() if value and key not in known]:
         raise ModelError(f"its {CONFIG} asks for what pxd cannot merge: {_format_names(unknown)}")
     if config.init_lora_weights not in _PLAIN_INITS:
@@ -198,7 +208,8 @@ def _read_peft(raw: Config, adapter: Path) -> Deltas:
     parts: defaultdict[str, dict[str, StoredArray]] = defaultdict(dict)
     for name, values in _read_tensors(adapter / PEFT).items():
         if match := _PEFT_PART.fullmatch(name):
-            parts[match[1]][match[2]] = values
+            module, part = match.groups()
+            parts[module][part] = values
         else:
             changes[name] = WeightDelta(whole=values)
     for module, tensors in parts.items():
@@ -287,14 +298,14 @@ def _match_to_model(
 ) -> Deltas:
     """Return the changes by the names in the model's files. Raises `ModelError` for those that do
     not fit the model."""
-    keys: defaultdict[str, list[str]] = defaultdict(list)
+    by_canonical_name: defaultdict[str, list[str]] = defaultdict(list)
     for name in model_files.shards:
-        keys[_canonical_name(name)].append(name)
+        by_canonical_name[_canonical_name(name)].append(name)
     fitted: Deltas = {}
     mismatches = []
     for name, change in changes.items():
-        for short, part in _per_expert(_canonical_name(name), change, keys):
-            match keys.get(short, []):
+        for canonical, part in _per_expert(_canonical_name(name), change, by_canonical_name):
+            match by_canonical_name.get(canonical, []):
                 case [key] if stored[key].dtype in NUMPY_DTYPES and part.fits(stored[key].shape):
                     fitted[key] = _combine_deltas(key, fitted.get(key, WeightDelta()), part)
                 case [key]:
@@ -353,12 +364,12 @@ def _loading_bytes(fitted: Deltas, stored: Mapping[str, TensorInfo]) -> int:
     return 2 * max(sizes.values(), default=0)
 
 
-def _check_loaded(
+def _check_mlx_loads_unchanged(
     model: Path, changes: Deltas, fitted: Deltas, model_files: ModelFiles, load: MlxLoader
 ) -> None:
     """Raise `ModelError` if mlx-lm computes with other weights than those in the files: for some
     architectures it scales or transposes them."""
-    # Layers are alike.
+    # Layers are alike, so check one tensor for each name without its numbers.
     kinds = {re.sub(r"\d+", "", name): name for name in changes}
     loaded = load(model, model_files, [*kinds.values()], SAMPLE)
     keys = {_canonical_name(name): name for name in fitted}
@@ -377,6 +388,7 @@ def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
         copy = target / path.relative_to(model)
         copy.parent.mkdir(exist_ok=True)
         shutil.copyfile(path, copy)
+    # An adapter's own tokenizer replaces all files of the model's.
     if any(any(adapter.glob(pattern)) for pattern in TOKENIZERS):
         for path in [path for pattern in BESIDE for path in target.glob(pattern)]:
             path.unlink(missing_ok=True)
@@ -416,6 +428,7 @@ def _round_keeping_delta(
     old_f32 = to_float32(old)
     delta = exact - old_f32
     nearest_f32 = to_float32(nearest)
+    # Project the change that survives rounding onto the intended change.
     loses_delta = np.vdot(nearest_f32 - old_f32, delta) < MIN_KEPT * np.vdot(delta, delta)
     if old.itemsize != 2 or not loses_delta:
         return nearest
@@ -425,6 +438,7 @@ def _round_keeping_delta(
     words = words + (np.abs(exact) > np.abs(nearest_f32))
     words = words - (np.abs(exact) < np.abs(nearest_f32))
     neighbor = words.view(old.dtype)
+    # The closer the exact value is to the neighbor, the more likely that is chosen.
     distance = np.abs(to_float32(neighbor) - nearest_f32) * random.random(exact.shape, np.float32)
     return np.where(distance < np.abs(exact - nearest_f32), neighbor, nearest)
 
@@ -434,7 +448,7 @@ def _round_to_nearest(values: StoredArray, kind: Any) -> StoredArray:
 
 
 def _canonical_name(name: str) -> str:
-    return ".".join(part for part in name.split(".") if part not in _OUTER)
+    return ".".join(part for part in name.split(".") if part not in _WRAPPER_NAMES)
 
 
 def _format_names(names: Any) -> str:

@@ -1,4 +1,21 @@
-"""Splits weight files into chunks, which are transferred and verified separately."""
+"""Splits weight files into chunks, which are transferred and verified separately.
+
+A chunk is up to 256 KiB of one tensor, so a node can hold only the tensors of its own layers.
+Chunks are numbered through the file, from 0. Two small files go with each weights file:
+
+- The journal has one digest for each chunk, in order. Zeros mean that no digest is known.
+- The mark (`VerifiedMark`) saves reading the weights at every load. It stores the stamps (inode,
+  size and times) that the file and its journal had when they last matched. Any write changes a
+  stamp and so voids the mark; `_guard_write` renews it after pxd's own writes.
+
+An unknown digest means different things in the two kinds of weights file:
+
+- A sparse copy is made by pxd. It has its full size from the start, with holes that are filled as
+  chunks arrive. A chunk is present exactly if the journal has its digest. So data is written before
+  its digest, and a digest is erased before its data.
+- An external file is the user's, or in the Hugging Face cache. All its chunks are present, and pxd
+  never writes to it. Its digests are computed when they are first needed.
+"""
 
 import errno
 import hashlib
@@ -26,9 +43,11 @@ log = logging.getLogger("pxd.models")
 CHUNK_BYTES = 256 << 10
 DIGEST_BYTES = 32
 
-_UNKNOWN = bytes(DIGEST_BYTES)
-_writing = threading.Lock()
-"""One lock for all files, because several `ChunkedFile`s may refer to the same file."""
+_NO_DIGEST = bytes(DIGEST_BYTES)
+_write_lock = threading.Lock()
+"""Makes a write and the renewal of the mark one step, so that no thread sees the void mark in
+between. Reading data needs no lock. There is one lock for all files, because several `ChunkedFile`s
+may refer to the same file. It is not reentrant."""
 
 
 class MissingData(Exception):
@@ -40,6 +59,8 @@ class DamagedChunk(MissingData):
 
 
 class Chunk(NamedTuple):
+    """Identifies a chunk by the name of its weights file and its number in that file."""
+
     file: str
     number: int
 
@@ -58,31 +79,31 @@ def tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
         data_start = safetensors.data_offset(header, path.stat().st_size)
         ordered = sorted(header, key=lambda name: header[name].data_offsets)
         begins = {name: data_start + header[name].data_offsets[0] for name in ordered}
+    # Each tensor ends where the next begins, and the last at the end of the file.
     return dict(zip(begins, pairwise((*begins.values(), path.stat().st_size)), strict=True))
 
 
-def is_filled(path: Path) -> bool:
-    """Return whether pxd fills a weights file with chunks from other nodes or the hub."""
+def is_sparse_copy(path: Path) -> bool:
+    """Return whether a weights file is a sparse copy, complete or not, rather than external."""
+    # Only pxd's own directories have a SIDE_DIRECTORY. They may also hold links to external files.
     return (path.parent / SIDE_DIRECTORY).is_dir() and not is_linked(path)
 
 
 class ChunkedFile:
     """A weights file with `count` chunks after the `header_size` bytes of its header.
 
-    Every tensor is cut separately, so a stage needs no byte of other stages' tensors. A journal
-    holds the digest of each chunk, or zeros if it is unknown. In a directory that pxd fills, a
-    chunk with an unknown digest is missing. A mark beside the journal says that the file matched
-    all known digests; only what this class writes keeps it valid.
-
-    Methods block. They raise `ModelError` for a damaged file, and OSError.
+    The journal is read once, on opening: open the file again to see chunks that were written
+    through another instance. Methods block. They raise `ModelError` for a damaged header, and
+    `OSError`.
     """
 
     def __init__(self, path: Path, digests: Path | None = None) -> None:
-        """`digests` is a directory for the journals of files that pxd did not create."""
+        """Read the file's header and journal. `digests` is the directory for the journals of
+        external files; without it, the journal goes into the model's directory."""
         self._spans = tensor_spans(path)
         self.path = path
-        self._stat = path.stat()
-        self.size = self._stat.st_size
+        self._stat_at_open = path.stat()
+        self.size = self._stat_at_open.st_size
         self.header_size = min((begin for begin, _ in self._spans.values()), default=self.size)
         # Chunk n is [offsets[n], offsets[n + 1]).
         self._offsets = array("Q")
@@ -90,51 +111,58 @@ class ChunkedFile:
             self._offsets.extend(range(begin, end, CHUNK_BYTES))
         self.count = len(self._offsets)
         self._offsets.append(self.size)
-        self._filled = is_filled(path)
-        if digests and not self._filled:
-            self._journal = digests / _key(path)
+        self._is_sparse_copy = is_sparse_copy(path)
+        if digests and not self._is_sparse_copy:
+            self._journal_path = digests / _external_journal_name(path)
         else:
-            self._journal = journal_path(path)
-        self._mark = VerifiedMark(self._journal.with_name(f"{self._journal.name}.verified"))
-        known = self._journal.read_bytes() if self._journal.is_file() else b""
+            self._journal_path = journal_path(path)
+        self._mark = VerifiedMark(
+            self._journal_path.with_name(f"{self._journal_path.name}.verified")
+        )
+        journal = self._journal_path.read_bytes() if self._journal_path.is_file() else b""
         # A journal of a different length belongs to another file.
-        self._has_journal = bool(known) and len(known) == self.count * DIGEST_BYTES
-        self._digests = bytearray(known if self._has_journal else self.count * DIGEST_BYTES)
+        self._has_journal = bool(journal) and len(journal) == self.count * DIGEST_BYTES
+        # The journal's contents, in memory. `_store_digests` updates both.
+        self._digests = bytearray(journal if self._has_journal else self.count * DIGEST_BYTES)
 
     def has(self, number: int) -> bool:
-        """Return whether a chunk is here."""
-        return not self._filled or self.knows(number)
+        """Return whether a chunk's data is present."""
+        return not self._is_sparse_copy or self.knows(number)
 
     def knows(self, number: int) -> bool:
-        """Return whether a chunk has a digest."""
+        """Return whether the journal has a chunk's digest."""
         offset = number * DIGEST_BYTES
-        return self._digests[offset : offset + DIGEST_BYTES] != _UNKNOWN
+        return self._digests[offset : offset + DIGEST_BYTES] != _NO_DIGEST
 
     def is_verified(self, since: float = 0.0) -> bool:
-        """Return whether the file is unchanged since it matched all known digests, after `since`,
-        in seconds of the epoch."""
-        with _writing:
-            return self._is_verified(since)
+        """Return whether the file matched all known digests at or after the Unix time `since`, and
+        only pxd has written to it since."""
+        with _write_lock:
+            return self._is_verified_locked(since)
 
-    def _is_verified(self, since: float = 0.0) -> bool:
+    def _is_verified_locked(self, since: float = 0.0) -> bool:
+        """Do the work of `is_verified`. The caller holds `_write_lock`."""
+        # Without a journal, there is no digest that the file could differ from.
         return not self._has_journal or self._mark.holds(*self._stamps(), since=since)
 
     def mark_verified(self) -> None:
         """Note that all known chunks have been verified, unless the file has changed meanwhile."""
-        with _writing:
-            if self._has_journal and file_stamp(self.path.stat()) == file_stamp(self._stat):
+        with _write_lock:
+            if self._has_journal and file_stamp(self.path.stat()) == file_stamp(self._stat_at_open):
                 self._mark.set(*self._stamps())
 
     def _stamps(self) -> tuple[FileStamp, FileStamp]:
-        # Digests of somebody else's file are those of what it was when it was opened.
-        stat = self.path.stat() if self._filled else self._stat
-        return file_stamp(stat), file_stamp(self._journal.stat())
+        """Return the stamps of the file and of its journal, which the mark stores."""
+        # The journal of an external file describes the version that was opened.
+        stat = self.path.stat() if self._is_sparse_copy else self._stat_at_open
+        return file_stamp(stat), file_stamp(self._journal_path.stat())
 
     @contextmanager
-    def _changing(self) -> Iterator[None]:
-        """Guard a write to the file or its journal, so that a verified file stays verified."""
-        with _writing:
-            was_verified = self._is_verified()
+    def _guard_write(self) -> Iterator[None]:
+        """Hold the lock during a write to the file or its journal. Then renew the mark if it was
+        valid before the write."""
+        with _write_lock:
+            was_verified = self._is_verified_locked()
             yield
             if was_verified and self._has_journal:
                 self._mark.set(*self._stamps())
@@ -150,10 +178,10 @@ class ChunkedFile:
         """Yield the chunks of those of `tensors` that are in this file, in the file's order."""
         for name in self._spans:
             if name in tensors:
-                for number in self._numbers(name):
+                for number in self._chunk_numbers(name):
                     yield Chunk(self.path.name, number)
 
-    def _numbers(self, tensor: str) -> range:
+    def _chunk_numbers(self, tensor: str) -> range:
         """Return the numbers of a tensor's chunks."""
         begin, end = self._spans[tensor]
         return range(bisect_left(self._offsets, begin), bisect_left(self._offsets, end))
@@ -164,20 +192,24 @@ class ChunkedFile:
 
     def missing_bytes(self, tensor: str) -> int:
         """Return how much of a tensor is not here; 0 if it belongs to another file."""
-        if not self._filled or tensor not in self._spans:
+        if not self._is_sparse_copy or tensor not in self._spans:
             return 0
-        numbers = self._numbers(tensor)
+        numbers = self._chunk_numbers(tensor)
         digests = self._digests[numbers.start * DIGEST_BYTES : numbers.stop * DIGEST_BYTES]
         # 100 GB have 400,000 chunks, but nearly all tensors are either complete or empty.
-        if _UNKNOWN not in digests:
+        if _NO_DIGEST not in digests:
             return 0
-        if digests == bytes(len(digests)):
-            return self.span(numbers.start, len(numbers))[1]
-        return sum(self.span(number, 1)[1] for number in numbers if not self.knows(number))
+        if digests == _NO_DIGEST * len(numbers):
+            return self._num_bytes(numbers.start, len(numbers))
+        return sum(self._num_bytes(number, 1) for number in numbers if not self.knows(number))
+
+    def _num_bytes(self, first: int, count: int) -> int:
+        return self._offsets[first + count] - self._offsets[first]
 
     def tensor_of(self, number: int) -> str:
-        begin = self._offsets[number]
-        return next(name for name, span in self._spans.items() if span[0] <= begin < span[1])
+        """Return the name of the tensor that a chunk belongs to."""
+        offset = self._offsets[number]
+        return next(name for name, (begin, end) in self._spans.items() if begin <= offset < end)
 
     def span(self, first: int, count: int) -> tuple[int, int]:
         """Return where `count` chunks starting with `first` begin in the file, and their size in
@@ -188,6 +220,7 @@ class ChunkedFile:
     def read(self, offset: int, size: int) -> bytes:
         """Read `size` bytes at `offset`. Raises `MissingData` if they are not here, or if somebody
         has replaced the file, whose data may then belong to other weights."""
+        # Find the chunks that overlap the bytes. The header is in no chunk, and always present.
         first = max(0, bisect_right(self._offsets, offset) - 1)
         chunks = range(first, bisect_left(self._offsets, offset + size))
         if offset + size > self.size or not all(map(self.has, chunks)):
@@ -195,8 +228,9 @@ class ChunkedFile:
         with self.path.open("rb") as file:
             file.seek(offset)
             data = file.read(size)
-            same = _identity(os.fstat(file.fileno())) == _identity(self._stat)
-        if len(data) < size or not (same or self._filled):
+            is_unchanged = _identity(os.fstat(file.fileno())) == _identity(self._stat_at_open)
+        # A sparse copy is expected to change: other chunks arrive meanwhile.
+        if len(data) < size or not (is_unchanged or self._is_sparse_copy):
             raise MissingData(f"{self.path.name} was replaced")
         return data
 
@@ -205,23 +239,26 @@ class ChunkedFile:
         stored. Raises `MissingData`."""
         if first + count > self.count:
             raise MissingData(f"{self.path.name} has {self.count} chunks")
-        known = b"".join(map(self._digest, range(first, first + count)))
-        if known != self._digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]:
+        joined = b"".join(map(self._digest, range(first, first + count)))
+        if joined != self._digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]:
             try:
-                self._record(first, known)
+                self._store_digests(first, joined)
             except OSError as error:
                 log.info("the digests of %s cannot be stored: %s", self.path.name, error)
-        return known
+        return joined
 
     def _digest(self, number: int) -> bytes:
+        """Return a chunk's digest from the journal, or else compute it from the data."""
         if self.knows(number):
             return bytes(self._digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES])
         return digest_of(self.read(*self.span(number, 1)))
 
     def verify(self, first: int, count: int) -> list[int]:
-        """Read chunks, and return the numbers of those that differ from their digests. In a
-        directory that pxd fills, they are missing from now on. Unknown digests are stored. Raises
-        `MissingData`."""
+        """Read chunks, and return the numbers of those that differ from their digests.
+
+        In a sparse copy, those count as missing from now on. For an external file, unknown digests
+        are computed and stored. Raises `MissingData`.
+        """
         damaged = []
         for number in filter(self.knows, range(first, first + count)):
             try:
@@ -229,67 +266,69 @@ class ChunkedFile:
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
-                data = b""  # a bad sector
-            if self._is_damaged(number, data):
+                data = b""  # A bad sector counts as damage: no chunk's digest matches this.
+            if self._invalidate_if_damaged(number, data):
                 damaged.append(number)
-        if not self._filled:
-            self.digests(first, count)
+        if not self._is_sparse_copy:
+            self.digests(first, count)  # Stores those that the journal lacks.
         return damaged
 
     def read_verified(self, offset: int, size: int) -> bytes:
         """Like `read`, but raises `DamagedChunk` if a whole chunk among the bytes is damaged."""
         data = self.read(offset, size)
-        end = bisect_right(self._offsets, offset + size) - 1
-        for number in filter(self.knows, range(bisect_left(self._offsets, offset), end)):
+        # Only chunks that lie wholly within the bytes can be compared with a digest.
+        end_chunk = bisect_right(self._offsets, offset + size) - 1
+        for number in filter(self.knows, range(bisect_left(self._offsets, offset), end_chunk)):
             begin, length = self.span(number, 1)
-            if self._is_damaged(number, data[begin - offset : begin - offset + length]):
+            if self._invalidate_if_damaged(number, data[begin - offset : begin - offset + length]):
                 raise DamagedChunk(f"{self.tensor_of(number)} in {self.path.name}")
         return data
 
-    def _is_damaged(self, number: int, data: bytes) -> bool:
-        """Compare a chunk with its known digest. One that pxd can fetch again is forgotten."""
+    def _invalidate_if_damaged(self, number: int, data: bytes) -> bool:
+        """Return whether `data` differs from the chunk's digest. If so, delete the mark and, in a
+        sparse copy, erase the digest, so that the chunk is fetched again."""
         damaged = digest_of(data) != self._digest(number)
         if damaged:
             self._mark.clear()
-            if self._filled:
-                self._record(number, _UNKNOWN)
+            if self._is_sparse_copy:
+                self._store_digests(number, _NO_DIGEST)
         return damaged
 
     def write(self, first: int, data: memoryview, digests: bytes) -> None:
-        """Write verified chunks starting with `first`, then note that they are here.
-        Thread-safe."""
+        """Write consecutive chunks from `first` on into a sparse copy, then add their `digests` to
+        the journal. The caller has checked that these match `data`. Thread-safe."""
         with self.path.open("r+b") as file:
-            with self._changing():
+            with self._guard_write():
                 file.seek(self._offsets[first])
                 file.write(data)
                 file.flush()
             # After a power cut, no journal may list data that never reached the disk.
             os.fsync(file.fileno())
-        self._record(first, digests)
+        self._store_digests(first, digests)
 
     def forget(self) -> None:
         """Treat all chunks as missing."""
-        self._record(0, _UNKNOWN * self.count)
+        self._store_digests(0, _NO_DIGEST * self.count)
 
     def evict(self, tensors: Container[str]) -> None:
         """Delete the data of those of `tensors` that are in this file."""
         for name in self._spans:
-            numbers = self._numbers(name)
+            numbers = self._chunk_numbers(name)
             if name in tensors and any(map(self.knows, numbers)):
-                self._record(numbers.start, _UNKNOWN * len(numbers))
-                with self._changing():
+                self._store_digests(numbers.start, _NO_DIGEST * len(numbers))
+                with self._guard_write():
                     punch_hole(self.path, *self.span(numbers.start, len(numbers)))
 
-    def _record(self, first: int, digests: bytes) -> None:
+    def _store_digests(self, first: int, digests: bytes) -> None:
         """Store the digests of chunks starting with `first`."""
         offset = first * DIGEST_BYTES
-        with self._changing():
+        with self._guard_write():
             self._digests[offset : offset + len(digests)] = digests
             if not self._has_journal:
-                self._journal.parent.mkdir(parents=True, exist_ok=True)
-                self._journal.write_bytes(self._digests)
+                self._journal_path.parent.mkdir(parents=True, exist_ok=True)
+                self._journal_path.write_bytes(self._digests)
                 self._has_journal = True
-            with self._journal.open("r+b") as file:
+            with self._journal_path.open("r+b") as file:
                 file.seek(offset)
                 file.write(digests)
 
@@ -299,9 +338,10 @@ def journal_path(path: Path) -> Path:
     return path.parent / SIDE_DIRECTORY / f"{path.name}.chunks"
 
 
-def _key(path: Path) -> str:
-    """Name a file by its path and version, so that a changed file starts anew."""
-    if path.parent.parent.name == "snapshots":  # The hub's commit identifies it without hashing.
+def _external_journal_name(path: Path) -> str:
+    """Name a journal by the file's path and version, so that a changed file gets a new journal."""
+    is_in_hub_cache = path.parent.parent.name == "snapshots"  # snapshots/COMMIT/FILE
+    if is_in_hub_cache:  # The path identifies the contents, so they need not be hashed.
         stat = path.stat()
         version = f"{stat.st_size}\0{stat.st_mtime_ns}"
     else:
@@ -311,4 +351,5 @@ def _key(path: Path) -> str:
 
 
 def _identity(stat: os.stat_result) -> tuple[int, int, int]:
+    """Return the attributes that change when a file is replaced or written to."""
     return stat.st_ino, stat.st_size, stat.st_mtime_ns

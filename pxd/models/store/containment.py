@@ -1,6 +1,10 @@
 """Checks that the files in a model's directory are its own: no links out of it, no special files.
 
 Everything here blocks. `tokenizer_settings.py` covers paths in settings.
+
+A model may come from a stranger, and its files are sent to other nodes, so a link could leak any
+file of this machine. The Hugging Face cache needs an exception: there, the files in
+models--NAME/snapshots/COMMIT/ are links into models--NAME/blobs/.
 """
 
 import os
@@ -14,7 +18,7 @@ from pxd.settings import GGUF
 SIDE_DIRECTORY = ".pxd"
 """Marks a directory that pxd has made, and holds its label and journals."""
 
-_READ = ("*", "*/config.json", "*/model.safetensors", "additional_chat_templates/*")
+_READ_PATTERNS = ("*", "*/config.json", "*/model.safetensors", "additional_chat_templates/*")
 """All that pxd and its libraries may open in a model's directory."""
 _SNAPSHOT = re.compile(r"(.*/models--[^/]+)/snapshots/[^/]+(/.*)?")
 _SHARED_BLOB = re.compile(r"[0-9a-f]{2}/[0-9a-f]{64}")
@@ -62,7 +66,7 @@ def is_linked(path: Path) -> bool:
 
 def _entries(directory: Path) -> Iterator[Path]:
     try:
-        for pattern in _READ:
+        for pattern in _READ_PATTERNS:
             yield from sorted(directory.glob(pattern))
     except OSError as error:
         raise ModelError(f"{directory} cannot be read: {error}") from error
@@ -85,6 +89,7 @@ def _is_blob(path: Path, target: Path, root: Path) -> bool:
     blobs = _blobs(root)
     if blobs is None or not os.path.islink(path):
         return False
+    # `blobs.parents[1]` is the root of the cache.
     shared = os.path.relpath(target, blobs.parents[1] / "blobs")
     return target.parent == blobs or (
         _SHARED_BLOB.fullmatch(shared) is not None and _real(blobs / path.readlink().name) == target

@@ -1,4 +1,8 @@
-"""Checks that a download or a copy fits on its disk, beside the others that are under way."""
+"""Checks that a download or a copy fits on its disk, beside the others that are under way.
+
+A reservation exists only in this process's memory. It shrinks as its job writes, because the disk's
+own count of free bytes then includes those writes.
+"""
 
 import errno
 import shutil
@@ -16,6 +20,7 @@ IN_HUB_CACHE = "free some, or set HF_HOME to a larger disk"
 _unwritten: dict[object, tuple[int, int]] = {}
 """For each job of this process, its device and the bytes that it has yet to write."""
 _lock = threading.Lock()
+"""Guards `_unwritten`, and makes checking and reserving one step."""
 
 
 @contextmanager
@@ -75,4 +80,4 @@ def disk_error(name: str, error: OSError) -> ModelError:
 
 
 def _format_size(size: int) -> str:
-    return f"{size / (1 << 30):.2f} GiB" if size >> 30 else f"{size / (1 << 20):.1f} MiB"
+    return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"

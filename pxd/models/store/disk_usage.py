@@ -49,12 +49,13 @@ def free_bytes(*directories: Path) -> tuple[int, ...]:
 
 def punch_hole(path: Path, offset: int, size: int) -> None:
     """Free the whole pages in a range of a file. They read as zeros. Raises `OSError`."""
-    start = offset + -offset % mmap.PAGESIZE
+    start = offset + -offset % mmap.PAGESIZE  # rounded up to a page
     length = (offset + size - start) // mmap.PAGESIZE * mmap.PAGESIZE
     if length <= 0:
         return
     with path.open("r+b") as file:
         if sys.platform == "darwin":
+            # struct fpunchhole: flags, reserved, offset, length
             fcntl.fcntl(file, _F_PUNCHHOLE, struct.pack("IIqq", 0, 0, start, length))
         else:
             with mmap.mmap(file.fileno(), length, offset=start) as pages:

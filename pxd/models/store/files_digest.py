@@ -1,4 +1,8 @@
-"""Computes a model's files digest: it covers the checkpoint's fingerprint and the tokenizer."""
+"""Computes a model's files digest, by which nodes tell whether they have the same model.
+
+The fingerprint identifies only configuration and weights. The files digest adds the small files,
+such as the tokenizer and the chat template.
+"""
 
 import hashlib
 from pathlib import Path
@@ -17,6 +21,7 @@ MAX_FILE_BYTES = 256 << 20
 def digest_files(directory: Path) -> str:
     """Return a shortened SHA-256 of everything that affects the output. For files from the hub or
     other nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
+    # pxd's own copies may be incomplete, so they carry the digest in their label file.
     if label := read_label(directory):
         return label.files_digest
     return digest_metadata(directory, describe_files(directory).fingerprint)
@@ -37,5 +42,6 @@ def digest_metadata(directory: Path, fingerprint: str) -> str:
 
 
 def _add(digest: "hashlib._Hash", name: str, data: bytes) -> None:
+    """Hash a file's name and data. Length prefixes keep the boundaries unambiguous."""
     for part in (name.encode(), data):
         digest.update(len(part).to_bytes(8, "big") + part)

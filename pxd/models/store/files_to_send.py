@@ -1,4 +1,8 @@
-"""Opens a model's files to send them to other nodes."""
+"""Opens a model's files to send them to other nodes.
+
+Another node first asks for the manifest, which lists the files and the chunks of weights that are
+here. Then it asks for the digests of chunks, and for ranges of bytes.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +34,7 @@ from pxd.models.store.manifest import (
 )
 
 Stamp = tuple[tuple[str, int, int], ...]
+"""The name, size and ctime of each file."""
 
 
 class SharedFiles:
@@ -41,6 +46,7 @@ class SharedFiles:
         self.directory = directory
         self.stamp = stamp_of(directory)
         self._intact: set[str] = set()
+        """The weights files that have passed `is_damaged_blob`, which reads a whole file."""
         model_files = describe_files(directory)
         label = read_label(directory)
         try:
@@ -59,12 +65,14 @@ class SharedFiles:
             raise ModelError(f"{directory} cannot be read: {error}") from error
 
     def digests(self, file: str, first: int, count: int) -> bytes:
-        """See `ChunkedFile.digests`."""
+        """Return the joined digests of `count` chunks from `first` on. A damaged file of a snapshot
+        in the hub's cache is deleted. Raises `MissingData`."""
         if file not in self._weights:
             raise MissingData(f"{file} is not here")
         path = self.directory / file
         if file not in self._intact and (revision_of(self.directory) or is_linked(path)):
-            # The digests of chunks are computed from the file, damaged or not.
+            # The digests of chunks are computed from the file, so the receiver could not notice
+            # damage. Compare the file with its published digest first.
             if is_damaged_blob(path):
                 if not is_linked(path):
                     discard_blob(path)

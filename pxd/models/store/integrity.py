@@ -7,6 +7,10 @@
   read, and show what a disk changes later.
 
 Weights that have matched are read again only if their file's stamp changes, and by `scrub_weights`.
+
+A stamp is a file's inode, size and times. A mark (`VerifiedMark`) stores the stamp at the last
+match. A blob is a file in the hub's cache. A chunk is up to 256 KiB of one tensor, and a file's
+journal holds the digests of its chunks.
 """
 
 import errno
@@ -32,7 +36,7 @@ from pxd.models.store.chunks import (
     ChunkedFile,
     MissingData,
     digest_of,
-    is_filled,
+    is_sparse_copy,
     journal_path,
 )
 from pxd.models.store.containment import is_linked
@@ -60,6 +64,7 @@ Read = Callable[[int], None]
 def damaged_metadata(directory: Path) -> list[str]:
     """Return the names of the small files, and of a copy's headers, that are not as they were
     fetched."""
+    # Only a snapshot in the hub's cache has a revision in its path.
     if revision_of(directory):
         files = (path for path in metadata_files(directory) if is_damaged_blob(path))
         return [path.relative_to(directory).as_posix() for path in files]
@@ -79,6 +84,8 @@ def damaged_metadata(directory: Path) -> list[str]:
 
 
 def _begins_with(path: Path, size: int, digest: bytes) -> bool:
+    """Return whether a file's first `size` bytes have `digest`. Only weights files may be
+    longer."""
     try:
         with path.open("rb") as file:
             length = os.fstat(file.fileno()).st_size
@@ -109,7 +116,7 @@ def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
 def discard_blob(path: Path) -> None:
     """Delete a file of a snapshot in the hub's cache, so that it is fetched again."""
     blob = path.resolve()
-    cache = path.parents[3].resolve()
+    cache = path.parents[3].resolve()  # CACHE/models--NAME/snapshots/COMMIT/FILE
     if blob.is_relative_to(cache):
         blob.unlink(missing_ok=True)
     path.unlink(missing_ok=True)
@@ -140,11 +147,12 @@ def verify_weights(
     model_files = describe_files(directory)
     tensors = model_files.tensors_for(start, end, vision=vision)
     names = {model_files.shards[tensor] for tensor in tensors}
+    # Also check files that hold none of the model's listed tensors.
     names |= {*model_files.present} - {*model_files.shards.values()}
     paths = [directory / name for name in sorted(names)]
     with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
-        since = math.inf if again else 0.0
-        return _Check(digests, progress, pool.map, since).run(paths, tensors)
+        since = math.inf if again else 0.0  # No mark is as recent as infinity.
+        return _Verifier(digests, progress, pool.map, since).run(paths, tensors)
 
 
 def scrub_weights(
@@ -154,7 +162,7 @@ def scrub_weights(
     been read after `since`, in seconds of the epoch."""
     model_files = describe_files(directory)
     paths = [directory / name for name in model_files.present]
-    return _Check(digests, progress, map, since).run(paths, frozenset()) if paths else ""
+    return _Verifier(digests, progress, map, since).run(paths, frozenset()) if paths else ""
 
 
 class WeightStamps:
@@ -177,7 +185,7 @@ class WeightStamps:
             if old is None or now is None or now == old or now[0] != old[0]:
                 continue
             try:
-                if is_filled(path) and ChunkedFile(path).is_verified():
+                if is_sparse_copy(path) and ChunkedFile(path).is_verified():
                     continue
                 # Backup programs change only the ctime. So does `cp -p`, so the bytes must tell.
                 if now[:-1] != old[:-1] or not self._has_same_bytes(path):
@@ -187,7 +195,7 @@ class WeightStamps:
         return False
 
     def _has_same_bytes(self, path: Path) -> bool:
-        if not is_filled(path):
+        if not is_sparse_copy(path):
             return file_digests.of(path) == self._digests.get(path)
         file = ChunkedFile(path)
         if file.verify(0, file.count):
@@ -203,7 +211,7 @@ def _stamp_of(path: Path) -> FileStamp | None:
         return None
 
 
-class _Check:
+class _Verifier:
     """Verifies those files of a directory that have changed, or have not matched after `since`.
 
     `map_jobs` is `map`, or that of a thread pool. The `_verify` methods return the name of what is
@@ -221,9 +229,9 @@ class _Check:
         self._progress = progress
         self._map_jobs = map_jobs
         self._since = since
-        self._lock = threading.Lock()
-        self._done = 0
-        self._total = 1
+        self._lock = threading.Lock()  # for the progress, which all threads report
+        self._bytes_read = 0
+        self._bytes_to_read = 1  # not 0, since it is a divisor
 
     def run(self, paths: list[Path], tensors: frozenset[str]) -> str:
         """Verify `paths`, and name what is damaged. Store the digests that `tensors` lack."""
@@ -237,8 +245,8 @@ class _Check:
 
     def _on_read(self, size: int) -> None:
         with self._lock:
-            self._done += size
-            self._progress(min(self._done / self._total, 1.0))
+            self._bytes_read += size
+            self._progress(min(self._bytes_read / self._bytes_to_read, 1.0))
 
     def _mark_of(self, path: Path) -> VerifiedMark:
         key = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
@@ -250,7 +258,7 @@ class _Check:
             for path in paths
             if not self._mark_of(path).holds(file_stamp(path.stat()), since=self._since)
         ]
-        self._total += sum(path.stat().st_size for path in due)
+        self._bytes_to_read += sum(path.stat().st_size for path in due)
         return ", ".join(filter(None, self._map_jobs(self._verify_blob, due)))
 
     def _verify_blob(self, path: Path) -> str:
@@ -273,22 +281,26 @@ class _Check:
         runs = [
             run for file in files for run in _runs_to_verify(file, tensors, with_known=file in due)
         ]
-        self._total += sum(file.span(first, count)[1] for file, first, count in runs)
+        self._bytes_to_read += sum(file.span(first, count)[1] for file, first, count in runs)
         downloads = list(filter(_is_unchecked_download, files))
-        self._total += sum(file.size for file in downloads)
+        self._bytes_to_read += sum(file.size for file in downloads)
         damaged = list(filter(None, self._map_jobs(self._verify_run, runs)))
-        if damaged and not is_filled(paths[0]):
+        # pxd can repair only its own copies.
+        if damaged and not is_sparse_copy(paths[0]):
             where = paths[0].resolve() if is_linked(paths[0]) else paths[0].parent
             raise ChecksumError(
                 f"{damaged[0]} has changed, but the file's modification time has not: restore it "
                 f"in {where}"
             )
+        # Damaged chunks now count as missing, so all that remains is intact.
         for file in due:
             _try_to_mark(file.path, file.mark_verified)
         damaged = damaged or list(filter(None, self._map_jobs(self._verify_download, downloads)))
         return damaged[0] if damaged else ""
 
     def _verify_download(self, file: ChunkedFile) -> str:
+        """Compare a complete file with its SHA-256 on the hub. If they differ, drop all its
+        chunks."""
         published = read_origin(file.path.parent)[file.path.name]
         if hash_file(file.path, self._on_read) != published.digest:
             file.forget()  # Nothing tells which chunk is wrong.
@@ -306,12 +318,13 @@ class _Check:
 def _is_unchecked_download(file: ChunkedFile) -> bool:
     """Return whether a file is complete, and has yet to be compared with its digest on the hub."""
     published = read_origin(file.path.parent).get(file.path.name)
-    if not (is_filled(file.path) and published and published.has_sha256):
+    if not (is_sparse_copy(file.path) and published and published.has_sha256):
         return False
     return not _download_mark(file).holds(*_journal_stamps(file)) and not any(file.absent())
 
 
 def _download_mark(file: ChunkedFile) -> VerifiedMark:
+    """Return the mark which says that the whole file has matched its SHA-256 on the hub."""
     return VerifiedMark(journal_path(file.path).with_suffix(".published"))
 
 

@@ -1,4 +1,12 @@
-"""Finds models on this machine. Everything here blocks."""
+"""Finds models on this machine. Everything here blocks.
+
+A model has a name in the cluster, and one or more sources: paths or hub ids. Three values tell its
+versions apart. As an argument, an empty one matches any version.
+
+- `fingerprint` identifies the configuration and the weights.
+- `files_digest` also covers the tokenizer and the other small files.
+- `revision`, where it is a string, is a commit on the hub.
+"""
 
 import os
 import shutil
@@ -57,12 +65,12 @@ class ModelLibrary:
         self.store = ModelStore(root / "models")
         self.digests = root / "digests"
         self.checks = root / "checks"
-        self._links = root / "gguf"
+        self._linked_root = root / "gguf"
 
     def clean_up(self) -> None:
         """Delete what an earlier run has left and is not needed. Call this before anything else."""
         self.store.discard_unfinished()
-        shutil.rmtree(self._links, ignore_errors=True)
+        shutil.rmtree(self._linked_root, ignore_errors=True)
 
     def find(
         self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
@@ -71,8 +79,8 @@ class ModelLibrary:
         fingerprint or files digest must match. Among the hub's commits, `revision` is preferred."""
         for directory in self._candidates(name, fingerprint, revision, files_digest):
             if (
-                self._is_intact(name, directory)
-                and _model_files(directory, fingerprint) is not None
+                self._check_metadata(name, directory)
+                and _describe_if_matching(directory, fingerprint) is not None
                 and _has_tokenizer(directory)
                 and (not files_digest or digest_files(directory) == files_digest)
             ):
@@ -105,7 +113,7 @@ class ModelLibrary:
         """Return the directory for a GGUF file here, or for Ollama's manifest of one; None for any
         other source. Raises `ModelError`."""
         is_file = os.path.isabs(source) and os.path.isfile(source)
-        return linked_directory(Path(source), self._links) if is_file else None
+        return linked_directory(Path(source), self._linked_root) if is_file else None
 
     def find_layers(
         self,
@@ -118,16 +126,17 @@ class ModelLibrary:
     ) -> Path | None:
         """Return a directory with all that a stage needs; see `ModelFiles.tensors_for`."""
         for directory in self._candidates(name, fingerprint, revision):
-            model_files = _model_files(directory, fingerprint)
+            model_files = _describe_if_matching(directory, fingerprint)
             if (
-                self._is_intact(name, directory)
+                self._check_metadata(name, directory)
                 and model_files is not None
                 and model_files.has_data(model_files.tensors_for(start, end, vision=vision))
             ):
                 return directory
         return None
 
-    def _is_intact(self, name: str, directory: Path) -> bool:
+    def _check_metadata(self, name: str, directory: Path) -> bool:
+        """Return whether the small files and headers are intact, and report any damage."""
         if files := damaged_metadata(directory):
             self.damaged(name, ", ".join(files))
         return not files
@@ -138,6 +147,7 @@ class ModelLibrary:
         self._report(name, self._damage[name])
 
     def repaired(self, name: str) -> None:
+        """Forget the damage that `damaged` has noted."""
         self._damage.pop(name, None)
 
     def advice(self, name: str) -> str:
@@ -145,6 +155,7 @@ class ModelLibrary:
         copy = self.store.find(name)
         label = read_label(copy) if copy else None
         clauses = [self._damage.get(name, "")]
+        # Only a copy with a merged adapter has a source. The hub cannot supply it.
         if label is not None and label.source:
             clauses.append(
                 f"to recreate this copy: `pxd stop {name}`, `pxd rm {name}`, and `pxd pull` as "
@@ -155,17 +166,20 @@ class ModelLibrary:
     def _candidates(
         self, name: str, fingerprint: str, revision: str, files_digest: str = ""
     ) -> Iterator[Path]:
+        """Yield directories that may hold the model: those of its sources first, then pxd's own
+        copy."""
         sources = self._sources(name)
         for source in sources:
+            # Try the wanted commit, then the cache's default.
             for wanted in dict.fromkeys((revision, "")):
-                if (path := self._cached(source, wanted)) is not None:
+                if (path := self._local_directory(source, wanted)) is not None:
                     yield path
         if (kept := self.store.find(name, fingerprint, files_digest)) is not None:
             yield kept
 
     def elsewhere(self, name: str) -> Path | None:
         """Return where a model's files are, except for copies from other nodes."""
-        paths = (self._cached(source) for source in self._sources(name))
+        paths = (self._local_directory(source) for source in self._sources(name))
         return next((path for path in paths if path is not None), None)
 
     def files_of(self, name: str) -> FilesOnDisk:
@@ -173,20 +187,20 @@ class ModelLibrary:
         downloads, and the user's files. Raises `OSError`."""
         copies = [*self.store.directories(name), self.store.staging_directory(name)]
         files = FilesOnDisk({path for copy in copies for path in files_below(copy)}, set())
-        for source in self._own_sources(name):
+        for source in self._sources_without_base(name):
             downloaded, others = cached_files(source)
             files.own.update(downloaded)
             files.external.update(others if downloaded or others else _users_files(source))
         return files
 
-    def _own_sources(self, name: str) -> list[str]:
+    def _sources_without_base(self, name: str) -> list[str]:
         """Return a model's sources. With an adapter, that is only the adapter, because the base is
         a separate model."""
         return [split_adapter(source)[1] or source for source in self._sources(name)]
 
     def remove(self, name: str) -> Deleted:
         """Delete all that pxd has fetched, downloaded or made of a model. Raises `OSError`."""
-        sources = self._own_sources(name)
+        sources = self._sources_without_base(name)
         for source in sources:
             cancel_downloads(hugging_face.hub_gguf_source(source) or source, CANCEL_TIMEOUT_S)
         freed = freeable_bytes(self.files_of(name).own)
@@ -204,7 +218,9 @@ class ModelLibrary:
         """Return where to fetch a model that is on no other node."""
         sources = self._sources(name)
         usable = (
-            source for source in sources if hugging_face.is_hub_id(source) or self._cached(source)
+            source
+            for source in sources
+            if hugging_face.is_hub_id(source) or self._local_directory(source)
         )
         return next(usable, sources[0] if is_gguf_source(sources[0]) else sources[-1])
 
@@ -212,13 +228,19 @@ class ModelLibrary:
         """Return the hub's commit for what is in `directory`, if known."""
         if label := read_label(directory):
             return label.revision
-        if directory.parent == self._links:
-            files = (source for source in self._sources(name) if self._cached(source) == directory)
+        if directory.parent == self._linked_root:
+            files = (
+                source
+                for source in self._sources(name)
+                if self._local_directory(source) == directory
+            )
             return gguf_commit(next(files, ""))
         from_hub = any(map(hugging_face.is_hub_id, self._sources(name)))
         return revision_of(directory) if from_hub else ""
 
-    def _cached(self, source: str, revision: str = "") -> Path | None:
+    def _local_directory(self, source: str, revision: str = "") -> Path | None:
+        """Return a source's directory on this machine, if it has a usable one. Downloads
+        nothing."""
         try:
             return self.linked(source) or hugging_face.cached_directory(source, revision)
         except ModelError:
@@ -243,7 +265,7 @@ def _has_tokenizer(directory: Path) -> bool:
     return not revision_of(directory) or any(any(directory.glob(pattern)) for pattern in TOKENIZERS)
 
 
-def _model_files(directory: Path, fingerprint: str) -> ModelFiles | None:
+def _describe_if_matching(directory: Path, fingerprint: str) -> ModelFiles | None:
     try:
         model_files = describe_files(directory)
     except ModelError:

@@ -1,4 +1,9 @@
-"""Lists the models that the hub's client, Ollama, LM Studio and llama.cpp keep on this machine."""
+"""Lists the models that the hub's client, Ollama, LM Studio and llama.cpp keep on this machine.
+
+It also knows how GGUF files are named. A large model is split into parts
+(NAME-00001-of-00003.gguf), and its projector, or vision encoder, has "mmproj" in its name. Ollama
+names files by digest instead, and lists them as the "layers" of a JSON manifest.
+"""
 
 import os
 import re
@@ -22,9 +27,9 @@ DEFAULT_QUANTIZATION = "Q4_K_M"
 """Used if a name has none, as in llama.cpp and Ollama."""
 
 HUB = "Hugging Face"
-_OLLAMA = "application/vnd.ollama.image."
+_OLLAMA_MEDIA_TYPE = "application/vnd.ollama.image."
 _WEIGHTS = "model*.safetensors"
-_PART = re.compile(r"(.+-)00001(-of-(\d{5})\.gguf)")
+_FIRST_PART = re.compile(r"(.+-)00001(-of-(\d{5})\.gguf)")
 """The first file of a model in several parts."""
 _AUXILIARY_NAME = re.compile(r"(?i:mmproj)|imatrix|(mtp|dflash|dspark|eagle3)-")
 
@@ -62,7 +67,7 @@ def find_local(name: str, *, hub_only: bool = False) -> LocalModel | None:
     quantization. `hub_only` leaves out the models of other programs than the hub's client."""
     models = (model for model in local_models() if model.program == HUB or not hub_only)
     by_name = {model.name: model for model in models}
-    # A repository with other weights, too, means those.
+    # The exact name comes first: for a repository with both formats, it means the safetensors.
     names = [name, f"{name}:latest"]
     if may_be_gguf(name):
         names.append(f"{name}:{DEFAULT_QUANTIZATION}")
@@ -79,7 +84,10 @@ def layers_of(file: Path) -> dict[str, Path]:
     Raises `ModelError`."""
     if file.suffix == GGUF:
         return {}
-    layers = {layer.kind.removeprefix(_OLLAMA): layer for layer in _read_manifest(file).layers}
+    layers = {
+        layer.kind.removeprefix(_OLLAMA_MEDIA_TYPE): layer for layer in _read_manifest(file).layers
+    }
+    # A manifest is ROOT/manifests/HOST/OWNER/MODEL/TAG, and its files are in ROOT/blobs.
     if "model" not in layers or len(file.parents) < 5:
         raise ModelError(f"{file} names no GGUF file")
     blobs = file.parents[4] / "blobs"
@@ -118,6 +126,7 @@ def choose_projectors(model: str, files: Collection[str]) -> list[str]:
     models = {model_stem(file) for file in files if is_model(file)}
     stems = {model_stem(model), ""} if len(models) <= 1 else {model_stem(model)}
     fitting = (file for file in files if is_projector(file) and model_stem(file) in stems)
+    # F16 comes first.
     return sorted(fitting, key=lambda file: (quantization_of(file).upper() != "F16", file))
 
 
@@ -137,7 +146,7 @@ def first_part(file: str) -> str:
 
 def part_names(file: Path) -> list[Path]:
     """Return the paths of all parts of a GGUF file, by the name of the first."""
-    if (first := _PART.fullmatch(file.name)) is None:
+    if (first := _FIRST_PART.fullmatch(file.name)) is None:
         return [file]
     begin, end, count = first.groups()
     return [file.with_name(f"{begin}{part:05}{end}") for part in range(1, int(count) + 1)]
@@ -194,6 +203,7 @@ def _read(program: str, path: Path) -> LocalModel:
         source = name if program == HUB else source
         return LocalModel(name, source, program, kind, size)
     files = parts_of(gguf_of(path))
+    # The names of Ollama's files do not show a quantization.
     kind = quantization_of(files[0].name) if files[0] == path else ""
     size = sum(file.stat().st_size for file in files)
     return LocalModel(name, source, program, f"GGUF {kind}".strip(), size)
@@ -204,7 +214,7 @@ def _paths() -> Iterator[tuple[str, Path]]:
     from huggingface_hub.constants import HF_HUB_CACHE
 
     for root in _readable(Path(HF_HUB_CACHE)):
-        for snapshot in sorted(root.glob("models--*/snapshots/*"), key=_age):
+        for snapshot in sorted(root.glob("models--*/snapshots/*"), key=_newest_first):
             yield from ((HUB, path) for path in _in_directory(snapshot))
     for root in _roots("OLLAMA_MODELS", ".ollama/models", "/usr/share/ollama/.ollama/models"):
         yield from (("Ollama", path) for path in root.glob("manifests/*/*/*/*"))
@@ -250,7 +260,7 @@ def _readable(*paths: Path) -> list[Path]:
     return directories
 
 
-def _age(path: Path) -> float:
+def _newest_first(path: Path) -> float:
     return -path.stat().st_mtime
 
 

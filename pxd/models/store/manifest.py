@@ -1,4 +1,9 @@
-"""Lists the files of a model for other nodes, so that they can fetch any part of them."""
+"""Lists the files of a model for other nodes, so that they can fetch any part of them.
+
+A node that offers a model (a source) sends a `Manifest`. The receiver creates files with the names
+and sizes in it, so the types here restrict both. Weights travel in numbered chunks, of which a
+source may have only some. The receiver's copy gets a `ModelLabel`, which says what it is a copy of.
+"""
 
 from bisect import bisect_right
 from collections import Counter, defaultdict
@@ -32,6 +37,7 @@ MAX_MODEL_BYTES = 8 << 40
 MAX_FILES = 4096
 MAX_RUNS = 65536
 MAX_CHANGED = (1 << 62) - 1
+"""The limit for a modification time, in nanoseconds."""
 LABEL = f"{SIDE_DIRECTORY}/model.json"
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
@@ -46,6 +52,7 @@ MetadataName = Annotated[
 WeightsName = Annotated[str, msgspec.Meta(pattern=rf"\A({_WEIGHTS}|mmproj\.gguf|mtp\.head)\Z")]
 Fingerprint = Annotated[str, msgspec.Meta(max_length=128)]
 Run = tuple[Count, Annotated[int, msgspec.Meta(ge=1, lt=1 << 48)]]
+"""Consecutive chunks: the number of the first, and their count."""
 
 
 class MetadataFile(msgspec.Struct, frozen=True, array_like=True):
@@ -57,6 +64,7 @@ class MetadataFile(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def header_size(self) -> int:
+        """The whole file counts as a header, so that the same code fetches both."""
         return self.size
 
 
@@ -74,6 +82,7 @@ class WeightsFile(msgspec.Struct, frozen=True, array_like=True):
     """When the file last changed, in nanoseconds on the source's clock."""
 
     def has(self, chunk: int) -> bool:
+        # Find the last run that begins at or before the chunk.
         index = bisect_right(self.held, (chunk, inf)) - 1
         if index < 0:
             return False
@@ -156,6 +165,7 @@ def layout(manifests: Iterable[Manifest]) -> list[WeightsFile]:
     seen: defaultdict[str, Counter[WeightsFile]] = defaultdict(Counter)
     for manifest in manifests:
         for file in manifest.weights:
+            # Leave out `held` and `changed`, which differ between sources of the same file.
             seen[file.name][WeightsFile(file.name, file.size, file.header_size, file.digest)] += 1
     return [counts.most_common(1)[0][0] for _, counts in sorted(seen.items())]
 

@@ -2,6 +2,10 @@
 
 Weight files have their full size from the start, with holes for missing data. Everything here
 blocks.
+
+Such a directory is a "copy". Its label, a small JSON file, names the model and its version: the
+fingerprint of configuration and weights, and the files digest, which adds the tokenizer. The store
+sees only directories with a label. Each weights file has a journal of the chunks that are present.
 """
 
 import hashlib
@@ -78,8 +82,8 @@ class ModelStore:
         directory.rename(target)
 
     def find(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path | None:
-        """Return the directory of a model, the latest if there are several. It may be
-        incomplete."""
+        """Return the latest copy of a model, which may lack weights. An empty fingerprint or files
+        digest matches any."""
         copies = [
             (changed, directory)
             for changed, directory, label in self._labels()
@@ -110,7 +114,7 @@ class ModelStore:
             directory
             for _, directory, label in self._labels()
             if label.name == name and label.files_digest not in wanted
-            if not label.source
+            if not label.source  # Keep copies with a merged adapter.
         ]
         for directory in outdated:
             _delete(directory)
@@ -122,7 +126,7 @@ class ModelStore:
             shutil.rmtree(directory, ignore_errors=True)
 
     def _labels(self) -> Iterator[tuple[int, Path, ModelLabel]]:
-        """Yield each label with the time when it was written."""
+        """Yield (the label's mtime in nanoseconds, directory, label) for each copy."""
         for path in sorted(self.root.glob(f"*/{LABEL}")):
             directory = path.parents[1]
             try:
@@ -176,11 +180,11 @@ def write_label(directory: Path, label: ModelLabel) -> None:
     for path in metadata_files(directory):
         data = path.read_bytes()
         headers[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
-    headers.pop(ORIGIN, None)  # It follows the hub's commits.
+    headers.pop(ORIGIN, None)  # This file may be rewritten for a later commit on the hub.
     for file in open_weights(directory):
         headers[file.path.name] = file.header_size, digest_of(file.read(0, file.header_size))
-    _replace(directory / HEADER_DIGESTS, msgspec.msgpack.encode(headers))
-    _replace(directory / LABEL, content)
+    _write_atomically(directory / HEADER_DIGESTS, msgspec.msgpack.encode(headers))
+    _write_atomically(directory / LABEL, content)
 
 
 def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
@@ -197,7 +201,7 @@ def write_header(directory: Path, file: MetadataFile | WeightsFile, header: byte
     (directory / file.name).parent.mkdir(exist_ok=True)
     # A journal of an earlier file with this name is no longer valid.
     journal_path(directory / file.name).unlink(missing_ok=True)
-    _replace(directory / file.name, header, file.size)
+    _write_atomically(directory / file.name, header, file.size)
 
 
 def _delete(directory: Path) -> None:
@@ -211,7 +215,7 @@ def _sync(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def _replace(path: Path, data: bytes, size: int = 0) -> None:
+def _write_atomically(path: Path, data: bytes, size: int = 0) -> None:
     """Write a file of at least `size` bytes, completely or not at all."""
     temporary = path.with_name(f".{path.name}.part")
     with temporary.open("wb") as file:

@@ -53,6 +53,7 @@ def cached_by_files(call: CallT) -> CallT:
     """Cache a function of a model's directory while no file there changes, and for a day at most:
     a disk changes data without a trace. Results are shared, so do not change them."""
 
+    # `_stamps` and `_day` serve only as parts of the cache key.
     @lru_cache(maxsize=16)
     def cached(directory: Path, _stamps: object, _day: float, **options: object) -> object:
         return call(directory, **options)
@@ -64,7 +65,8 @@ def cached_by_files(call: CallT) -> CallT:
             stamps = frozenset(_stamps_in(directory))
         except OSError:
             return call(directory, **options)  # which says what is wrong, if it matters
-        if any(abs(now - stamp[-1]) < TICK_NS for _, stamp in stamps):
+        # A file that has just changed could change again and keep its stamp.
+        if any(abs(now - ctime_ns) < TICK_NS for _, (*_, ctime_ns) in stamps):
             return call(directory, **options)
         return cached(directory, stamps, time.time() // DAY_S, **options)
 
@@ -72,6 +74,8 @@ def cached_by_files(call: CallT) -> CallT:
 
 
 def _stamps_in(directory: Path, *, is_top: bool = True) -> Iterator[tuple[str, FileStamp]]:
+    """Yield the paths and stamps in a model's directory. A link has two: its target's and its
+    own."""
     with os.scandir(directory) as entries:
         for entry in entries:
             yield entry.path, file_stamp(entry.stat())

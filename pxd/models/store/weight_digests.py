@@ -24,6 +24,7 @@ log = logging.getLogger("pxd.models")
 READ_BYTES = 4 << 20
 
 _BLOB = re.compile(r"[0-9a-f]{64}|[0-9a-f]{40}")
+"""The hub's cache names a file by its SHA-256, or by git's SHA-1."""
 
 
 def hash_file(path: Path, on_read: Callable[[int], None]) -> str:
@@ -56,6 +57,7 @@ class FileDigests:
         self.progress: dict[Path, float] = {}
         """The files that are being hashed, with the fraction done."""
         self._entries: dict[Path, _Entry] = {}
+        # One lock for each file: a second thread waits for the digest instead of hashing again.
         self._locks: defaultdict[Path, threading.Lock] = defaultdict(threading.Lock)
 
     def of(self, path: Path) -> str:

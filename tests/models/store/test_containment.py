@@ -135,7 +135,7 @@ def test_the_pooling_lies_in_the_directory(model: Path, path: str) -> None:
 @pytest.mark.parametrize("file", ["../../a.gguf", "/a.gguf"])
 def test_the_hub_names_only_files_of_the_repository(file: str) -> None:
     with pytest.raises(ModelError, match="outside the repository"):
-        hugging_face._fetch_files("a/b", "c0ffee", [file], lambda _: None)
+        hugging_face._download_resumably("a/b", "c0ffee", [file], lambda _: None)
 
 
 def test_a_relative_path_is_no_model(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
