@@ -39,14 +39,16 @@ async def adapted(
         log.info("%s is made with %s", name, adapter)
 
     try:
-        source = await trio.to_thread.run_sync(_digest, fingerprint, adapter)
+        inputs_digest = await trio.to_thread.run_sync(_digest_inputs, fingerprint, adapter)
         instead = "; or keep both by choosing another `--name`"
-        return await ensure_copy(store, name, source, adapter, make, instead=instead)
+        return await ensure_copy(store, name, inputs_digest, adapter, make, instead=instead)
     except OSError as error:
         raise disk_error(name, error) from error
 
 
-def _digest(fingerprint: str, adapter: Path) -> str:
+def _digest_inputs(fingerprint: str, adapter: Path) -> str:
+    """Hash the base model's fingerprint and the adapter's files. The copy stores this digest, so a
+    later change to either is noticed."""
     digest = hashlib.sha256(fingerprint.encode())
     for path in files_of(adapter):
         with path.open("rb") as file:

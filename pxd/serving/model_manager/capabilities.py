@@ -31,6 +31,7 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
         return (task,)
     template = read_templates(directory).get(DEFAULT)
     added_tokens = _added_tokens(directory)
+    # `markers_of` expects a tokenizer. This stand-in avoids loading one.
     reasoning_markers = markers_of(
         SimpleNamespace(get_vocab=lambda: added_tokens, chat_template=template)
     )
@@ -41,6 +42,7 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
         "insert": bool(fim_template),
         "vision": vision is not None and not vision.refusal,
     }
+    # Tools are assumed here. The inventory withdraws them if the model's calls prove unreadable.
     return "completion", "tools", *(name for name, is_supported in optional.items() if is_supported)
 
 

@@ -1,4 +1,12 @@
-"""Runs the processes that make copies of models, within this node's memory and disk."""
+"""Runs the processes that make copies of models, within this node's memory and disk.
+
+The only such copy is a model with a LoRA adapter merged in. Under `--memory`, the process borrows
+its memory from the KV caches of running models:
+
+1. This node publishes the amount as `copy_bytes` in its record, which all nodes see.
+2. The leader makes a plan with smaller caches, and this node's stages shrink theirs.
+3. When the process has ended, `copy_bytes` returns to 0.
+"""
 
 import math
 import os
@@ -57,9 +65,10 @@ class Converter:
         limited: bool = False,
     ) -> None:
         self._cluster = cluster
-        self._shrunk = shrunk
-        self._limited = limited
+        self._wait_until_shrunk = shrunk
+        self._has_memory_limit = limited
         self._on_start = on_start
+        # Held for a whole job or loan, because the record has only one `copy_bytes`.
         self._lock = trio.Lock()
 
     async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
@@ -107,8 +116,9 @@ class Converter:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
-                if self._limited:
+                if self._has_memory_limit:
                     nursery.start_soon(self._enforce_memory_limit, child)
+                # The stream ends when the child does. Its exit code says whether it succeeded.
                 with suppress(EOFError, ConnectionError, trio.BrokenResourceError, WireError):
                     await self._drive_job(child, job, progress)
                 with trio.move_on_after(REAP_TIMEOUT_S):
@@ -126,10 +136,11 @@ class Converter:
         """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
         it ends."""
         await child.stream.send_all(encode(job, 0))
-        report_written = None
+        report_written = None  # set once the child has sent `Needs` and the disk is reserved
         with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
             while True:
-                match (await read_frame(child.read_exactly, report_decoder))[0]:
+                message, _ = await read_frame(child.read_exactly, report_decoder)
+                match message:
                     case Needs(disk, memory) if not report_written:
                         reserve = reserve_disk("the copy", Path(job.target).parent, disk)
                         report_written = stack.enter_context(reserve)
@@ -146,7 +157,7 @@ class Converter:
     async def _choose_num_threads(self, resident_bytes: int, extra_bytes: int) -> int:
         """Return how many threads fit beside the memory that the child has and still needs."""
         num_cores = min(_count_cores(), MAX_THREADS)
-        if not self._limited:
+        if not self._has_memory_limit:
             spare_bytes = hardware.memory_available() - extra_bytes
             return max(1, min(num_cores, spare_bytes // THREAD_BYTES))
         await self._reserve(resident_bytes + extra_bytes + (num_cores + 1) * THREAD_BYTES)
@@ -157,7 +168,7 @@ class Converter:
 
     async def _reserve(self, wanted: int) -> None:
         """Take `wanted` bytes from the KV caches, or as many as they can spare."""
-        if not self._limited:
+        if not self._has_memory_limit:
             return
         cluster = self._cluster
 
@@ -168,12 +179,14 @@ class Converter:
         with trio.move_on_after(SHRINK_TIMEOUT_S):
             while self._unreserved_bytes(whole_cache=True) < obtainable_bytes():
                 await cluster.changed.event.wait()
-            await self._shrunk()
+            await self._wait_until_shrunk()
             return
         raise ConversionError("running requests are using the memory it needs: try again later")
 
     def _unreserved_bytes(self, *, whole_cache: bool) -> int:
-        """Return the bytes that the plan in force leaves; see `reservations_of`."""
+        """Return the bytes of this node that the current plan leaves free. With `whole_cache`, KV
+        caches count at their planned size; without it, only with the part that they cannot give
+        up."""
         record = self._cluster.record
         plan = self._cluster.plan
         reservations = all_reservations(plan.models if plan else (), whole_cache=whole_cache)

@@ -57,7 +57,8 @@ def _from_gguf(directory: Path) -> tuple[int, str]:
     header = read_model(directory)
     by_type: Counter[str] = Counter()
     for tensor in header.tensors.values():
-        by_type[TYPES[tensor.type][0]] += math.prod(tensor.shape)
+        type_name, _, _ = TYPES[tensor.type]
+        by_type[type_name] += math.prod(tensor.shape)
     mix = _MIXES.get(read_metadata_value(header, "general.file_type", int, 0))
     return by_type.total(), mix or max(by_type, key=by_type.__getitem__, default="")
 
@@ -74,6 +75,7 @@ def _from_config(config: ModelConfig) -> tuple[int, str]:
         precision = method
     else:
         precision = plain
+    # Without quantization, a weight is as large as an activation, so the bytes give the count.
     unquantized: dict[str, object] = {"quantization": {}, "quantization_config": {}}
     try:
         cost = cost_from_config(config.raw | unquantized)

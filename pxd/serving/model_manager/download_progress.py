@@ -20,6 +20,7 @@ SAMPLES = 15
 
 async def publish_downloads(cluster: Cluster) -> None:
     """Keep the record's `downloads` up to date, until cancelled."""
+    # For each running download, its latest samples of (time in seconds, bytes done).
     history: dict[RunningDownload, deque[tuple[float, int]]] = {}
     while True:
         running = running_downloads()[:MAX_DOWNLOADS]
@@ -32,6 +33,7 @@ async def publish_downloads(cluster: Cluster) -> None:
             source = download.source
             name = download.model or known_name(cluster, source) or name_for(source)
             repository = source.partition(":")[0]
+            # Keep the sizes and the name within the limits of a node's record.
             sizes = min(done, MAX_COUNT), min(download.total, MAX_COUNT)
             downloads.append(HubDownload(name[:256], repository, *sizes, speed))
         if tuple(downloads) != cluster.record.downloads:

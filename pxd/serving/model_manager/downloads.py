@@ -1,4 +1,9 @@
-"""Downloads the models that users add to this node, even if the cluster does not serve them."""
+"""Downloads the models that users add to this node, even if the cluster does not serve them.
+
+This is `pxd pull` and `pxd rm`. `add` checks a model and saves its name, so the download resumes
+after a restart. `run` starts one task for each model, which retries until all files are here. A
+model's view (`AddedView`) is its state as clients see it: "fetching", "failed" or "here".
+"""
 
 import logging
 import math
@@ -66,10 +71,13 @@ class Downloads:
         self._inventory = inventory
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
         self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
-        self._wanted = ChangeSignal()
-        self._retry = ChangeSignal()
+        """For each download task: the scope that cancels it, and the event that it sets at its
+        end."""
+        self._download_requested = ChangeSignal()
+        self._retry_now = ChangeSignal()
         self._views_changed = ChangeSignal()
         self._lock = trio.Lock()
+        """Serializes adding and removing names, since both wait while they save the list."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -83,11 +91,11 @@ class Downloads:
         async with trio.open_nursery() as nursery:
             task_status.started()
             while True:
-                event = self._wanted.event
+                event = self._download_requested.event
                 for name, view in self._views.items():
                     if view.state == "fetching" and name not in self._fetching:
                         self._fetching[name] = trio.CancelScope(), trio.Event()
-                        nursery.start_soon(self._download, name)
+                        nursery.start_soon(self._download_with_retries, name)
                 await event.wait()
 
     async def add(self, asked: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
@@ -118,8 +126,10 @@ class Downloads:
                     self._pending_revisions.pop(name, None)
                     await self._set_revision(name, revision)
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-            is_named = isinstance(error, NoSuchModel)
-            message = str(error) if is_named else f"{name_for(asked)} is not available: {error}"
+            error_names_model = isinstance(error, NoSuchModel)
+            message = (
+                str(error) if error_names_model else f"{name_for(asked)} is not available: {error}"
+            )
             raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
             view = await self._start_download(name)
@@ -143,8 +153,8 @@ class Downloads:
         elif self._views[name].state != "fetching":
             # Also if all files were here before: users delete files.
             self._update_view(name, state="fetching", reason="")
-            self._retry.notify()
-        self._wanted.notify()
+            self._retry_now.notify()
+        self._download_requested.notify()
         return self._views[name]
 
     async def completed(self, name: str) -> None:
@@ -172,7 +182,7 @@ class Downloads:
                 scope, ended = self._fetching[name]
                 scope.cancel()
                 await ended.wait()
-            # That gives a download its name, if it has only just begun.
+            # Files are deleted by model name. A download that has just begun gets one in a scan.
             await self._inventory.refresh(name)
             try:
                 deleted = await trio.to_thread.run_sync(self._library.remove, name)
@@ -198,11 +208,11 @@ class Downloads:
         except OSError as error:
             raise ChoiceError("storage", f"this node cannot save the change: {error}") from error
 
-    async def _download(self, name: str) -> None:
+    async def _download_with_retries(self, name: str) -> None:
         scope, ended = self._fetching[name]
         with scope:
             while pause := await self._fetch(name):
-                event = self._retry.event
+                event = self._retry_now.event
                 with trio.move_on_after(pause):
                     await event.wait()
         del self._fetching[name]

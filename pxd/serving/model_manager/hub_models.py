@@ -1,4 +1,8 @@
-"""Gets GGUF models from the hub: first their headers, and then the layers that this node needs."""
+"""Gets GGUF models from the hub: first their headers, and then the layers that this node needs.
+
+A sparse copy has full-size files, with holes in place of the tensors that were not fetched. This
+module prepares the copy and makes room on the disk; `HubTransfer` moves the bytes.
+"""
 
 import logging
 from collections.abc import Iterable
@@ -72,9 +76,11 @@ class HubModels:
         vision: bool,
         use_peers: bool,
     ) -> Path:
-        """Add layers [start, end) to the copy in `directory`, and return the copy."""
+        """Add layers [start, end) to the copy in `directory`; None as `end` means through the last.
+        Return the directory that has them, which may be another one."""
         if not await in_thread(read_origin, directory):
-            # The headers are from a node that has the whole file in the hub's cache.
+            # The copy does not say which files on the hub it mirrors: its headers came from a node
+            # that has the whole file in the hub's cache. Ask that node first.
             try:
                 return await self._peers.layers(
                     name, revision.fingerprint, start, end, progress, vision
@@ -90,6 +96,7 @@ class HubModels:
             )
         stages = [stage for stage in self._cluster.record.stages if stage.model == name]
         is_planned = any((stage.start, stage.end) == (start, end) for stage in stages)
+        # Layers of earlier plans may be deleted for space, unless the user pulled the whole model.
         if is_planned and name not in self._cluster.state.added:
             needed: set[str] = set()
             for stage in stages:
@@ -100,12 +107,15 @@ class HubModels:
         layers = range(start, end or model_files.layers)
         members = dict(self._cluster.members)
         records = [member.record for member in members.values()]
-        # A model that was already serving recovers without delay.
-        is_arriving = any(load.model == name for record in records for load in record.downloads)
+        # While the cluster is still downloading the model, wait for a restarting node rather than
+        # download its layers twice. A model that was already serving recovers without delay.
+        is_downloading = any(
+            download.model == name for record in records for download in record.downloads
+        )
 
         def awaited_node() -> str:
             members.update(self._cluster.members)  # The cluster soon drops dead members.
-            return _restarting_holder(members.values(), name, layers) if is_arriving else ""
+            return _restarting_holder(members.values(), name, layers) if is_downloading else ""
 
         transfer = HubTransfer(
             self._peers, name, self.source_of(name), directory, progress, awaited_node
@@ -120,9 +130,9 @@ def _restarting_holder(members: Iterable[Member], name: str, layers: range) -> s
         if member.state == "alive" or trio.current_time() > member.since + RESTART_S:
             continue
         record = member.record
-        runs = [run for held in record.models if held.name == name for run in held.runs]
-        runs += [(stage.start, stage.end) for stage in record.stages if stage.model == name]
-        if any(start < layers.stop and layers.start < end for start, end in runs):
+        layer_ranges = [run for model in record.models if model.name == name for run in model.runs]
+        layer_ranges += [(stage.start, stage.end) for stage in record.stages if stage.model == name]
+        if any(start < layers.stop and layers.start < end for start, end in layer_ranges):
             return record.name
     return ""
 

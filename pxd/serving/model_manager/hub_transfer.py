@@ -1,4 +1,10 @@
-"""Fills this node's copy of a GGUF model: from members that have the chunks, else from the hub."""
+"""Fills this node's copy of a GGUF model: from members that have the chunks, else from the hub.
+
+The copy is a set of sparse files, and a chunk is up to 256 KiB of one tensor. Work proceeds in
+turns, each under the model's write lock: take what other nodes have, then download from the hub for
+about `TURN_S`. Every turn reads from the disk what is still missing, so a failed turn is simply
+repeated.
+"""
 
 import logging
 from collections.abc import Callable
@@ -53,6 +59,7 @@ class HubTransfer:
         model_files = await in_thread(describe_files, directory)
         tensors = model_files.tensors_for(start, end, vision=vision)
         # Tied embeddings come last, because the first stage has probably downloaded them by then.
+        # The empty range (0, 0) selects the first stage's tensors outside the layers.
         shared = model_files.tensors_for(0, 0) if start else frozenset()
         with disk_errors(self._name):
             total = await in_thread(tensor_bytes, directory, tensors)
@@ -77,25 +84,28 @@ class HubTransfer:
     ) -> None:
         """Fetch some of `batch`, which is a part of `tensors`."""
         async with self._peers.lock(self._name):
-            missing = await in_thread(missing_bytes, self._directory, tensors)
-            download.advance(download.total - missing)
-            check_disk(self._name, self._directory, missing)
+            bytes_left = await in_thread(missing_bytes, self._directory, tensors)
+            download.advance(download.total - bytes_left)
+            check_disk(self._name, self._directory, bytes_left)
             if use_peers and self._peers.holders(self._name):
                 await self._from_peers(download, batch)
-                missing = await in_thread(missing_bytes, self._directory, tensors)
-                download.advance(download.total - missing)
-            if missing and (node := self._awaited_node()):
+                bytes_left = await in_thread(missing_bytes, self._directory, tensors)
+                download.advance(download.total - bytes_left)
+            if bytes_left and (node := self._awaited_node()):
+                # The hub is fine, but this error makes `fetch` back off and try again.
                 raise HubUnavailable(f"{node} has some of these layers, and may be restarting")
-            with reserve_disk(self._name, self._directory, missing) as written:
+            with reserve_disk(self._name, self._directory, bytes_left) as report_written:
 
                 def received(size: int) -> None:
                     self._failures = 0
                     self._advance(download, download.done + size, "downloading from Hugging Face")
-                    written(1 - (download.total - download.done) / missing)
+                    report_written(1 - (download.total - download.done) / bytes_left)
 
                 token = trio.lowlevel.current_trio_token()
 
                 def on_received(size: int) -> None:
+                    """Pass progress from the download thread to trio, and end the thread if
+                    cancelled."""
                     trio.from_thread.check_cancelled()
                     trio.from_thread.run_sync(received, size, trio_token=token)
 

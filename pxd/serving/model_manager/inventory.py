@@ -1,4 +1,12 @@
-"""Publishes the models on this node's disk in its record: their revisions, sizes and parts."""
+"""Publishes the models on this node's disk in its record: their revisions, sizes and parts.
+
+The record is what a node tells all others about itself. It has one `HeldModel` for each model with
+files here, from which other nodes learn where to fetch. A model is scanned every `RESCAN_S`, or
+sooner if invalidated, but its files are parsed again only if their stamp (names, sizes and times)
+has changed. A scan also deletes copies of revisions that are no longer in use.
+
+A files digest identifies one revision of a model. `HeldModel.fingerprint` holds that digest.
+"""
 
 import logging
 import math
@@ -60,33 +68,35 @@ class Inventory:
         self._results: dict[str, _ScanResult] = {}
         self._scanned_at: dict[str, float] = {}
         self._revisions: set[RevisionEntry] = set()
-        self._stored: list[str] = []
+        self._stored_names: list[str] = []
         self._listed_at = -math.inf
-        self._stale: set[str] = set()
-        self._scanning = trio.Lock()
+        self._stale_names: set[str] = set()
+        self._scan_lock = trio.Lock()
+        """Held for a whole scan, so that an older result never overwrites a newer one."""
         self._choosing: list[str] = []
+        """The model of each open `choosing` block. A name may appear more than once."""
         self._free_disk: tuple[int, ...] = ()
-        self._without_tools: set[str] = set()
+        self._digests_without_tools: set[str] = set()
 
     def withdraw_tools(self, files_digest: str) -> None:
         """Stop listing `tools` for these files. A scan cannot tell, as it runs no chat template."""
-        self._without_tools.add(files_digest)
+        self._digests_without_tools.add(files_digest)
         self._cluster.changed.notify()
 
     def invalidate(self, name: str) -> None:
         """Scan the disk again, because files of a model were added or deleted."""
-        self._stale.add(name)
+        self._stale_names.add(name)
         self._cluster.changed.notify()
 
     async def refresh(self, name: str) -> None:
         """Like `invalidate`, but returns when the record is up to date."""
-        self._stale.add(name)
+        self._stale_names.add(name)
         await self._scan()
 
     async def drop(self, name: str) -> None:
         """Forget the source of a model whose files are deleted."""
         # A scan that began earlier would name its download again.
-        async with self._scanning:
+        async with self._scan_lock:
             self._cluster.local_sources.pop(name, None)
         await self.refresh(name)
 
@@ -101,7 +111,7 @@ class Inventory:
             yield
         except Exception:
             if is_new and self._choosing.count(name) == 1 and name not in self._needed_names():
-                await self._discard_outdated(name, set())
+                await self._discard_outdated(name, wanted=set())
             raise
         finally:
             self._choosing.remove(name)
@@ -144,27 +154,29 @@ class Inventory:
         return [*sorted(names), *sorted({*self._cluster.state.added} - names)]
 
     def _other_names(self) -> list[str]:
+        """Return all known models that `_needed_names` leaves out, the demo last."""
         cluster = self._cluster
-        names = {*dict(cluster.choice.sources), *cluster.local_sources, *self._stored}
+        names = {*dict(cluster.choice.sources), *cluster.local_sources, *self._stored_names}
         return sorted(
             {*names, DEMO} - {*self._needed_names()}, key=lambda name: (name == DEMO, name)
         )
 
     async def _scan(self) -> None:
         """Read the models that have changed or are due for a rescan, and publish the result."""
-        async with self._scanning:
+        async with self._scan_lock:
             revisions = {*self._cluster.model_settings.revisions}
-            stale = self._stale | {entry.model for entry in revisions - self._revisions}
-            self._stale = set()
+            stale = self._stale_names | {entry.model for entry in revisions - self._revisions}
+            self._stale_names = set()
             self._revisions = revisions
             for name in stale:
                 self._scanned_at.pop(name, None)
                 if name in self._results:
+                    # Keep publishing the old result, but stop `_describe` from reusing it.
                     self._results[name] = self._results[name]._replace(directory=None)
             if stale or self._listed_at <= trio.current_time() - RESCAN_S:
                 self._listed_at = trio.current_time()
                 await self._list_stores(exact=bool(stale))
-                for name in self._stored:
+                for name in self._stored_names:
                     if wanted := self._wanted_digests(name):
                         await self._discard_outdated(name, wanted)
             await self._read_all(self._needed_names())
@@ -174,10 +186,11 @@ class Inventory:
             self._publish()
 
     async def _list_stores(self, *, exact: bool) -> None:
-        """Find the models in pxd's own stores, and the free disk."""
+        """List the models that pxd has stored or downloaded, and measure the free disk. Unless
+        `exact`, ignore a small change of the free disk."""
         store = self._library.store
         try:
-            self._stored, sources, free = await trio.to_thread.run_sync(
+            self._stored_names, sources, free = await trio.to_thread.run_sync(
                 lambda: (store.names(), downloaded_sources(), free_bytes(store.root, cache_root())),
                 abandon_on_cancel=True,
             )
@@ -205,7 +218,8 @@ class Inventory:
             downloads = {name: split_adapter(other)[1] or other for name, other in known.items()}
             names = (name for name, other in downloads.items() if is_same_source(other, source))
             name = next(names, None) or name_for(source, known)
-            if not split_adapter(known.get(name, ""))[1]:
+            _, adapter = split_adapter(known.get(name, ""))
+            if not adapter:
                 cluster.local_sources.setdefault(name, source)
 
     async def _read_all(self, names: list[str]) -> None:
@@ -251,7 +265,7 @@ class Inventory:
         [source, *_] = self._cluster.sources_of(name)
         source = source if source != name else ""
         capabilities = result.held.capabilities
-        if result.held.fingerprint in self._without_tools:
+        if result.held.fingerprint in self._digests_without_tools:
             capabilities = tuple(ability for ability in capabilities if ability != "tools")
         return msgspec.structs.replace(
             result.held, capabilities=capabilities, source=source, is_original=result.is_original

@@ -1,4 +1,13 @@
-"""Builds the services that find, fetch and serve a node's models."""
+"""Builds the services that find, fetch and serve a node's models.
+
+- `models` finds and fetches a model's files.
+- `specs` asks an executor whether it runs a model, and at what cost.
+- `tokenizers` keeps the tokenizer processes.
+- `downloads` keeps the models that users have pulled.
+
+A `Revision` identifies one version of a model's files. Across the cluster, a name refers to one
+revision at a time; to choose a model is to decide which.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -91,6 +100,7 @@ class ModelManager:
         await self._set_revision(name, revision)
 
     async def _check(self, name: str, revision: Revision) -> None:
+        """Forward to `specs`, which does not exist yet when `models` is given this callback."""
         await self.specs.check(name, revision)
 
     @property
@@ -120,6 +130,7 @@ class ModelManager:
     ) -> None:
         """Check that a model can be served with `options`. Raises `ModelError` and
         `ExecutorError`."""
+        # None if this node's executor refuses the model, but another node's may run it.
         model = await self.specs.check(name, revision)
         native_context = model.description.context if model else 0
         if options.context > native_context:
@@ -127,6 +138,7 @@ class ModelManager:
                 raise ModelError(
                     f"--context {options.context} is too long: it reads {native_context:,} tokens"
                 )
+            # Raises unless RoPE scaling can reach that context.
             yarn_for(await self.models.config(name, revision), options.context)
         try:
             spec = await self.specs.spec(name, options, revision) if model else None
@@ -148,7 +160,7 @@ class ModelManager:
             revision = await self.models.choose(name)
             await self.check_options(name, options, revision)
             await self.tokenizers.check_code(name, revision)
-            await self._use(name, revision)
+            await self._adopt_and_wait(name, revision)
 
     async def choose_at_start(self, name: str) -> None:
         """Choose the files for `--model` like `choose`, but leave the checks to the leader. A
@@ -158,9 +170,9 @@ class ModelManager:
         originals = self._fetcher.user_directories(name).values()
         if all(original.fingerprint != current for original in originals):
             async with self._inventory.choosing(name):
-                await self._use(name, await self.models.choose(name))
+                await self._adopt_and_wait(name, await self.models.choose(name))
 
-    async def _use(self, name: str, revision: Revision) -> None:
+    async def _adopt_and_wait(self, name: str, revision: Revision) -> None:
         """Adopt a revision, and wait a while for the plan to stop serving any other."""
         await self._inventory.refresh(name)
         await self._adopt(name, revision)

@@ -1,4 +1,9 @@
-"""Resolves a directory, hub id or name to a cluster model name, assigning one if needed."""
+"""Resolves a directory, hub id or name to a cluster model name, assigning one if needed.
+
+A source is where files come from: a path or a hub id. It always has a slash, so text without one
+can only be a name. A name is what the cluster and its clients call the model. `asked` may be
+either. `cluster.local_sources` maps names to the sources that this node's user gave.
+"""
 
 import os
 from collections.abc import AsyncIterator
@@ -37,6 +42,7 @@ def known_sources(cluster: Cluster) -> dict[str, str]:
     known = {name: name for name in (DEMO_MODEL, *cluster.state.added)}
     for member in cluster.members.values():
         known |= {model.name: model.source or model.name for model in member.record.models}
+    # Later entries win, so the cluster's sources override this node's.
     return known | cluster.local_sources | served(cluster.choice) | dict(cluster.choice.sources)
 
 
@@ -94,19 +100,22 @@ async def assign_name(
     """
     model, adapter = split_adapter(asked)
     if not adapter:
-        async with _named(cluster, asked, _first_name(cluster, asked, typed)) as name:
+        async with _assign_single_name(
+            cluster, asked, _claim_typed_name(cluster, asked, typed)
+        ) as name:
             yield name
         return
     async with (
         assign_name(cluster, model) as model,
-        _named(cluster, with_adapter(model, adapter), wanted) as name,
+        _assign_single_name(cluster, with_adapter(model, adapter), wanted) as name,
     ):
         yield name
 
 
-def _first_name(cluster: Cluster, source: str, typed: str) -> str:
-    """Return the name for a `source` that nobody has pulled or pinned yet; empty for the usual
-    one."""
+def _claim_typed_name(cluster: Cluster, source: str, typed: str) -> str:
+    """Return the name for a new `source`, based on what the user `typed`, and drop any provisional
+    name that it has. Return "" to use the default name, as for a source already pulled or
+    pinned."""
     name = without_affixes(typed)
     known = known_sources(cluster)
     entry = entry_called(name)
@@ -128,7 +137,7 @@ def _first_name(cluster: Cluster, source: str, typed: str) -> str:
 
 
 @asynccontextmanager
-async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str]:
+async def _assign_single_name(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str]:
     """Do the work of `assign_name` for one source. `wanted` overrides the usual name."""
     name = known_name(cluster, asked)
     known = known_sources(cluster)
@@ -138,6 +147,7 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
             raise ModelError(f"{name} is already the name of {known[name]}")
     if "/" not in asked and name not in known and may_mean(asked, known):
         raise NoSuchModel(f"there is no model {asked!r}; {suggest_names(asked, known)}")
+    # Another source has the default name. Share it if the files are equal; else take a free name.
     if name is None:
         name = name_for(asked)
         if not await _has_files_of(cluster, name, asked):

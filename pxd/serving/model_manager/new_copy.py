@@ -1,4 +1,8 @@
-"""Makes a copy of a model on this node, and stores it if that succeeds."""
+"""Makes a copy of a model on this node, and stores it if that succeeds.
+
+The copy is a model with a LoRA adapter merged in. Here, `source` is a digest of its inputs. The
+copy's label file keeps that digest, which shows later whether the inputs have changed.
+"""
 
 import math
 import shutil

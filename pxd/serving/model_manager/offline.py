@@ -1,4 +1,8 @@
-"""Finds the offline machines without which a model cannot run."""
+"""Finds the offline machines without which a model cannot run.
+
+This lets an error name the machine to switch on. A node remembers the models and the memory of
+machines that have left, as `former_members` in its record.
+"""
 
 from typing import NamedTuple
 
@@ -47,6 +51,7 @@ def missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
     holders = list(copies)
     if not holders:
         return None
+    # Missing files are reported before missing memory.
     if name in offline_models(cluster):
         if whole := [member for member in holders if copies[member].whole]:
             reason = f"is on {explain_offline(whole)}"
@@ -68,6 +73,7 @@ def alternatives(cluster: Cluster, name: str) -> list[str]:
     stored = stored_models(records, cluster.model_settings)
     names = []
     for model in sorted(stored, key=lambda model: -model.size):
+        # A model whose capabilities are unknown counts as a chat model.
         if model.name == name or "completion" not in (model.capabilities or ["completion"]):
             continue
         status = cluster.status(model.name)

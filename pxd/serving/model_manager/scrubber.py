@@ -45,7 +45,7 @@ class Scrubber:
         while True:
             await trio.sleep(POLL_S)
             for model in self._cluster.record.models:
-                if not model.runs:
+                if not model.runs:  # the ranges of layers that are on this disk
                     continue
                 try:
                     await self._scrub(model)
@@ -67,6 +67,7 @@ class Scrubber:
             used = time.thread_time()
 
             def pace(_done: float) -> None:
+                """Sleep long enough to keep this thread's CPU time at `CPU_SHARE`."""
                 nonlocal used
                 before = used
                 used = time.thread_time()
@@ -80,6 +81,8 @@ class Scrubber:
             library.damaged(name, damaged)
             await self._on_damage(name)
             for start, end in model.runs:
+                # None asks for the whole model, with its vision encoder. The empty fingerprint
+                # means the cluster's revision.
                 last = None if (start, end) == (0, model.layers) else end
                 await self._models.fetch_verified(name, "", start, last, lambda _, __="": None)
 

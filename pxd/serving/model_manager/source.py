@@ -1,4 +1,16 @@
-"""Finds a model's files by its name: on this machine, on other nodes or on the hub."""
+"""Finds a model's files by its name: on this machine, on other nodes or on the hub.
+
+A model passes through these methods of `ModelSource`, in order:
+
+1. `locate` turns what a user typed into a source: a path, a hub id, or OWNER/REPO:TAG for GGUF.
+2. `choose` decides which revision of the files the model's name means.
+3. `files` gets the metadata: configuration, tokenizer and the tensors' layout.
+4. `fetch_verified` gets the weights of a range of layers, and checks them.
+
+A `Revision` has a fingerprint (of configuration and weights), a files digest (of the tokenizer,
+too) and a commit on the hub. Empty fields match anything. A short name, such as qwen3:8b, is one
+from pxd's catalog. A holder is another node that has files of a model.
+"""
 
 import logging
 import os
@@ -93,9 +105,11 @@ class ModelSource:
         self._hub_models = HubModels(cluster, library, fetcher)
         self._converter = converter
         self._cluster = cluster
-        self._completed: set[Path] = set()
-        self._fetching: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-        self._converting = trio.Lock()
+        self._completed_snapshots: set[Path] = set()
+        self._metadata_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        """One for each model, so that concurrent callers fetch its metadata once."""
+        self._merge_lock = trio.Lock()
+        """Held from looking for a copy with a merged adapter until that copy is stored."""
         self._steps: list[Step] = []
 
     @property
@@ -128,19 +142,25 @@ class ModelSource:
         cluster's revision, unless there is none or the hub has an `update`. This also checks that a
         copy made here is still like its original.
         """
-        # This says what is wrong with a GGUF file.
+        # Called only to raise for an unusable GGUF file, which later lookups would silently skip.
         await in_thread(self._library.linked, self._cluster.local_sources.get(name, ""))
         wanted = await self._merge_adapter(name)
-        async with self._fetching[name]:
+        async with self._metadata_locks[name]:
             with self.working_on(name) as step:
                 wanted = wanted or await self._intended_revision(name, update=update)
-                path = await self._metadata(name, step, wanted, asked=True)
+                path = await self._metadata(name, step, wanted, user_asked=True)
                 source = await in_thread(self._library.source, name)
                 await in_thread(hugging_face.fetch_mtp_head, source, path, step.downloaded)
         return await in_thread(self._library.identify, name, path)
 
     async def _intended_revision(self, name: str, *, update: bool) -> Revision:
-        """Return the revision for `choose`. An empty one matches any files."""
+        """Return the revision for `choose`. The first of these that applies wins:
+
+        1. Whatever is in the user's directory on this node: an empty revision, which matches any.
+        2. That of a user's directory on another node.
+        3. The hub's latest, with `update` or if the cluster has only a part of a GGUF model.
+        4. The cluster's current revision.
+        """
         if await in_thread(self._library.user_directory, name):
             return Revision()
         current = self._cluster.model_settings.revision_of(name)
@@ -181,7 +201,7 @@ class ModelSource:
         if await in_thread(self._library.store.find, name) is None:
             await self._merge_adapter(name)
         # Weights without an index come with the metadata. Other models must not wait for those.
-        async with self._fetching[name]:
+        async with self._metadata_locks[name]:
             with self.working_on(name) as step:
                 path = await self._metadata(name, step, wanted)
         actual = await in_thread(self._library.identify, name, path)
@@ -215,6 +235,8 @@ class ModelSource:
                 raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
             return with_adapter(model, adapter)
         known = resolve_model_name(asked, known_sources(self._cluster))
+        # In order of precedence: a path, a model that the cluster knows, another program's model on
+        # this machine, the catalog, and the hub.
         may_be_file = may_be_gguf(asked) or entry_called(asked) is not None
         if os.path.isabs(asked) or (known and not may_be_file):
             return asked
@@ -316,7 +338,9 @@ class ModelSource:
         return await in_thread(self._library.find, name) is not None or bool(self.holders(name))
 
     async def _merge_adapter(self, name: str) -> Revision | None:
-        """Merge the adapter that the user gave for a model here, if any, into a copy of it."""
+        """Merge the adapter that the user gave for a model into a copy, and return its revision.
+        Return None if there is no adapter, or if the inputs are unusable and an earlier copy
+        remains."""
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
             return None
@@ -343,7 +367,7 @@ class ModelSource:
             async def fetch() -> Path:
                 return await self.fetch_verified(model, base.fingerprint, 0, None, report)
 
-            async with self._converting:
+            async with self._merge_lock:
                 files_digest = await adapted(
                     store,
                     self._converter,
@@ -378,16 +402,16 @@ class ModelSource:
         return self._fetcher.holders(name)
 
     async def _metadata(
-        self, name: str, step: "Step", revision: Revision, *, asked: bool = False
+        self, name: str, step: "Step", revision: Revision, *, user_asked: bool = False
     ) -> Path:
         """Return a directory with everything but the weights. For a model that is loaded on demand,
-        the hub is used only if a user has `asked` for the model."""
+        the hub is used only if a user asked for the model."""
         find = self._library.find
         directory = await in_thread(
             find, name, revision.fingerprint, revision.commit, revision.files_digest
         )
         if directory is not None:
-            if asked or not self._cluster.is_on_demand(name):
+            if user_asked or not self._cluster.is_on_demand(name):
                 await self._complete_snapshot(name, directory)
             return directory
         peer_error = NOBODY
@@ -401,7 +425,9 @@ class ModelSource:
                 peer_error = await self._raise_unless_fallback(name, error)
         step("fetching configuration and tokenizer")
         try:
-            source = await self._source(name, hub=asked or not self._cluster.is_on_demand(name))
+            source = await self._fallback_source(
+                name, hub=user_asked or not self._cluster.is_on_demand(name)
+            )
             if self._hub_models.source_of(name):
                 return await self._hub_models.headers(name, revision.commit)
             return await in_thread(self._fetch_metadata, source, step.downloaded, revision.commit)
@@ -426,7 +452,7 @@ class ModelSource:
         reason = reason if "/" in source else f"there is no model {name!r}"
         return f"{reason}; {unknown_model_advice(source, sorted(known))}"
 
-    async def _source(self, name: str, *, hub: bool) -> str:
+    async def _fallback_source(self, name: str, *, hub: bool) -> str:
         """Return where to fetch what no node has. Without `hub`, raises if that is the hub."""
         gguf = self._hub_models.source_of(name)
         source = gguf or await in_thread(self._library.source, name)
@@ -444,7 +470,7 @@ class ModelSource:
         """Fetch the other small files of a hub snapshot without a chat template or an image
         processor: other programs fetch only those that they read, and downloads break off."""
         commit = revision_of(directory)
-        if not commit or directory in self._completed:
+        if not commit or directory in self._completed_snapshots:
             return
         source = await in_thread(self._library.source, name)
         if hugging_face.is_hub_id(source) and await in_thread(_lacks_small_files, directory):
@@ -452,7 +478,7 @@ class ModelSource:
                 await in_thread(hugging_face.fetch_files, source, METADATA, commit)
             except ModelError as error:
                 log.warning("%s may be missing some small files: %s", name, error)
-        self._completed.add(directory)
+        self._completed_snapshots.add(directory)
 
     async def _raise_unless_fallback(self, name: str, error: ModelError) -> str:
         """Return `error` as text; raise it instead if neither the hub nor local files can help."""
@@ -495,9 +521,11 @@ class ModelSource:
         if directory is not None:
             progress(1.0)
             return directory
+        # A GGUF model of the hub can mix chunks from other nodes and the hub. For any other model,
+        # try the nodes first, and then its source.
         if hub and self._hub_models.source_of(name):
             wanted = Revision(fingerprint, commit)
-            copy = await self._metadata(name, Step(name), wanted, asked=True)
+            copy = await self._metadata(name, Step(name), wanted, user_asked=True)
             return await self._hub_models.fill(
                 name, copy, wanted, start, end, progress, vision=vision, use_peers=use_peers
             )
@@ -510,6 +538,7 @@ class ModelSource:
         source = await in_thread(self._library.source, name)
         is_file = await in_thread(self._library.linked, source) is not None
         if is_file or (user_directory is not None and await in_thread(_is_whole, user_directory)):
+            # The user's files are all here, yet were not found above: their fingerprint differs.
             changed = source if is_file else user_directory
             raise ModelError(
                 f"{changed} has changed since it was last pulled or pinned, and {peer_error}; "
@@ -517,7 +546,7 @@ class ModelSource:
             )
         try:
             return await self._fetch_from_source(
-                name, await self._source(name, hub=hub), start, end, commit, progress
+                name, await self._fallback_source(name, hub=hub), start, end, commit, progress
             )
         except ModelError as error:
             reason = _with_peer_error(error, peer_error)
@@ -584,7 +613,7 @@ class ModelSource:
         source: str,
         start: int,
         end: int | None,
-        revision: str,
+        commit: str,
         progress: FetchProgress,
     ) -> Path:
         """Fetch the layers from the hub, or from local files."""
@@ -592,7 +621,7 @@ class ModelSource:
         with _progress_from_threads(name, progress, text) as report:
             vision = self._needs_vision(name, end)
             return await in_thread(
-                hugging_face.fetch_layers, source, start, end, report, revision, vision
+                hugging_face.fetch_layers, source, start, end, report, commit, vision
             )
 
 

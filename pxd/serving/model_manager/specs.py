@@ -1,4 +1,9 @@
-"""Describes models with this node's executor: whether it runs them, and what they cost."""
+"""Describes models with this node's executor: whether it runs them, and what they cost.
+
+The executor, the engine that runs layers, returns a `ModelDescription` with sizes in memory. FLOPs
+are estimated from the files. Both go into the `ModelSpec` from which the leader plans. A variant is
+the set of options that change how a model is loaded.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -162,8 +167,8 @@ class ModelSpecs:
         return Cause("vision-refused", detail=why[:MAX_REASON])
 
 
-def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelCost:
-    """Combine the executor's sizes with the arithmetic in `read`, if that is known."""
+def merged_cost(description: ModelDescription, file_cost: ModelCost | None) -> ModelCost:
+    """Combine the executor's sizes with the FLOPs and other estimates in `file_cost`, if any."""
     sizes: dict[str, Any] = {
         "layer_bytes": description.layer_bytes,
         "embedding_bytes": description.embedding_bytes,
@@ -179,13 +184,14 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
         "hidden_size": description.hidden_size,
         "context": description.context,
     }
-    if read is None or read.layers != description.layers:
+    if file_cost is None or file_cost.layers != description.layers:
         return ModelCost(**sizes)
-    return msgspec.structs.replace(read, **sizes)
+    return msgspec.structs.replace(file_cost, **sizes)
 
 
 def _as_text(variant: ModelVariant, vision: Vision | None) -> ModelVariant:
     """Return `variant` with the model's vision encoder switched off, if it has one."""
+    # A text model keeps the default, True, which has no effect on it.
     return msgspec.structs.replace(variant, vision=vision is None)
 
 

@@ -1,4 +1,7 @@
-"""Fetches the layers for which this node stands by (`ModelPlan.standby`) to its disk."""
+"""Fetches in advance the layers that this node would take over if another node failed.
+
+The plan names them in `ModelPlan.standby`. They are only stored on disk, not loaded.
+"""
 
 import logging
 import math
@@ -59,7 +62,7 @@ async def _fetch(models: ModelSource, layers: _Layers, scope: trio.CancelScope) 
                     layers.fingerprint,
                     layers.start,
                     layers.end,
-                    lambda _, __="": None,
+                    lambda _, __="": None,  # no progress reports
                 )
             except (ModelError, OSError) as error:
                 log.warning("cannot fetch %s to stand by: %s", what, error)

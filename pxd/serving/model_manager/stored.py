@@ -1,4 +1,9 @@
-"""Joins what the nodes' records say about the models on their disks."""
+"""Joins what the nodes' records say about the models on their disks.
+
+Each node publishes a `HeldModel` for every model that it has files of, perhaps only some layers.
+Its `fingerprint` is the files digest, which identifies the revision. A copy is whole if it has all
+layers; a model is complete if its copies have them together.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -37,7 +42,8 @@ def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
     """Return the hub ids and directories of different models that all have this name, because
     machines got them while they were apart. Empty if the name means one model."""
     held = (model for record in records for model in record.models if model.name == name)
-    # A copy of a directory has that as its source, and may just be out of date.
+    # Count users' own directories, and sources that are hub ids (neither empty nor a path).
+    # A copy of another node's directory may just be out of date.
     origins = {
         (model.source, model.fingerprint)
         for model in held
@@ -55,6 +61,8 @@ def _summarize_copies(
     copies: dict[str, HeldModel], revision: Revision, *, vision: bool
 ) -> StoredModel:
     """Summarize the copies of one model, which are given by node id."""
+    # Describe the model by its best copy: of the cluster's revision (any, if it has none), and
+    # complete if possible.
     current = [held for held in copies.values() if revision.files_digest in ("", held.fingerprint)]
     complete = [held for held in current if is_complete(held, current)]
     best = max(complete or current or copies.values(), key=lambda held: (held.readable, held.whole))

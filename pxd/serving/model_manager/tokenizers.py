@@ -1,4 +1,8 @@
-"""Keeps a tokenizer process for each model that this node takes requests for."""
+"""Keeps a tokenizer process for each model that this node takes requests for.
+
+Some tokenizers are Python code that comes with the model ("remote code"). That code runs only if
+this node's user has trusted the model's source.
+"""
 
 import logging
 from collections import defaultdict
@@ -37,8 +41,9 @@ class Tokenizers:
         self._nursery = nursery
         self._tokenizers: dict[tuple[str, Revision], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
-        self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._start_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._spare: ChildProcess | None = None
+        """An idle process without a tokenizer, which saves the next model the startup time."""
 
     async def run(self) -> None:
         """Follow the plan until cancelled. Start a model's tokenizer while requests wait for the
@@ -102,7 +107,8 @@ class Tokenizers:
         return capabilities
 
     async def tokenizer(self, name: str) -> TokenizerProcess:
-        async with self._tokenizing[name]:
+        """Return the process for a model's current revision, and start it if necessary."""
+        async with self._start_locks[name]:
             revision = self._source.revision(name)
             if (name, revision) not in self._tokenizers:
                 path = await self._source.metadata(name, revision)
@@ -123,15 +129,22 @@ class Tokenizers:
                 process.stop()
 
     async def _start_tokenizer(self, name: str, path: Path, revision: Revision) -> TokenizerProcess:
+        """Start a tokenizer process. A tokenizer with untrusted code is tried without that code,
+        and `CodeRefused` is raised only if that fails."""
         is_code = await in_thread(has_code, path)
-        allowed = await self._allowed_code(name, path, revision) if is_code else None
+        code_directory = (
+            await self._trusted_code_directory(name, path, revision) if is_code else None
+        )
         process = TokenizerProcess(
-            name, allowed or path, run_code=allowed is not None, start=self._take_process
+            name,
+            code_directory or path,
+            run_code=code_directory is not None,
+            start=self._take_process,
         )
         try:
             await self._nursery.start(process.run)
         except ModelError as error:
-            if not is_code or allowed:
+            if not is_code or code_directory:
                 raise
             raise CodeRefused(
                 f"the tokenizer of {name} runs custom code, which can do anything on this "
@@ -140,7 +153,9 @@ class Tokenizers:
             ) from error
         return process
 
-    async def _allowed_code(self, name: str, path: Path, revision: Revision) -> Path | None:
+    async def _trusted_code_directory(
+        self, name: str, path: Path, revision: Revision
+    ) -> Path | None:
         """Return a directory with the files of `path` and its remote code, if this node's user
         trusts its source. Other nodes' code is never used."""
         trusted = self._cluster.state.trusted

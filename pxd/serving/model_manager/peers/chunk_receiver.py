@@ -1,4 +1,8 @@
-"""Requests bytes of model files from other nodes, and matches the frames that arrive."""
+"""Requests bytes of model files from other nodes, and matches the frames that arrive.
+
+A read has two halves. The READ call carries a request number, and its response has no data. The
+bytes come separately, in a `Weights` frame with that number. Either may arrive first.
+"""
 
 import itertools
 import os
@@ -12,7 +16,7 @@ from pxd.wire import Buffer, Weights
 READ_TIMEOUT_S = 60.0
 
 
-class _Slot:
+class _PendingRead:
     def __init__(self, peer: str, size: int) -> None:
         self.peer = peer
         self.size = size
@@ -26,23 +30,24 @@ class ChunkReceiver:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        # Numbers must differ from those of the previous incarnation, whose frames may still arrive.
+        # Start at random: frames that were requested before a restart may still arrive.
         self._request_ids = itertools.count(int.from_bytes(os.urandom(5), "big"))
-        self._slots: dict[int, _Slot] = {}
+        self._pending_reads: dict[int, _PendingRead] = {}
 
     @property
     def expecting(self) -> bool:
-        return bool(self._slots)
+        return bool(self._pending_reads)
 
     def expects(self, peer: str, frame: Weights) -> bool:
-        slot = self._slots.get(frame.number)
-        return slot is not None and (slot.peer, slot.size) == (peer, frame.size)
+        pending = self._pending_reads.get(frame.number)
+        return pending is not None and (pending.peer, pending.size) == (peer, frame.size)
 
     def arrived(self, peer: str, frame: Weights, body: Buffer) -> None:
+        """Hand a frame's bytes to the read that waits for them. Ignore any other frame."""
         if self.expects(peer, frame) and len(body) == frame.size:
-            slot = self._slots[frame.number]
-            slot.body = body
-            slot.filled.set()
+            pending = self._pending_reads[frame.number]
+            pending.body = body
+            pending.filled.set()
 
     async def read(
         self, peer: str, ref: FileRef, offset: int, size: int
@@ -51,21 +56,21 @@ class ChunkReceiver:
         Raises `NetworkError`."""
         busy = False
         number = next(self._request_ids)
-        slot = self._slots[number] = _Slot(peer, size)
+        pending = self._pending_reads[number] = _PendingRead(peer, size)
         try:
             with trio.move_on_after(READ_TIMEOUT_S):
                 request = ReadRequest(number, ref, offset, size)
                 sent = await self._network.call(peer, READ, request, timeout=READ_TIMEOUT_S)
                 busy = sent.busy
-                await slot.filled.wait()
+                await pending.filled.wait()
         except NetworkError:
             # The bytes may have arrived even though the call failed.
-            if not slot.filled.is_set():
+            if not pending.filled.is_set():
                 raise
         finally:
-            del self._slots[number]
-        if not slot.filled.is_set():
+            del self._pending_reads[number]
+        if not pending.filled.is_set():
             raise CallTimeout(
                 f"{size} bytes did not arrive from {peer} within {READ_TIMEOUT_S:g} s"
             )
-        return memoryview(slot.body), busy
+        return memoryview(pending.body), busy

@@ -75,17 +75,23 @@ class ChunkTransfer:
         self._receiver = receiver
         self._label = label
         self._files = {file.path.name: file for file in files}
-        self._manifests = find_sources
+        self._fetch_manifests = find_sources
         self._progress = progress
         self._sources: dict[str, dict[str, WeightsFile]] = {}
+        """For each source, its weights files by name. They say which chunks it has."""
         self._busy: dict[str, bool] = {}
+        """Whether each source is serving requests. A peer is listed once its lanes are started."""
         self._excluded: dict[str, str] = {}
+        """The reason for each excluded peer."""
         self._missing: set[Chunk] = set()
-        self._waiting: list[Chunk] = []
+        self._queue: list[Chunk] = []
+        """The missing chunks whose digests are known, and that no lane is fetching."""
         self._digests: dict[Chunk, bytes] = {}
         self._changed = ChangeSignal()
-        self._calls = trio.CapacityLimiter(math.inf)
-        self._deadline = math.inf
+        self._calls_in_flight = trio.CapacityLimiter(math.inf)
+        """Limits nothing, and only counts: the transfer has not stalled while a call is open."""
+        self._stall_deadline = math.inf
+        """On trio's clock. Infinite until the first search for sources has ended."""
         self._failure: ModelError | None = None
         self.received = 0
         """Bytes received, including wasted ones."""
@@ -98,7 +104,10 @@ class ChunkTransfer:
             nursery.start_soon(self._fetch_digests, wanted)
             while self._missing and self._failure is None:
                 event = self._changed.event
-                if trio.current_time() >= self._deadline and not self._calls.borrowed_tokens:
+                if (
+                    trio.current_time() >= self._stall_deadline
+                    and not self._calls_in_flight.borrowed_tokens
+                ):
                     self._failure = ModelError(self._stall_message())
                     break
                 with trio.move_on_after(1):
@@ -109,7 +118,7 @@ class ChunkTransfer:
 
     def _extend_deadline(self) -> None:
         """Restart the timeout: something has arrived, however long that took."""
-        self._deadline = trio.current_time() + STALL_TIMEOUT_S
+        self._stall_deadline = trio.current_time() + STALL_TIMEOUT_S
 
     def _stall_message(self) -> str:
         first = min(self._missing)
@@ -125,13 +134,13 @@ class ChunkTransfer:
 
     async def _find_sources(self, nursery: trio.Nursery) -> None:
         while True:
-            manifests = await self._manifests()
+            manifests = await self._fetch_manifests()
             self._sources = {
                 peer: {file.name: file for file in manifest.weights if self._has_same_layout(file)}
                 for peer, manifest in manifests.items()
                 if manifest.files_digest == self._label.files_digest and peer not in self._excluded
             }
-            if self._deadline == math.inf:
+            if self._stall_deadline == math.inf:
                 # Only now: the first search may itself take longer.
                 self._extend_deadline()
             for peer in self._sources.keys() - self._busy.keys():
@@ -167,13 +176,13 @@ class ChunkTransfer:
         """Fetch the chunks' digests well before the chunks themselves arrive."""
         num_done = 0
         while num_done < len(wanted):
-            while len(self._waiting) > MAX_DIGESTS:
+            while len(self._queue) > MAX_DIGESTS:
                 await self._changed.event.wait()
             event = self._changed.event
             digests = await self._vote_on_digests(wanted[num_done : num_done + MAX_DIGESTS])
             if digests:
                 self._digests.update(digests)
-                self._waiting.extend(digests)
+                self._queue.extend(digests)
                 num_done += len(digests)
                 self._changed.notify()
             else:
@@ -194,7 +203,7 @@ class ChunkTransfer:
         async def ask(peer: str) -> None:
             request = DigestsRequest(self._ref(file), first, len(run))
             try:
-                async with self._calls:
+                async with self._calls_in_flight:
                     response = await self._network.call(
                         peer, DIGESTS, request, timeout=DIGESTS_TIMEOUT_S
                     )
@@ -224,6 +233,7 @@ class ChunkTransfer:
                         peer, f"has a copy of {tensor} that differs from the other nodes'"
                     )
                     break
+        # `agreed` is empty if no source answered.
         return dict(zip(run, agreed, strict=False))
 
     def _ref(self, file: str) -> FileRef:
@@ -246,7 +256,7 @@ class ChunkTransfer:
             if not throttled:
                 run = self._take_run(peer, MAX_WEIGHTS_BYTES)
             elif lane == 0:
-                run = self._take_run(peer, limit=1)
+                run = self._take_run(peer, limit=1)  # 1 byte, so a single chunk
             else:
                 run = []
             if not run:
@@ -254,7 +264,7 @@ class ChunkTransfer:
                 continue
             ref = self._ref(run[0].file)
             try:
-                async with self._calls:
+                async with self._calls_in_flight:
                     offset, size = self._span(run)
                     data, self._busy[peer] = await self._receiver.read(peer, ref, offset, size)
                     self._extend_deadline()
@@ -272,12 +282,12 @@ class ChunkTransfer:
 
     def _take_run(self, peer: str, limit: int) -> list[Chunk]:
         """Take consecutive waiting chunks that a source has: one, or more within `limit` bytes."""
-        for offset, chunk in enumerate(self._waiting):
+        for index, chunk in enumerate(self._queue):
             if self._has(peer, chunk):
-                run = self._leading_run(peer, self._waiting[offset : offset + MAX_RUN_CHUNKS])
+                run = self._leading_run(peer, self._queue[index : index + MAX_RUN_CHUNKS])
                 while len(run) > 1 and self._span(run)[1] > limit:
                     run.pop()
-                del self._waiting[offset : offset + len(run)]
+                del self._queue[index : index + len(run)]
                 return run
         return []
 
@@ -286,9 +296,9 @@ class ChunkTransfer:
         return self._files[run[0].file].span(run[0].number, len(run))
 
     def _requeue(self, run: Sequence[Chunk]) -> None:
-        self._waiting = sorted([*self._waiting, *run])
+        self._queue = sorted([*self._queue, *run])
         # Give other sources time to take them.
-        self._deadline = max(self._deadline, trio.current_time() + 1)
+        self._stall_deadline = max(self._stall_deadline, trio.current_time() + 1)
         self._changed.notify()
 
     async def _store(self, peer: str, run: Sequence[Chunk], data: memoryview) -> None:
@@ -315,7 +325,7 @@ class ChunkTransfer:
         file = self._files[run[0].file]
         offset = 0
         for chunk in run:
-            size = self._span([chunk])[1]
+            _, size = self._span([chunk])
             if digest_of(data[offset : offset + size]) != self._digests[chunk]:
                 return chunk
             offset += size

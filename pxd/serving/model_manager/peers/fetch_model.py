@@ -1,4 +1,13 @@
-"""Fetches models that this node lacks from members that have them."""
+"""Fetches models that this node lacks from members that have them.
+
+1. Ask each member for its manifest: the model's files, and the chunks of weights that it has.
+2. Keep the members that agree on one revision. These are the sources.
+3. Fetch the small files and the weights' headers into a sparse copy, and write its label file.
+4. Let a `ChunkTransfer` fill in the tensors that are needed.
+
+A revision is identified by its `fingerprint` (configuration and weights) and `files_digest` (the
+tokenizer, too). As an argument, an empty one matches any revision.
+"""
 
 import logging
 import shutil
@@ -84,7 +93,7 @@ class PeerFetcher:
         """Return a directory with everything of a model except its weights. Raises `ModelError`."""
         with disk_errors(name):
             async with self.lock(name):
-                return await self._metadata(name, fingerprint, files_digest)
+                return await self._metadata_locked(name, fingerprint, files_digest)
 
     async def layers(
         self,
@@ -101,7 +110,7 @@ class PeerFetcher:
         """
         with disk_errors(name):
             async with self.lock(name):
-                return await self._layers(name, fingerprint, start, end, progress, vision)
+                return await self._layers_locked(name, fingerprint, start, end, progress, vision)
 
     async def fill_available(
         self, directory: Path, tensors: frozenset[str], progress: BytesProgress
@@ -146,7 +155,7 @@ class PeerFetcher:
                 nursery.start_soon(find, peer)
         return {peer: responses[peer] for peer in holders if peer in responses}
 
-    async def _metadata(self, name: str, fingerprint: str, files_digest: str = "") -> Path:
+    async def _metadata_locked(self, name: str, fingerprint: str, files_digest: str = "") -> Path:
         manifests = await self._manifests(name)
         while sources := one_revision(manifests, fingerprint, files_digest):
             directory = await self._fetch_metadata(name, sources)
@@ -172,6 +181,7 @@ class PeerFetcher:
                 header = await self._fetch_header(name, sources, file)
                 await _in_thread(model_store.write_header, directory, file, header)
         model_files = await _in_thread(describe_files, directory)
+        # A fingerprint begins with a digest of the layout, which can be checked without weights.
         if model_files.layout != manifest.fingerprint[: len(model_files.layout)]:
             names = ", ".join(map(self._cluster.name_of, sources))
             log.error("%s: the fetched files are not those that %s announced", name, names)
@@ -195,7 +205,8 @@ class PeerFetcher:
             try:
                 while len(data) < file.header_size:
                     size = min(file.header_size - len(data), MAX_WEIGHTS_BYTES)
-                    data += (await self.receiver.read(peer, ref, len(data), size))[0]
+                    received, _ = await self.receiver.read(peer, ref, len(data), size)
+                    data += received
             except NetworkError as error:
                 why = f"{self._cluster.name_of(peer)}: {error}"
                 continue
@@ -205,7 +216,7 @@ class PeerFetcher:
             log.error("%s of %s: %s", file.name, name, why)
         raise ModelError(f"{file.name} of {name} cannot be fetched: {why}")
 
-    async def _layers(
+    async def _layers_locked(
         self,
         name: str,
         fingerprint: str,
@@ -220,7 +231,7 @@ class PeerFetcher:
             # No node had the headers of these files when the metadata was fetched.
             progress(0.0, "fetching configuration and tokenizer")
             known = model_files.fingerprint if model_files else fingerprint
-            directory = await self._metadata(name, known)
+            directory = await self._metadata_locked(name, known)
             model_files = await _in_thread(describe_files, directory)
             if lacking := _missing_files(model_files, start, end, vision):
                 raise ModelError(f"no reachable node has {min(lacking)} of {name}")
@@ -258,14 +269,14 @@ class PeerFetcher:
 
         def report(num_missing: int, step: str) -> None:
             done = 1 - num_missing / len(wanted)
-            written(done)
+            report_written(done)  # bound by the `with` below
             progress(round(done * size), step)
 
         find = partial(self._sources_of, label)
         transfer = ChunkTransfer(
             self._network, self._cluster, self.receiver, label, files, find, report
         )
-        with reserve_disk(label.name, directory, size) as written:
+        with reserve_disk(label.name, directory, size) as report_written:
             await transfer.fetch(list(wanted))
         log.info("fetched %d bytes of %s; %d transferred", size, label.name, transfer.received)
 
@@ -307,5 +318,5 @@ def _describe(directory: Path) -> ModelFiles | None:
 
 
 async def _in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
-    # Let it finish: the next writer would mix its data with that of this one.
+    # Wait for the thread even if cancelled, or it would go on writing after the lock is released.
     return await trio.to_thread.run_sync(call, *arguments)

@@ -1,4 +1,8 @@
-"""Defines the messages with which nodes ask each other for model files."""
+"""Defines the messages with which nodes ask each other for model files.
+
+A node calls OPEN for the list of a model's files, DIGESTS for the checksums of chunks (pieces of a
+weights file), and READ for the bytes.
+"""
 
 from typing import Annotated
 
@@ -65,4 +69,5 @@ OPEN = Method("pxd.model.open", ManifestRequest, Manifest, limit=4096)
 DIGESTS = Method("pxd.model.digests", DigestsRequest, DigestsResponse, limit=4096)
 READ = Method("pxd.model.read", ReadRequest, ReadResponse, limit=4096)
 
+# A chunk must fit into one frame.
 assert CHUNK_BYTES <= MAX_WEIGHTS_BYTES

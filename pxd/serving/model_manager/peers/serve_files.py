@@ -43,8 +43,11 @@ class FileServer:
         self._library = library
         self._cluster = cluster
         self._opened: OrderedDict[str, SharedFiles] = OrderedDict()
+        """The `OPENED_KEPT` models that were opened last, by name."""
         self._opening = trio.Lock()
+        """Held while a model is opened, so that concurrent callers reuse the result."""
         self._hashing = trio.Lock()
+        """Allows one request for digests at a time, since each may read and hash many chunks."""
         self._reads = trio.CapacityLimiter(READS_AT_ONCE)
         network.serve(OPEN, self._on_open)
         network.serve(DIGESTS, self._on_digests)
@@ -113,6 +116,8 @@ class FileServer:
     async def _read(
         self, call: Callable[[str, int, int], bytes], ref: FileRef, first: int, count: int
     ) -> bytes:
+        """Run `SharedFiles.digests` or `.read` in a thread, and turn its errors into `CallFailed`.
+        `first` and `count` are in chunks for the former, and in bytes for the latter."""
         try:
             return await trio.to_thread.run_sync(call, ref.file, first, count)
         except DamagedChunk as error:
