@@ -1,7 +1,8 @@
 """Decides for which context llama.cpp's stages allocate their KV caches (`StagePlan.context`).
 
-Another size means a new cache, which interrupts running requests. So context that was lent to other
-models comes back only when a request needs it.
+llama.cpp, which runs all GGUF models, allocates its cache up front. Another size means a new cache,
+which interrupts running requests. So a cache that shrank to make room for other models grows again
+only when a request needs it. All contexts are in tokens.
 """
 
 import math
@@ -22,14 +23,17 @@ def with_allocated_context(model: ModelPlan, before: ModelPlan | None, needed: i
     """
     if not model.spec.cost.gguf or model.encoder:
         return model
+    # The context that each pipeline has now, by its id.
     allocated = {}
     if before is not None and before.max_context == model.max_context:
         allocated = {line.id: line.stages[0].context for line in before.all_pipelines}
 
     def sized(pipeline: PipelinePlan) -> PipelinePlan:
+        # Context 0 means no limit, so that only the stages' KV memory counts.
         unlimited = _with_context(pipeline, 0)
         context = min(tokens for _, tokens in planned_tokens(model, unlimited))
         context = min(context, context_limit(model, pipeline))
+        # Do not grow a cache that is large enough. The 1 excludes pipelines without a cache.
         if allocated.get(pipeline.id, 0) >= max(needed, model.options.context, 1):
             context = min(context, allocated[pipeline.id])
         return _with_context(pipeline, context)
@@ -48,8 +52,10 @@ def with_headroom(model: ModelPlan | None, tokens: int) -> int:
     conversation does not rebuild the cache at every turn."""
     if model is None or not model.spec.cost.gguf:
         return tokens
+    # Half of the largest power of two in `tokens`: the sizes go 4096, 6144, 8192, 12288, ...
     step = 1 << max(0, tokens.bit_length() - 2)
     allocated = planned_context(model)
+    # Rounding alone must not outgrow the existing cache.
     limit = allocated if tokens <= allocated else model.full_context
     return max(tokens, min(math.ceil(tokens / step) * step, limit))
 

@@ -1,4 +1,8 @@
-"""Determines which models fit together, and with how much context, by planning them."""
+"""Determines which models fit together, and with how much context, by planning them.
+
+A pinned model is one that the owner chose to keep loaded (`Snapshot.choice`). All others are loaded
+on demand, and may be unloaded to make room.
+"""
 
 from collections.abc import Mapping
 from functools import cached_property
@@ -16,7 +20,7 @@ from pxd.control.several_models import (
 from pxd.control.snapshot import Snapshot
 
 MAX_LOADED = 16
-"""Models, pinned or not. Each has executors and tokenizers of its own."""
+"""The most models loaded at once, pinned or not. Each has its own executors and tokenizers."""
 
 Needs = Mapping[str, int]
 """Models, each with the tokens of context that it must have; 0 for the shortest that is served."""
@@ -54,6 +58,7 @@ class Capacity:
         ]
         settings = ((request.model.name, request.basis.inputs.settings) for request in requests)
         taken = all_reservations(others)
+        # `taken` is either empty or the memory of all other models, so a bool identifies it.
         key = (tuple(settings), bool(taken))
         if key not in self._plans:
             self._plans[key] = {plan.name: plan for plan in plan_beside(requests, taken)}
@@ -82,4 +87,5 @@ class Capacity:
 
     @cached_property
     def _pinned_without_room(self) -> set[str]:
+        """The pinned models that do not fit even when no on-demand model is loaded."""
         return {name for name, plan in self.plan({}).items() if not plan.pipelines}

@@ -1,6 +1,11 @@
 """Merges the nodes' reports into a `ModelSpec`: which of them run a model, and where it can split.
 
-Nodes whose records name the same `software` give the same answer, so one of each kind is asked.
+The leader sends a `SpecQuery` to one node of each kind of `software`, since nodes with the same
+software give the same answer. This module only lists the queries; their answers arrive in a later
+snapshot. An answer `is_known` if that software could describe the model, and its one `support`
+entry says whether the software runs it.
+
+A cut is a layer index at which the model may be split into stages (`ModelCost.splits`).
 """
 
 from collections.abc import Mapping
@@ -66,31 +71,37 @@ def _from_executors(name: str, snapshot: Snapshot) -> Description:
     answers = {kind: snapshot.specs[q] for kind, q in queries.items() if q in snapshot.specs}
     current = _of_revision(snapshot.model(name), revision)
     if current and (current.all_pipelines or current.spares) and _is_same_variant(current, options):
+        # The model is loaded. Ask only the kinds that are not yet known to run it.
         spec = current.spec
         able = {entry.software for entry in spec.support if entry.runs}
-        asked = [query for kind, query in queries.items() if kind not in able and spec.support]
-        return Description(options, asked, _merge_specs(name, spec, answers, current, members))
-    # The others are asked later, and can then fetch the small files from the first.
-    first = next((kind for kind in kinds if kind not in answers or answers[kind].is_known), None)
-    if first is None and kinds:
+        to_ask = [query for kind, query in queries.items() if kind not in able and spec.support]
+        return Description(options, to_ask, _merge_specs(name, spec, answers, current, members))
+    # The spec builds on the answer of the first kind that has not refused the model. The others are
+    # asked later, and can then fetch the model's small files from that node.
+    base_kind = next(
+        (kind for kind in kinds if kind not in answers or answers[kind].is_known), None
+    )
+    if base_kind is None and kinds:
+        # Every kind has refused.
         support = tuple(answers[kind].support[0] for kind in kinds)[:MAX_SOFTWARE]
         return Description(
             options, [*queries.values()], cause=Cause("unsupported", support=support)
         )
-    asked = [query for kind, query in queries.items() if first in answers or kind == first]
-    asked += [queries[kind] for kind in answers]
-    if first is not None and len(answers) == len(kinds):
+    to_ask = [query for kind, query in queries.items() if base_kind in answers or kind == base_kind]
+    # An answer is kept only while its query is listed.
+    to_ask += [queries[kind] for kind in answers]
+    if base_kind is not None and len(answers) == len(kinds):
         return Description(
-            options, asked, _merge_specs(name, answers[first], answers, current, members)
+            options, to_ask, _merge_specs(name, answers[base_kind], answers, current, members)
         )
     if current is not None:
-        # It stays as it is meanwhile.
-        return Description(current.options, asked, current.spec)
-    return Description(options, asked, cause=Cause("describing" if kinds else "no-executor"))
+        # Answers are missing. Meanwhile the model keeps its old spec and options.
+        return Description(current.options, to_ask, current.spec)
+    return Description(options, to_ask, cause=Cause("describing" if kinds else "no-executor"))
 
 
 def _of_revision(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
-    """Return `model` if it was planned with the files of `revision`, else None (rule 2)."""
+    """Return `model` if it was planned with the files of `revision`, else None (it is outdated)."""
     is_valid = model and model.spec.is_known and revision.matches(model.spec.revision)
     return model if is_valid else None
 
@@ -115,7 +126,7 @@ def _merge_specs(
     kinds = {member.record.software for member in members.values()}
     support = {entry.software: entry for entry in spec.support if entry.runs}
     if kinds.isdisjoint(support):
-        # All nodes that have answered were updated since.
+        # No node has the software that gave this spec any more, so its refusals are stale.
         cost = replace(cost, refusals=())
         if with_vision is not None:
             with_vision = replace(with_vision, refusals=())
@@ -145,9 +156,11 @@ def _merge_specs(
             if other := answer.cost_with_vision:
                 with_vision = _with_common_cuts(with_vision, other) if with_vision else other
         else:
+            # Keep the cuts, and do without the nodes that have this software.
             support[software] = Support(software, "other-cuts", answer.why_unsplit)
     # Until they have answered a new leader, those that did not run it keep their reasons.
     support = {entry.software: entry for entry in spec.support if entry.software in kinds} | support
+    # If the list is too long, drop the software that no node has any more.
     ranked = sorted(support.values(), key=lambda entry: (entry.software not in kinds, entry))
     return replace(
         spec,
@@ -171,6 +184,7 @@ def _with_common_cuts(cost: ModelCost, other: ModelCost) -> ModelCost:
     shardings = dict((*other.shardings, *cost.shardings))
     return replace(
         cost,
+        # The kind "" stands for any executor.
         shardings=tuple((kind, shardings[kind]) for kind in ("", *KINDS) if kind in shardings),
         splits=tuple(sorted(common)),
         refusals=tuple(sorted(refused[kind] for kind in refused.keys() & KINDS)),

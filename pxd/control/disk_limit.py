@@ -6,7 +6,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.planning.model import ModelCost
 
 USABLE_SHARE = 0.99
-"""The rest is for headers and journals."""
+"""The share of the disk space that weights may take. The rest is for headers and journals."""
 
 
 def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) -> int | None:
@@ -15,6 +15,7 @@ def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) 
     if limit is None:
         return record.max_layers
     if record.devices[device].has_own_memory:
+        # A node's GPUs share its disk in proportion to the memory that they offer.
         gpu_memory = sum(gpu.offer for gpu in record.devices if gpu.has_own_memory)
         limit = round(limit * record.devices[device].offer / max(1, gpu_memory))
     # Free space changes all the time, which is no reason to move a stage that has room.
@@ -25,22 +26,28 @@ def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) 
 
 
 def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | None:
-    """How many consecutive layers fit on the disk, wherever they begin; None if all do."""
-    held = next((held for held in record.models if held.name == model), None)
-    if not cost.gguf or not record.free_disk or (held and held.whole):
+    """How many consecutive layers fit on the disk, wherever they begin; None if all do.
+
+    Also returns None if the model is not GGUF, or if the node reports no free space figure.
+    """
+    stored = next((stored for stored in record.models if stored.name == model), None)
+    if not cost.gguf or not record.free_disk or (stored and stored.whole):
         return None
-    budget = USABLE_SHARE * (record.free_disk[0] + (held.own if held else 0))
+    # The bytes that pxd already stores for this model count as available.
+    budget_bytes = USABLE_SHARE * (record.free_disk[0] + (stored.own if stored else 0))
     vision_bytes = cost.vision.weight_bytes if cost.vision else 0
-    if not cost.layers or cost.total_bytes + vision_bytes <= budget:
+    if not cost.layers or cost.total_bytes + vision_bytes <= budget_bytes:
         return None
     sizes = list(cost.layer_bytes)
     sizes[0] += cost.embedding_bytes + vision_bytes
     sizes[-1] += cost.lm_head_bytes + cost.mtp_bytes
-    sums = [0, *accumulate(sizes)]
-    count = max((end - start for start, end in held.runs), default=0) if held else 0
-    while count < cost.layers:
-        ranges = zip(sums, sums[count + 1 :], strict=False)
-        if max(after - before for before, after in ranges) > budget:
+    prefix_bytes = [0, *accumulate(sizes)]
+    # Start with the longest range that is on disk already. Add a layer as long as every range of
+    # that length fits.
+    num_layers = max((end - start for start, end in stored.runs), default=0) if stored else 0
+    while num_layers < cost.layers:
+        ranges = zip(prefix_bytes, prefix_bytes[num_layers + 1 :], strict=False)
+        if max(after - before for before, after in ranges) > budget_bytes:
             break
-        count += 1
-    return count
+        num_layers += 1
+    return num_layers

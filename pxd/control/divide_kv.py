@@ -48,11 +48,12 @@ class _Cache:
 
 
 def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
+    """Return a rank's KV bytes for `tokens`, but no less than the planner reserved for it."""
     return max(reserved_kv(sizes, rank), sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
 
 
 def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPlan]:
-    """Set `kv_bytes` of all stages."""
+    """Return the models with `kv_bytes` set on all stages. `usable` has each device's bytes."""
     free = usable - all_reservations(models)
     caches = {
         pipeline.id: _Cache(
@@ -66,7 +67,8 @@ def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPl
         if covers(pipeline.placement, sizes.model.layers)
     }
     free = _fill(list(caches.values()), free, lambda cache: cache.context)
-    # These hold their memory already. They should not be rebuilt for memory that nobody uses.
+    # llama.cpp's caches get their second context first. They hold that memory already, and should
+    # not be rebuilt for memory that nobody uses.
     preallocated = [cache for cache in caches.values() if cache.is_preallocated]
     free = _fill(preallocated, free, lambda cache: 2 * cache.context)
     _fill(list(caches.values()), free, lambda cache: MAX_RUNNING * cache.context)
@@ -92,24 +94,32 @@ def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPl
 
 
 def _fill(caches: list[_Cache], free: Reservations, limit: Callable[[_Cache], int]) -> Reservations:
-    """Raise the caches towards their limits, and return the bytes that stay free."""
+    """Raise each cache's `tokens` in place towards its `limit`. Return the bytes that stay free.
 
-    def growth(level: int) -> Reservations:
-        return sum((cache.growth(min(level, limit(cache))) for cache in caches), Reservations())
+    In each round, all caches grow to the largest size that fits. Those that have reached their
+    limit or use a full device then drop out.
+    """
 
-    def fits(level: int) -> bool:
-        return growth(level) <= free
+    def growth(num_tokens: int) -> Reservations:
+        return sum(
+            (cache.growth(min(num_tokens, limit(cache))) for cache in caches), Reservations()
+        )
+
+    def fits(num_tokens: int) -> bool:
+        return growth(num_tokens) <= free
 
     while caches:
-        level = longest(0, max(map(limit, caches)), fits)
-        exhausted = growth(level + BLOCK_TOKENS) - free
-        free = free - growth(level)
+        num_tokens = longest(0, max(map(limit, caches)), fits)
+        # The devices without room for another block. Subtracting counters keeps only positive
+        # entries.
+        exhausted = growth(num_tokens + BLOCK_TOKENS) - free
+        free = free - growth(num_tokens)
         for cache in caches:
-            cache.tokens = max(cache.tokens, min(level, limit(cache)))
+            cache.tokens = max(cache.tokens, min(num_tokens, limit(cache)))
         caches = [
             cache
             for cache in caches
-            if level < limit(cache)
-            and exhausted.keys().isdisjoint(cache.growth(level + BLOCK_TOKENS))
+            if num_tokens < limit(cache)
+            and exhausted.keys().isdisjoint(cache.growth(num_tokens + BLOCK_TOKENS))
         ]
     return free

@@ -2,6 +2,10 @@
 
 Failures are kept in the plan, so a new leader knows them. `pxd.planning.tensor_parallel` chooses
 groups.
+
+A TP (tensor-parallel) group is several devices, its ranks, that run one stage together. They
+all-reduce over a `collective`: a native backend such as NCCL, or pxd's own TLS links. A group that
+fails on a backend falls back to TLS. If it fails there too, it is dissolved and retried later.
 """
 
 from collections.abc import Iterator
@@ -40,7 +44,7 @@ def grouping_goal(
         return None
     if current is None:
         return GroupingGoal()
-    waits = _waits(basis, current, snapshot, timers)
+    waits = _why_regrouping_waits(basis, current, snapshot, timers)
     failures = _failures(current, snapshot, timers)
     over_tls = [failure.devices for failure in failures if not failure.expired]
     if waits == "busy":
@@ -54,12 +58,12 @@ def grouping_goal(
     )
 
 
-def _waits(
+def _why_regrouping_waits(
     basis: Basis, current: ModelPlan, snapshot: Snapshot, timers: Timers
 ) -> Literal["", "loading", "busy"]:
     """Return why regrouping must wait, or an empty string if it need not.
 
-    Rule 6: a working pipeline is regrouped only when it is idle, or when a user asks.
+    Rule 6 of README.md: a working pipeline is regrouped only when it is idle, or when a user asks.
     """
     if basis.rebalance:
         return ""
@@ -69,14 +73,20 @@ def _waits(
 
 
 def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[GroupFailure, ...]:
-    """Return the plan's group failures that still count, plus any new ones."""
+    """Return the plan's group failures that still count, plus any new ones.
+
+    A TLS failure blocks its group for a delay, and then becomes `expired`: it blocks nothing, but
+    its count still lengthens the next delay. Expired failures and those of backends are dropped
+    after `FORGET_S`.
+    """
     failures = {}
     for failure in current.grouping.failures if current.grouping else ():
+        # The exponent is capped so that the power cannot overflow.
         pause_s = min(RETRY_S * 2.0 ** min(failure.times - 1, 16), FORGET_S)
-        is_long = failure.expired or failure.collective != "tls"
-        if not timers.has_lasted((current.name, failure), FORGET_S if is_long else pause_s):
+        is_kept_long = failure.expired or failure.collective != "tls"
+        if not timers.has_lasted((current.name, failure), FORGET_S if is_kept_long else pause_s):
             failures[failure.devices, failure.collective] = failure
-        elif not is_long:
+        elif not is_kept_long:
             failures[failure.devices, failure.collective] = replace(failure, expired=True)
     for pipeline in current.pipelines:
         for stage in _groups(pipeline):
@@ -93,7 +103,10 @@ def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[G
 def _why_failing(
     pipeline: PipelinePlan, stage: StagePlan, members: Members, timers: Timers
 ) -> str | None:
-    """Return why the TP group of `stage` should be given up, or None if it should not."""
+    """Return why the TP group of `stage` should be given up, or None if it should not.
+
+    An empty string means that the group has failed without giving a reason.
+    """
     status = pipeline_status(pipeline, members)
     # Whatever is wrong may come from a node that is about to be declared dead.
     if status.lost or any(member.state == "suspect" for member in members.values()):

@@ -12,9 +12,11 @@ RAM_SHARE = 0.75
 CARD_MARGIN = 900 * MIB
 """What the driver and a desktop take of a graphics card, and what a node leaves free."""
 DAEMON_BYTES = 112 * MIB
+"""The memory of the pxd daemon itself."""
 AMD_FLOPS_EFFICIENCY = 0.35
 """The share of its data sheet's FLOP/s that an AMD GPU reaches."""
 
+# By `MachineSpec.device`. The overheads are the memory of one stage's executor without the model.
 _DEVICES = {
     "cpu": Device(executors=(LLAMA_CPP, "torch"), overhead=400 * MIB, gguf_overhead=72 * MIB),
     "mlx": Device(

@@ -1,4 +1,9 @@
-"""Turns the cluster's records into the planner's inputs."""
+"""Turns the cluster's records into the planner's inputs.
+
+A record is what a node publishes about itself. An offer is the memory and speed that one of its
+devices has for one model. A placement lists a pipeline's stages as (offer id, start layer, end
+layer).
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -28,11 +33,12 @@ PROBE_S = 0.0013
 MIN_RTT_S = 1e-5
 
 Key = frozenset[tuple[str, int, int | None, tuple[float, float] | None]]
+"""(id, memory, max layers, (TFLOP/s, GB/s)) of each offer; see `offers_key`."""
 
 
 def inputs_of(name: str, cost: ModelCost, members: Members, context: int = 0) -> PlanInputs:
     """Build a plan's inputs from the current records, with the speeds that nodes measured.
-    `context` is what people asked for, if anything."""
+    `context` is the value of `--context` in tokens, or 0 for the longest that fits."""
     return inputs_for(name, cost, present_nodes(members), context)
 
 
@@ -63,6 +69,7 @@ def with_fixed_layers(inputs: PlanInputs, members: Members) -> PlanInputs:
         if (layers := members[offer.node].record.fixed_layers) is None:
             return offer
         start, end = layers
+        # A range without an end goes to the model's last layer.
         end = end or max(inputs.model.layers, start + 1)
         return msgspec.structs.replace(offer, fixed_layers=(start, end))
 
@@ -83,13 +90,14 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     broken = lacks_device(inputs, placements_before(current))
     pipelines = current.all_pipelines
     lost = any(pipeline_status(pipeline, members).lost for pipeline in pipelines)
+    # `basis.loaded` is this function's result for the previous plan.
     recovering = lost or (current.basis is not None and bool(current.basis.loaded))
     if not broken and (
         not recovering or any(pipeline_status(line, members).is_loaded for line in pipelines)
     ):
         return ()
     # Nodes drop the stages that are not in the plan, which their records may not show yet.
-    planned = {link for line in (*pipelines, *spare_stages(current)) for link in line.placement}
+    planned = {placed for line in (*pipelines, *spare_stages(current)) for placed in line.placement}
     ready = {
         (offer_id(node, report.device), report.start, report.end)
         for node in {offer.node for offer in inputs.offers}
@@ -191,42 +199,45 @@ def offer_labels(records: Iterable[NodeRecord]) -> dict[str, str]:
 
 
 def _devices_for(record: NodeRecord, cost: ModelCost) -> list[int]:
+    """Return the indices of the node's devices that may get a stage of the model."""
     devices = [index for index, device in enumerate(record.devices) if device.runs(cost.gguf)]
     # The CPU beside a GPU lacks the preferred executor, which may alone run the model.
     return [index for index in devices if executors_for(record.devices[index], cost)] or devices
 
 
 def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeOffer:
+    """Build the offer of the node's device number `index` for a model."""
     device = record.devices[index]
     reports = (stage for stage in record.stages if (stage.model, stage.device) == (model, index))
     report = next((stage for stage in reports if stage.decode_s > 0 and stage.shard is None), None)
     # Speeds that a stage measured since the node became slow already include the slowness.
-    slow = max(1.0, record.slow if report is None else report.slow)
-    able = executors_for(device, cost) or device.executors_of(cost.gguf)
-    kinds = [KINDS[name] for name in able if name in KINDS]
-    planned = KINDS.get(executor := planned_executor(record, index, model, cost))
+    slowdown = max(1.0, record.slow if report is None else report.slow)
+    executors = executors_for(device, cost) or device.executors_of(cost.gguf)
+    kinds = [KINDS[name] for name in executors if name in KINDS]
+    planned_kind = KINDS.get(executor := planned_executor(record, index, model, cost))
+    # Whether this GPU can keep experts in RAM. Only the last of its executors is checked.
     offloads = device.has_own_memory and all(kind.offloads_experts for kind in kinds[-1:])
-    cpus = [i for i in range(len(record.devices)) if record.is_fallback(i, cost.gguf)]
-    executor_overhead = planned.gpu_overhead if planned and device.kind == "cuda" else 0
+    fallback_cpus = [i for i in range(len(record.devices)) if record.is_fallback(i, cost.gguf)]
+    executor_overhead = planned_kind.gpu_overhead if planned_kind and device.kind == "cuda" else 0
     return NodeOffer(
         id=offer_id(record.id, index),
         device=index,
         memory=device.offer,
-        tflops=device.tflops / slow,
-        bandwidth=device.bandwidth / slow,
+        tflops=device.tflops / slowdown,
+        bandwidth=device.bandwidth / slowdown,
         max_layers=max_layers_on(record, index, model, cost),
-        measured=_measured(report, slow) if report is not None else None,
+        measured=_measured(report, slowdown) if report is not None else None,
         slow=record.slow > 0,
-        expansion=cost.expansion if planned and planned.expands_quantized else 1.0,
+        expansion=cost.expansion if planned_kind and planned_kind.expands_quantized else 1.0,
         skips_layers=all(kind.skips_layers for kind in kinds),
         reserved=record.reserved_on(index),
-        fallback=index in cpus,
-        host=offer_id(record.id, cpus[0]) if offloads and cpus else None,
+        fallback=index in fallback_cpus,
+        host=offer_id(record.id, fallback_cpus[0]) if offloads and fallback_cpus else None,
         overhead=stage_overhead(device, cost) + executor_overhead,
         kind=device.kind,
         executor=executor,
         software=record.software,
-        ranks=1 if index in cpus else record.tensor_parallel,
+        ranks=1 if index in fallback_cpus else record.tensor_parallel,
     )
 
 
@@ -241,6 +252,7 @@ def stage_overhead(device: Device, cost: ModelCost) -> int:
 
 
 def _measured(report: StageReport, slow: float) -> MeasuredSpeed:
+    """Return a stage's timings, multiplied by `slow`, for the layers that it does not skip."""
     start = min(report.start + report.skipped, report.end)
     return MeasuredSpeed(
         start,

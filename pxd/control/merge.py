@@ -1,6 +1,9 @@
 """Merges the plans from the sides of a healed partition into one that says what the nodes run.
 
 The result is never published. `reconcile` starts from it, and applies its usual rules.
+
+A "version" is one side's plan for a model. `retiring` pipelines are being replaced but still serve,
+and `spares` are loaded stages outside any pipeline.
 """
 
 from collections.abc import Sequence
@@ -44,6 +47,7 @@ def _held_part(model: ModelPlan, later: Sequence[ModelPlan], members: Members) -
 
     def is_kept(pipeline: PipelinePlan) -> bool:
         status = pipeline_status(pipeline, members)
+        # A stage is only "planned" if its node does not report it.
         return pipeline.id not in known_ids and not status.lost and "planned" not in status.states
 
     return replace(
@@ -65,6 +69,8 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         and version.spec.files_digest == best.spec.files_digest
         and version.layers == best.layers
     ]
+    # Of pipelines that share a device only one stays, a loaded one if possible. The other loaded
+    # ones retire.
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
     placements = disjoint(

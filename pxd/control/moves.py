@@ -1,7 +1,11 @@
-"""Rule 6: nothing moves unasked while it works. Says how much of a model's plan may change.
+"""Says how much of a model's plan may change, in the form of the planner's `Basis`.
 
-Whatever this allows, pipelines that have lost a node are mended, and the planner moves the others
-only for a clear gain: see `pxd.planning.replan`.
+Nothing moves unasked while it works (rule 6 of README.md). This module decides how many pipelines a
+model should have, and whether it may be planned from scratch (`Basis.rebalance`). Pipelines that
+have lost a node are always repaired, and the others move only for a clear gain: see
+`pxd.planning.replan`.
+
+A pipeline's head is its first stage, which schedules its requests.
 """
 
 from msgspec.structs import replace
@@ -36,7 +40,10 @@ def basis_for(
     memory: Memory,
     timers: Timers,
 ) -> Basis:
-    """Return the planner's starting point. `current` is the same variant in the plan in force."""
+    """Return the planner's starting point. `current` is the same variant in the plan in force.
+
+    Updates `memory.full_replans` and runs `timers`.
+    """
     name = wanted.name
     is_pinned = wanted.name in snapshot.choice.names
     limit, load = _wanted_pipelines(wanted, current, snapshot, timers)
@@ -72,7 +79,9 @@ def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
 def _wanted_pipelines(
     wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
 ) -> tuple[int | None, int]:
-    """Return `Basis.max_pipelines` and `Basis.load`.
+    """Return how many pipelines are wanted (None for all that fit), and the load.
+
+    The load is the number of requests per pipeline if they call for another pipeline, else 0.
 
     Without `--replicas`, a model gets one more pipeline while those that it has are crowded. Once
     it is idle, it keeps one.
@@ -107,8 +116,10 @@ def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
 
 
 def _is_crowded(head: StageReport, requests: int) -> bool:
+    """Whether requests queue on a pipeline, or so many would slow its tokens down markedly."""
     if head.queued or not head.token_s or head.concurrent_requests < 2:
         return head.queued
+    # The measured share by which each further request lengthens the time per token.
     per_request = (head.concurrent_token_s / head.token_s - 1) / (head.concurrent_requests - 1)
     return requests > 1 and 1 + per_request * (requests - 1) >= CROWDED_SLOWDOWN
 
@@ -152,8 +163,9 @@ def _with_full_replan(
         last = FullReplan(tried, num_others)
     last = memory.full_replans[name] = replace(last, others=max(last.others, num_others))
     offer_ids = {offer.id for offer in inputs.offers}
-    is_away = any(offer not in offer_ids for offer, *_ in last.key)
-    may_return = is_away and not timers.has_lasted(("away", name), AWAY_S)
+    is_device_away = any(offer not in offer_ids for offer, *_ in last.key)
+    may_return = is_device_away and not timers.has_lasted(("away", name), AWAY_S)
+    # Repair first. `was_mended` makes a plan from scratch follow later.
     if lacks_device(inputs, basis.previous):
         memory.full_replans[name] = replace(last, was_mended=True)
         return basis
@@ -163,10 +175,10 @@ def _with_full_replan(
             return basis
         if current.pipelines and not is_idle(name, snapshot, timers):
             return basis
-    is_swap = any(use.waiting for other, use in snapshot.uses.items() if other != name)
+    other_model_waits = any(use.waiting for other, use in snapshot.uses.items() if other != name)
     load_has_ended = not current.options.replicas and len(current.pipelines) > 1
     nodes_changed = last.was_mended or key != last.key
-    memory_was_freed = num_others < last.others and not is_swap
+    memory_was_freed = num_others < last.others and not other_model_waits
     if is_asked or load_has_ended or nodes_changed or memory_was_freed:
         _note_full_replan(name, inputs, snapshot, memory)
         return replace(basis, rebalance=True)

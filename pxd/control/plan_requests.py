@@ -1,4 +1,8 @@
-"""Says what the planner is to plan for each model, with its vision encoder or without."""
+"""Says what the planner is to plan for each model, with its vision encoder or without.
+
+A variant is a way to load a model, here with or without that encoder. Stages of one variant are of
+no use to another. A pinned model is one that the owner chose to keep loaded.
+"""
 
 from collections.abc import Collection, Mapping
 
@@ -37,6 +41,7 @@ def _variants(
     spec = description.spec
     options = description.options
     current = snapshot.model(name)
+    # One entry per variant: why it takes no images, or None if it does.
     causes = [spec.why_no_images or _why_left_out(name, description, snapshot)]
     if causes == [None] and options.vision == "auto":
         causes.append(Cause("vision-no-memory"))
@@ -52,14 +57,19 @@ def _variants(
         )
         for why in causes
     ]
-    same = next((plan for plan in plans if current and plan.variant_id == current.variant_id), None)
-    before = current if same else None
-    first = same or plans[0]
-    basis = basis_for(first, _inputs(first, snapshot), before, snapshot, memory, timers)
+    # Only the variant that is loaded can keep its pipelines. The other is planned from scratch.
+    loaded_variant = next(
+        (plan for plan in plans if current and plan.variant_id == current.variant_id), None
+    )
+    before = current if loaded_variant else None
+    main_variant = loaded_variant or plans[0]
+    basis = basis_for(
+        main_variant, _inputs(main_variant, snapshot), before, snapshot, memory, timers
+    )
     goal = grouping_goal(basis, before, snapshot, timers)
     return [
         PlanRequest(plan, basis, before, goal)
-        if plan is first
+        if plan is main_variant
         else PlanRequest(
             plan,
             Basis(
@@ -78,7 +88,8 @@ def _why_left_out(name: str, description: Description, snapshot: Snapshot) -> Ca
     """Why a vision encoder that could run is not loaded, however much memory there is."""
     if description.options.vision != "auto":
         return Cause("vision-off") if description.options.vision == "off" else None
-    # A first stage may be fetching it. Otherwise the text must not wait for the hub.
+    # If the plan has the encoder already, a first stage may be fetching it. Otherwise it is used
+    # only if it is on disk, so that text requests do not wait for its download.
     current = snapshot.model(name)
     if current and current.spec.is_known and current.why_no_images is None:
         return None
@@ -119,6 +130,7 @@ def _with_vision_that_fits(
         if not text_only:
             continue
         request = chosen[name]
+        # False if the model is new, or if the reason why it takes no images has changed.
         is_decided = request.before and request.before.why_no_images == request.model.why_no_images
         may_gain = request is not with_vision and (request.basis.rebalance or not is_decided)
         if may_gain or not kept_pipelines(request, Reservations()):

@@ -1,4 +1,10 @@
-"""Makes the cluster's plan. README.md has the rules; there is no I/O and no clock here."""
+"""Makes the cluster's plan. README.md has the rules; there is no I/O and no clock here.
+
+The leader calls `reconcile` with a snapshot of the cluster, and `_plan` lists the steps. Models in
+`snapshot.choice` are pinned: the owner chose to keep them loaded. Others are loaded on demand.
+Residents are the models that get memory now; `pending` ones are requested but not loaded. `Memory`
+is the leader's state between calls, not RAM.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -25,6 +31,7 @@ from pxd.control.timers import Timers
 from pxd.wire import MAX_REASON
 
 MAX_PLACEMENTS = 64
+"""For how many on-demand models the last placement is remembered."""
 
 
 def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
@@ -34,7 +41,8 @@ def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
     memory = Memory(placements=dict(memory.placements), full_replans=dict(memory.full_replans))
     merged = replace(snapshot, plan=merge_plans(snapshot))
     models, pending, queries = _plan(merged, memory, timers)
-    # Rule 1. A flaw is a bug, and what is kept of earlier plans must not preserve it.
+    # Nodes would refuse a flawed plan (rule 1). That is a bug, and may stem from what was kept of
+    # earlier plans, so plan those models again from scratch.
     if merged.plan and (flawed := {model.name for model in models if model_flaw(model)}):
         others = tuple(model for model in merged.models if model.name not in flawed)
         memory.placements.clear()
@@ -61,6 +69,7 @@ def _plan(
     }
     ordered = [wanted[name] for name in described if name in wanted]
     models = end_unwanted(ordered, residents.pending.values(), snapshot)
+    # Whether a pinned model waits for memory. Stopped models then get less time to finish.
     owner_waits = residents.owner_waits or any(
         model.cause and model.cause.code == "unload" and not model.on_demand for model in models
     )
@@ -91,6 +100,7 @@ def _place(residents: Residents, capacity: Capacity, snapshot: Snapshot) -> dict
         for name, tokens in needs.items()
     }
     ample = {name: with_headroom(snapshot.model(name), tokens) for name, tokens in recent.items()}
+    # Take the longest contexts with which all models fit, or else the shortest.
     for contexts in (ample, recent, needs):
         plans = capacity.plan(contexts, now=True)
         if all(plan.pipelines for plan in plans.values()):
@@ -99,6 +109,7 @@ def _place(residents: Residents, capacity: Capacity, snapshot: Snapshot) -> dict
     placed = {}
     for name, plan in plans.items():
         if not plan.pipelines and ending and capacity.plan(needs)[name].pipelines:
+            # The model will fit once the ending models are gone.
             plan = replace(plan, cause=Cause("unload", ending[:MAX_NAMED]))
         context = capacity.full_context(name) if plan.pipelines else 0
         on_demand = name not in snapshot.choice.names
@@ -107,6 +118,7 @@ def _place(residents: Residents, capacity: Capacity, snapshot: Snapshot) -> dict
 
 
 def _without_spec(name: str, description: Description) -> ModelPlan:
+    """Return the plan entry of a pinned model that no node has described."""
     has_failed = description.cause and description.cause.code == "unsupported"
     return ModelPlan(
         name=name,

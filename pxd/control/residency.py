@@ -5,6 +5,11 @@ These are rules 3 to 5 of README.md. Models that do not fit together take turns.
 every request that waited for it; while requests keep coming, it then stays for a multiple of the
 time that it took to load. This is a polling system with setup times and time-limited service:
 loading takes a bounded share of the time, and no model starves.
+
+A pinned model is one that the owner chose to keep loaded. Each call first grants memory to the
+loaded models that are still wanted, and then goes through those that requests wait for. A model is
+evicted by leaving it out of the result. Contexts are in tokens, and 0 asks for the shortest that is
+served.
 """
 
 import math
@@ -95,6 +100,7 @@ class _Residency:
         uses = self._snapshot.uses
         pinned = self._snapshot.choice.names
         queue = [name for name, use in uses.items() if use.waiting and name not in stranded]
+        # Pinned models go first, then the others in the order of arrival.
         for name in sorted(queue, key=lambda n: (n not in pinned, uses[n].waiting_since, n)):
             if name not in self._pending and (cause := self._admit(name)):
                 self._pending[name] = cause
@@ -119,6 +125,7 @@ class _Residency:
         """Return the cause for each model whose load failed recently."""
         timers = self._timers
         plan = self._snapshot.plan
+        # The code "stages" marks a load that failed in an earlier call.
         failures = {
             name: cause
             for name, cause in (plan.pending.items() if plan else ())
@@ -160,6 +167,7 @@ class _Residency:
         self._granted = dict.fromkeys(self._pinned, 0)
         stranded = []
         for name in (*self._pinned, *self._most_wanted_first(residents)):
+            # Try the context in use, then the shortest.
             for tokens in (tokens_in_use[name], 0):
                 if self._capacity.fits(self._granted | {name: tokens}):
                     self._granted[name] = tokens
@@ -173,12 +181,14 @@ class _Residency:
         """Return whether a model that no longer fits should wait for a lost node."""
         model = self._snapshot.model(name)
         members = self._snapshot.members
+        # Do not wait if only other models are in the way, on demand or pinned ("crowded").
         if model is None or self._capacity.fits({name: 0}):
             return False
         if self._capacity.refusal(name).code == "crowded":
             return False
         nodes = {node for pipeline in model.all_pipelines for node in pipeline.nodes}
         nodes.intersection_update(members)
+        # A drained node was taken out on purpose.
         if not self._snapshot.use(name).busy and any(members[n].record.drained for n in nodes):
             return False
         return not self._timers.has_lasted(("no fit", name), NO_FIT_S)
@@ -200,6 +210,7 @@ class _Residency:
         if name in self._undescribed:
             return self._undescribed[name]
         need = {name: min(self._snapshot.use(name).tokens, capacity.full_context(name))}
+        # The default is -1 because 0 is a valid grant.
         if granted.get(name, -1) >= need[name]:
             return None
         if not capacity.fits({name: 0}):
@@ -238,7 +249,14 @@ class _Residency:
         return [name for name in held if name not in staying]
 
     def _is_turn_over(self, name: str, waiter: str) -> bool:
-        """Return whether the model `name` must now give up its memory to the model `waiter`."""
+        """Return whether the model `name` must now give up its memory to the model `waiter`.
+
+        The first of these that applies decides:
+        - Yes, if the waiter is pinned or the model is stopping anyway.
+        - No, if its own requests wait for its load, or have waited longer than the waiter's.
+        - Yes, if it does not serve or is idle.
+        - Otherwise, once it has served for its whole turn.
+        """
         use = self._snapshot.use(name)
         load = self._loads.get(name)
         timers = self._timers

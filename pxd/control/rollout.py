@@ -6,6 +6,10 @@ once if their nodes lack memory for both, or if the new pipelines can start with
 
 Stages that are no longer needed stay loaded as *spares* while nothing else needs their memory.
 After a brief outage, a node therefore finds its neighbors' layers still loaded.
+
+A model that is no longer wanted is "outgoing" while it still takes requests until its successor
+serves, and "stopped" once it takes no new ones. `owner_waits` means that a pinned model, one that
+the owner chose to keep loaded, waits for memory. `Reservations` are bytes by device.
 """
 
 import math
@@ -48,6 +52,7 @@ def roll_out(
     none of their pipelines remain."""
     members = snapshot.members
     models = [_with_loaded_variant(model, snapshot.model(model.name)) for model in models]
+    # Memory goes to the new pipelines first, then to retiring ones, and last to spares.
     reservations = sum(
         (reservations_of(model, model.pipelines) for model in models), Reservations()
     )
@@ -118,6 +123,7 @@ def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_wa
     all_nodes_know = old.state == "stopped" and all(
         plan and m.record.plan == plan.epoch for m in live
     )
+    # Not `or`: a timer runs only while it is asked about in every call.
     all_nodes_know |= timers.has_lasted(stop_timer, PROPAGATION_S)
     if timers.has_lasted(stop_timer, grace_s):
         return True
@@ -192,12 +198,15 @@ def _unused_stages(
     """
     if old is None or old.variant_id != model.variant_id or model.state in ("outgoing", "stopped"):
         return
-    needed = {link for pipeline in model.all_pipelines for link in pipeline.placement}
+    needed = {
+        placed_stage for pipeline in model.all_pipelines for placed_stage in pipeline.placement
+    }
     stages = (stage for pipeline in old.all_pipelines for stage in pipeline.stages)
     for stage in (*stages, *old.spares):
         member = members.get(stage.node)
         if (stage.offer, stage.start, stage.end) in needed or member is None or stage.other_ranks:
             continue
+        # Yield each stage only once.
         needed.add((stage.offer, stage.start, stage.end))
         record = member.record
         if record.drained or record.leaving or model.name in quarantined_for(record):
@@ -249,10 +258,10 @@ def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, in
     loaded = {(stage.holder, stage.start, stage.end) for stage in (*stages, *old.spares)}
     old_ids = {pipeline.id for pipeline in old.pipelines}
     new_stages = {
-        link
+        placed_stage
         for pipeline in model.pipelines
         if pipeline.id not in old_ids
-        for link in pipeline.placement
+        for placed_stage in pipeline.placement
     }
     return new_stages if new_stages <= loaded else set()
 
@@ -270,6 +279,7 @@ def end_unwanted(
     pinned = (model for model in wanted if not model.on_demand)
     states = {model_status(model, snapshot.members).state for model in pinned}
     is_settled = "serving" in states and "loading" not in states
+    # The code "unload" means that a model fits only once others have ended.
     is_crowded = any(model.cause and model.cause.code == "unload" for model in wanted)
     in_the_way = {name for cause in pending for name in cause.models if "loading" not in states}
     ending = []

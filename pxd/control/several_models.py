@@ -3,6 +3,13 @@
 Each model is planned in turn with the memory that the others leave. Every model gets its first
 pipeline before any gets a second one or a spare. Existing first pipelines stay. If memory is short,
 all aim at the same context, unless people or requests asked for more.
+
+`plan_beside` has two phases. First it *secures* pipelines for every model. Then it plans each model
+in full, with the memory that is neither planned nor secured for the others.
+
+`Reservations` are bytes by device. A context is a range of tokens, from `min_kv_tokens` to
+`max_kv_tokens`, so `_with_max_context(request, 0)` asks for the shortest. A `PlanRequest` is a job
+for the planner, not an inference request.
 """
 
 import math
@@ -79,6 +86,7 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Reservations) -> list
         if plan is None or not plan.pipelines:
             plan = _plan_model(request, taken, secured[index])
         others = tuple(other.model.name for other in requests if other is not request)
+        # Name the other models if they are why this one does not fit.
         if plan.cause and taken and others and _fits_alone(request):
             cause = replace(plan.cause, code="crowded", models=others[:MAX_NAMED])
             plan = replace(plan, cause=cause)
@@ -231,6 +239,7 @@ def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | 
     inputs = beside(request.basis.inputs, reserved)
     goal = request.grouping
     if goal is not None:
+        # This keeps the planner from forming new TP groups across nodes.
         goal = replace(goal, waits="loading")
     basis, _ = _choose_context_and_groups(
         replace(request.basis, inputs=inputs, rebalance=False), goal
@@ -246,11 +255,11 @@ def _plan_model(
 ) -> ModelPlan:
     """Plan a model beside the reservations of others. `secured` holds the pipelines reserved for
     it."""
-    return _planned_once(request, frozenset(taken.items()), secured)
+    return _plan_model_cached(request, frozenset(taken.items()), secured)
 
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
-def _planned_once(
+def _plan_model_cached(
     request: PlanRequest, reserved: frozenset[tuple[str, int]], secured: ModelPlan | None
 ) -> ModelPlan:
     """Plan a model. This is cached because most calls of `reconcile` repeat the last one."""
@@ -303,11 +312,11 @@ def _with_pipelines(
     }
 
     def plan_stage(node: str, start: int, end: int) -> StagePlan:
-        needs = allocate_stage(problem, node, start, end)
+        allocated = allocate_stage(problem, node, start, end)
         if group := problem.groups.get(node):
             first, *others = (
                 RankPlan(*node_and_device(offer), share, rank_needs.kv_bytes)
-                for (offer, share), rank_needs in zip(group.ranks, needs.ranks, strict=True)
+                for (offer, share), rank_needs in zip(group.ranks, allocated.ranks, strict=True)
             )
             return replace(
                 StagePlan.on(first.offer, start, end, first.kv_bytes),
@@ -316,15 +325,16 @@ def _with_pipelines(
                 collective=group.collective,
             )
         limit = problem.sizes.max_host_layers(problem.budgets[node], start, end)
-        host_layers = max(needs.host_layers, min(on_host.get((node, start, end), 0), limit))
-        stage = StagePlan.on(node, start, end, needs.kv_bytes)
+        host_layers = max(allocated.host_layers, min(on_host.get((node, start, end), 0), limit))
+        stage = StagePlan.on(node, start, end, allocated.kv_bytes)
         return replace(stage, host_layers=host_layers)
 
     pipelines = []
+    # A pipeline's slowdown is its session time as a multiple of the fastest pipeline's.
     slowdowns = {line.id: line.slowdown for line in before.pipelines} if before else {}
     shortest_s = min(estimate.session_s for estimate in cluster_plan.estimates)
     for allocation, estimate in zip(cluster_plan.pipelines, cluster_plan.estimates, strict=True):
-        stages = tuple(plan_stage(*link) for link in allocation.placement)
+        stages = tuple(plan_stage(*placed_stage) for placed_stage in allocation.placement)
         id = pipeline_id(plan.name, plan.variant_id, stages)
         slowdown = _stabilize_slowdown(
             min(estimate.session_s / shortest_s, MAX_SLOWDOWN), slowdowns.get(id, 1.0)

@@ -31,14 +31,17 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     leader: str
     term: int
+    """The leader's term of office, which is part of its plans' epochs."""
     members: Members
     plan: Plan | None = None
     """The plan in force, which may be another leader's."""
     diverged_plans: tuple[Plan, ...] = ()
     """The plans of members that have just come back, from a partition or from sleep."""
     choice: ModelChoice
+    """The pinned models: those that the owner chose to keep loaded."""
     settings: SettingsTable = SettingsTable()
     uses: Mapping[str, ModelUse] = {}
+    """The running and waiting requests of each model, by its name."""
     specs: Mapping[SpecQuery, ModelSpec] = {}
     """The answers so far to `Decision.queries`."""
 
@@ -70,7 +73,7 @@ class Memory:
     but time."""
 
     since: dict[Hashable, float] = field(default_factory=dict)
-    """See `Timers`."""
+    """When each condition that `Timers` tracks began to hold."""
     placements: dict[str, tuple[Placement, ...]] = field(default_factory=dict)
     """Where models on demand were last. Those nodes have the files for the next load."""
     full_replans: dict[str, FullReplan] = field(default_factory=dict)

@@ -44,6 +44,11 @@ def takeover_inputs(
 def _standby(
     model: ModelPlan, models: Sequence[ModelPlan], snapshot: Snapshot
 ) -> tuple[Standby, ...]:
+    """Return the layers that each machine should store for `model`.
+
+    `model.shared_nodes` are the machines that all of its pipelines need. `--replicas 1` turns
+    standby off.
+    """
     if model.on_demand or model.options.replicas == 1 or not (model.basis and model.shared_nodes):
         return ()
     before = snapshot.model(model.name)
@@ -53,6 +58,7 @@ def _standby(
     inputs = takeover_inputs(model.basis.inputs, model, models)
     previous = tuple(pipeline.placement for pipeline in model.pipelines)
     on_disk = set(model.basis.on_disk)
+    # Most free memory first.
     largest = sorted(inputs.offers, key=lambda offer: offer.taken - offer.memory)
     others = [offer.node for offer in largest if offer.node not in model.shared_nodes]
     candidates = {*model.shared_nodes, *on_disk, *others[:MAX_CANDIDATES]}
@@ -69,6 +75,8 @@ def _standby(
         for pipeline in decide(with_kept_context(basis)).pipelines:
             for offer, start, end in set(pipeline.placement).difference(*previous):
                 node, _ = node_and_device(offer)
+                # A machine stores one range, which is widened to cover each loss if its disk
+                # allows.
                 low, high = ranges.get(node, (start, end))
                 low, high = min(low, start), max(high, end)
                 member = snapshot.members.get(node)

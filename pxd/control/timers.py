@@ -24,7 +24,8 @@ class Timers:
         return condition in self._before
 
     def began(self, condition: Hashable, *, anew: bool = False) -> float:
-        """Note that a condition holds; return since when."""
+        """Note that a condition holds, and return since when. `anew` ignores earlier calls of
+        `reconcile`."""
         began = self.now if anew else self._before.get(condition, self.now)
         return self.since.setdefault(condition, began)
 
