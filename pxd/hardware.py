@@ -1,6 +1,8 @@
 """Reads this machine's memory and processor without a tensor library.
 
 Executors measure its speed in a process of their own; this module stores the results.
+
+Sizes are in bytes. A `system` argument is the root of the file system, which tests replace.
 """
 
 import ctypes
@@ -92,7 +94,8 @@ def device_name() -> str:
 
 def gpu_maker(system: Path = Path("/")) -> str:
     """Return "NVIDIA" or "AMD" if this machine has such a GPU and its driver; else ""."""
-    return find_gpus(system)[0]
+    maker, _ = find_gpus(system)
+    return maker
 
 
 def find_gpus(system: Path = Path("/")) -> tuple[str, list[str]]:
@@ -103,6 +106,7 @@ def find_gpus(system: Path = Path("/")) -> tuple[str, list[str]]:
         nvidia = re.findall(r"^GPU \d+: (.*)", _run_command("nvidia-smi", "-L"), re.M)
     if nvidia:
         return "NVIDIA", nvidia
+    # AMD's driver (KFD) also lists CPUs, whose `gfx_target_version` is 0.
     nodes = sorted(system.glob("sys/class/kfd/kfd/topology/nodes/*/properties"))
     amd = re.findall(r"^gfx_target_version ([1-9]\d*)", "\n".join(map(_read, nodes)), re.M)
     maker = "AMD" if amd else ""
@@ -127,7 +131,7 @@ def display_controllers(system: Path = Path("/")) -> dict[str, str]:
     # Unlike `Path.glob`, this finds nothing in a directory that cannot be listed.
     for card in map(system.joinpath, sorted(glob("sys/bus/pci/devices/*", root_dir=system))):
         maker = _PCI_VENDORS.get(_read(card / "vendor").strip())
-        if maker and _read(card / "class").startswith("0x03"):
+        if maker and _read(card / "class").startswith("0x03"):  # PCI class: display controller
             makers[card.name] = maker
     return makers
 
@@ -221,6 +225,7 @@ def cgroup_memory(
 def _memory_groups(root: Path, membership: Path) -> Iterator[Path]:
     """Yield the directories of this process's memory cgroup and of all its ancestors."""
     for line in _read(membership).splitlines():
+        # A line is "id:controllers:path". Version 2 lists no controllers.
         _, controllers, path = line.split(":", 2)
         if controllers not in ("", "memory") and "memory" not in controllers.split(","):
             continue
@@ -239,6 +244,7 @@ def _read_number(path: Path) -> int | None:
 
 
 def _cache_bytes(group: Path) -> int:
+    """Return a cgroup's page cache. In version 1, the `total_` entries include its children."""
     stats = dict(
         line.split(" ", 1) for line in _read(group / "memory.stat").splitlines() if " " in line
     )
@@ -247,6 +253,7 @@ def _cache_bytes(group: Path) -> int:
 
 
 def _read(path: Path) -> str:
+    """Return a file's text, or "" if it cannot be read."""
     try:
         return path.read_text()
     except OSError:

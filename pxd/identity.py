@@ -1,4 +1,10 @@
-"""Reads and writes a node's keys, tickets, and the state that survives a restart."""
+"""Reads and writes a node's keys, tickets, and the state that survives a restart.
+
+There are two keys. The *node key* identifies this machine. The *cluster key* is a secret that all
+members share; it can be rotated, so a `Keyring` holds it together with the previous one. A *ticket*
+is a line of text that gives a new machine the cluster key, and an *invitation* is a short-lived
+code for which a member hands out a ticket.
+"""
 
 import base64
 import contextlib
@@ -106,6 +112,7 @@ class Keyring(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def order(self) -> tuple[int, bytes]:
+        """The sort key of keyrings; the greater one wins."""
         return self.generation, self.digest
 
     @property
@@ -150,9 +157,11 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """What a node stores across restarts."""
 
     incarnation: Count = 0
-    """Must never decrease, nor must `term`."""
+    """Grows with each start, so that this node's new records win. Must never decrease."""
     term: Count = 0
+    """The term of the leader election. Must never decrease."""
     models: Models | None = None
+    """The cluster's choice of pinned models. Of two choices, the greater stamp is the later."""
     sources: tuple[tuple[str, str], ...] = ()
     """The `sources` of that choice."""
     asked: str | None = None
@@ -164,7 +173,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     drained: bool = False
     drain_forced: bool = False
     drained_until: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
-    """These three are as in `NodeRecord`."""
+    """The state of `pxd drain`; these three fields are as in `NodeRecord`."""
     added: tuple[str, ...] = ()
     """Models that this node keeps in full."""
     updates: Mapping[str, tuple[str, str, str]] = {}
@@ -219,6 +228,7 @@ def _sync_directory(path: Path) -> None:
 
 
 def _read_key(path: Path) -> bytes | None:
+    """Return a key, or None without the file. Makes the file private if others have access."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:
@@ -292,6 +302,8 @@ def read_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> K
     A ticket with a later key of the same cluster replaces the remembered key; one with an earlier
     key does not. Raises `IdentityError` if the ticket is for another cluster, unless this node has
     always been `alone` in its own.
+
+    This also writes the result to `path`, if it differs from what is stored there.
     """
     stored = _read_stored_keyring(path)
     if ticket is None:
@@ -337,6 +349,7 @@ def _keyring_of(ticket: Ticket) -> Keyring:
 
 
 def _read_stored_keyring(path: Path) -> Keyring | None:
+    """Read what `write_keyring` stored, if anything. Makes the file private if it is not."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:

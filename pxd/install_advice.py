@@ -1,4 +1,8 @@
-"""Tells users how to add to pxd, in the terms of the way they installed it."""
+"""Tells users how to add to pxd, in the terms of the way they installed it.
+
+There are four ways: `scripts/install`, a single-file build (which sets `PXD_FILE`), a git clone,
+and a wheel.
+"""
 
 import os
 import sys
@@ -24,7 +28,7 @@ def how_to_add(component: str) -> str:
     """Return the instruction that adds an engine, or `vlm`, as the middle of a sentence."""
     if not is_from_wheel():
         return f"run `scripts/install {component}`"
-    if component == "mlx":
+    if component == "mlx":  # MLX is a plain dependency, and has no extra.
         return "reinstall pxd with its dependencies"
     extra = component.replace(".", "-")
     return f"reinstall pxd with the extra `{extra}` (see `pxd help faq`)"

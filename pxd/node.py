@@ -1,4 +1,13 @@
-"""Builds the parts of a daemon, starts and stops them."""
+"""Builds the parts of a daemon, starts and stops them.
+
+`Node` only wires the parts together, and is what the HTTP API calls. The main ones are:
+- `network`: the connections to other nodes.
+- `gossip`: spreads each node's record (its devices and state), and elects the leader.
+- `cluster`: this node's view of all those records.
+- `plans`: receives the leader's plan, which says which node runs which layers.
+- `data_plane`: runs this node's layers, and takes requests through them.
+- `access`: the cluster key and the bans.
+"""
 
 import logging
 import secrets
@@ -137,7 +146,7 @@ class Node:
             announced=parse_announced(settings.announce),
             trusted_links=parse_trusted_links(settings.trusted_link),
         )
-        saved = StateFile(settings.files, who.state, who.unsaved)
+        state_file = StateFile(settings.files, who.state, who.unsaved)
         self.gossip = Gossip(
             self.network,
             self._first_record(who.state, devices),
@@ -147,7 +156,7 @@ class Node:
             expects_peers=self._expects_peers,
             persist=self._persist,
         )
-        cluster = Cluster(self.gossip, saved)
+        cluster = Cluster(self.gossip, state_file)
         self.cluster = cluster
         cluster.model_settings = who.model_settings
         self.clients = ActiveRequests(cluster.changed)
@@ -157,6 +166,7 @@ class Node:
 
         # Models and inference.
         first_device = devices[0] if devices else Device()
+        # The lambdas below refer to parts that are built later.
         converter = Converter(
             cluster,
             lambda: self.data_plane.stages.shrunk(),
@@ -225,6 +235,7 @@ class Node:
         self.gossip.on_event(self._on_event)
 
     def _first_record(self, state: identity.NodeState, devices: Sequence[Device]) -> NodeRecord:
+        """Return the record with which this node introduces itself to the cluster."""
         settings = self.settings
         return NodeRecord(
             id=self.network.peer_id,
@@ -325,6 +336,7 @@ class Node:
                 nursery.start_soon(follow_memory, self.cluster)
 
     async def _end_as_copy(self) -> None:
+        """Stop once another machine turns out to run with this node's key."""
         await self.network.copied.wait()
         if not self._stop.is_set():
             self.stop(now=True)
@@ -332,6 +344,7 @@ class Node:
 
     def stop(self, *, now: bool = False) -> float:
         """Begin to leave; return the maximum seconds that this waits for others."""
+        # A plain stop overrides a pending restart. Callers that restart set their flag afterwards.
         self.is_copy = False
         self.will_restart = False
         self._stop.set()
@@ -340,11 +353,12 @@ class Node:
         return 0.0 if now else self.settings.leave_timeout
 
     def _stop_to_restart(self, now: bool) -> float | None:
+        """Like `stop`, but start again afterwards. Return None if already stopping for good."""
         if self._stop.is_set() and not self.will_restart:
             return None
-        within = self.stop(now=now)
+        max_wait_s = self.stop(now=now)
         self.will_restart = True
-        return within
+        return max_wait_s
 
     def _node_names(self) -> dict[str, str]:
         """Return names by peer id as the status shows them, and the last names of former nodes."""
@@ -373,6 +387,7 @@ class Node:
         return self.data_plane.ingress.loader
 
     def ticket(self) -> str:
+        """Return the text with which another machine can join; it contains the cluster key."""
         ring = self.access.ring
         network = self.network
         addresses = (*for_tickets(network.addresses()), *network.circuit_addresses())
@@ -380,15 +395,22 @@ class Node:
 
     async def started(self) -> Started:
         """Return what to tell the user once the node has started."""
-        serves = self.cluster.choice.names
-        if not serves and not self._expects_peers:
-            serves = (default_model(self.cluster),)
+        # `--model` comes first, then the pinned models, then the default of a node on its own.
+        model_names = self.cluster.choice.names
+        if not model_names and not self._expects_peers:
+            model_names = (default_model(self.cluster),)
         if asked := self.settings.model or self.cluster.state.asked:
-            serves = (asked,)
-        better = await self._recommend_model() if serves == (DEMO_MODEL,) else ""
+            model_names = (asked,)
+        recommended_model = await self._recommend_model() if model_names == (DEMO_MODEL,) else ""
         sharing = self.sharing.status()
-        shared = next(iter(sharing.urls), "") if sharing.shared else ""
-        return Started(self._http_url, serves, better, self.cluster.problem_of(UNUSED_GPU), shared)
+        shared_url = next(iter(sharing.urls), "") if sharing.shared else ""
+        return Started(
+            self._http_url,
+            model_names,
+            recommended_model,
+            self.cluster.problem_of(UNUSED_GPU),
+            shared_url,
+        )
 
     async def _recommend_model(self) -> str:
         """Return a chat model that fits this node's first device, or "" if none does."""
@@ -403,9 +425,11 @@ class Node:
         return self.network.invite(self.ticket)
 
     def invited(self) -> identity.InvitationStatus | None:
+        """Return the status of the latest invitation, if there is one."""
         return self.network.invited()
 
     async def join(self, ticket: identity.Ticket) -> None:
+        """Move this running node to the ticket's cluster."""
         alone = not has_met_others(self.settings.files.peers)
         await self.access.move(ticket, alone=alone and not self.network.peers())
         self.network.join(ticket.addresses)
@@ -467,6 +491,7 @@ class Node:
         )
 
     async def status_with_speeds(self) -> ClusterStatus:
+        """Return `status` with the estimates that are too slow for the event loop."""
         status = self.status()
         plan = self.cluster.plan
         members = dict(self.cluster.members)
@@ -481,6 +506,7 @@ class Node:
         return await self._doctor.examine()
 
     def planning(self) -> Planning | None:
+        """Return the planner's current inputs, if there are any."""
         inputs = planning(self.cluster.plan, self.cluster.members)
         if inputs is None:
             return None
@@ -511,6 +537,7 @@ class Node:
         self.cluster.changed.notify()
 
     async def _on_access(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
+        """Apply the current cluster keys and bans to the network and to gossip."""
         if ring.cluster != self._cluster_id:
             self._cluster_id = ring.cluster
             self._reset_for_new_cluster()
@@ -522,6 +549,7 @@ class Node:
     def _reset_for_new_cluster(self) -> None:
         """Keep this node's old pins and plans from replacing those of the cluster that it joins."""
         if choice := self.cluster.record.choice:
+            # Stamp 0 marks this node's choice of models as the oldest.
             self.cluster.update(choice=msgspec.structs.replace(choice, stamp=0))
         self.events.joining()
         self.gossip.reset_seniority()
@@ -545,12 +573,13 @@ class Node:
         self.cluster.update(addresses=self.network.addresses()[:MAX_ADDRESSES])
 
     def _expects(self, peer: str, frame: Frame) -> bool:
+        """Whether to read the body of a frame whose header has arrived."""
         if isinstance(frame, Weights):
             return self._model_manager.receiver.expects(peer, frame)
         return self.data_plane.stages.expects(peer, frame)
 
     async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
-        if isinstance(frame, Filler):
+        if isinstance(frame, Filler):  # part of a bandwidth measurement
             self._link_prober.meter.arrived(peer, frame)
         elif isinstance(frame, Weights):
             self._model_manager.receiver.arrived(peer, frame, body)

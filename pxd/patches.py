@@ -149,7 +149,7 @@ def with_torch() -> bool:
     transformers remembers that it was not, so it is imported anew. Code that has imported it before
     keeps the old modules.
     """
-    if sys.modules.get("torch", True) is None:
+    if sys.modules.get("torch", True) is None:  # the entry that `without_torch` has made
         del sys.modules["torch"]
         if find_spec("torch") is None:
             without_torch()
@@ -172,7 +172,7 @@ def postpone(package: str, **names: object) -> None:
     module = module_from_spec(spec)
 
     def run(name: str) -> Any:
-        del module.__getattr__
+        del module.__getattr__  # Run only once.
         loader.exec_module(module)
         return getattr(module, name)
 
@@ -217,6 +217,7 @@ def index_transformers() -> None:
             for needs, modules in structure.items()
         }
 
+    # Not `Patch.apply`: transformers is out of `sys.modules` again, until its real import.
     import_utils.define_import_structure = define
 
 

@@ -1,4 +1,9 @@
-"""Runs the daemon until it is stopped. Its executor starts during the daemon's imports."""
+"""Runs the daemon until it is stopped.
+
+It locks the data directory, finds the devices, prepares the executors (the processes that run
+models), and then runs a `Node`. `pxd.node` is slow to import, so it is imported late and in a
+thread, when signals are already handled.
+"""
 
 import logging
 import os
@@ -72,6 +77,7 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stop_on_signal, stop)
             with starting:
+                # An endpoint (`--memory 0`) has no devices. Others reuse earlier measurements.
                 stored = () if settings.is_endpoint else stored_devices(settings)
                 devices = _with_executors(stored, settings)
                 are_devices_known = bool(devices) or settings.is_endpoint
@@ -110,12 +116,14 @@ async def _trim_memory_regularly() -> None:
 
 
 def _with_executors(devices: tuple[Device, ...], settings: Settings) -> tuple[Device, ...]:
+    """Apply `--executor` to each device's list of engines."""
     return tuple(with_preferred(settings.executor, device) for device in devices)
 
 
 def _prepare_executors(
     devices: tuple[Device, ...], settings: Settings, nursery: trio.Nursery
 ) -> ReadyExecutors:
+    """Return the pool that starts executor processes on these devices."""
     safetensors_device = next((device for device in devices if device.runs(gguf=False)), Device())
     kinds = safetensors_device.executors_of(gguf=False)
     files = settings.files
@@ -129,8 +137,10 @@ def _prepare_executors(
         if device >= len(devices):
             raise ExecutorError("the plan counts on a device that this node no longer has")
         environment = environments[device]
-        other = "mlx" if suggests_mlx and kind == "torch" else None
-        return open_executor(kind, other=other, scratch_root=files.scratch, environment=environment)
+        suggested_kind = "mlx" if suggests_mlx and kind == "torch" else None
+        return open_executor(
+            kind, other=suggested_kind, scratch_root=files.scratch, environment=environment
+        )
 
     offload_directory = str(files.kv_offload) if settings.kv_offload else ""
     limited = settings.memory is not None

@@ -62,7 +62,7 @@ def default_data_dir() -> Path:
     try:
         path = Path(platformdirs.user_data_dir("pxd", appauthor=False))
     except RuntimeError:
-        path = Path()
+        path = Path()  # relative, and so refused below
     if path.is_absolute():
         return path
     raise NoHome(
@@ -393,7 +393,7 @@ class DataFiles:
         self.daemon = root / "daemon.json"
         self.log = root / "pxd.log"
         self.events = root / "events.json"
-        # For a data directory that accepts no new files.
+        # `daemon_elsewhere` stands in for `daemon.json` if the data directory accepts no new files.
         digest = hashlib.sha256(os.fsencode(root.absolute())).hexdigest()[:16]
         runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
         self.daemon_elsewhere = runtime / f"pxd-{os.getuid()}-{digest}.json"
@@ -460,7 +460,8 @@ def complete_endpoint(value: str, default: str) -> str:
     """
     text = value.removeprefix("http://").removesuffix("/")
     with suppress(ValueError):
-        text = f"[{ipaddress.IPv6Address(text)}]"
+        text = f"[{ipaddress.IPv6Address(text)}]"  # Put a bare IPv6 address in brackets.
+    # An optional host ([IPv6], a name or IPv4 address, or *), then an optional :PORT.
     match = re.fullmatch(r"(\[[\w:.%-]+\]|[\w.-]+|\*)?(?::([0-9]{1,5}))?", text, re.ASCII)
     host, port = match.groups() if match else (None, None)
     if host and host.isdecimal() and not port:

@@ -1,4 +1,9 @@
-"""Reads a node's identity from disk and divides its memory, before the node starts."""
+"""Reads a node's identity from disk and divides its memory, before the node starts.
+
+A device's *offer* is the bytes that the planner may fill with models. A *carve-out* is memory that
+the firmware reserves for an integrated GPU, which the system does not count as RAM. An
+*incarnation* numbers a node's starts, so that its new records replace its old ones.
+"""
 
 import logging
 import math
@@ -26,7 +31,7 @@ log = logging.getLogger("pxd.node")
 
 DAEMON_BYTES = 112 << 20
 """Memory of the daemon and the page's Markdown renderer, measured by `scripts/memory_limit.py`."""
-MAX_CPU_BESIDE_GPU = 4 << 30
+MAX_CPU_BESIDE_GPU = 4 << 30  # the most bytes that CPUs keep beside an integrated GPU
 GPU_MARGIN = 256 << 20
 """Bytes of free GPU memory held back for lazily loaded kernels and a desktop's windows."""
 
@@ -72,6 +77,7 @@ def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, 
             f"--memory {settings.memory:g} leaves nothing for the CPU, as the GPUs have "
             f"{gpu_bytes / (1 << 30):.1f} GiB; raise it, or leave cpu out of --devices"
         )
+    # `zip` drops the devices without an offer. `uuid` and `free` only served to compute it.
     return tuple(
         msgspec.structs.replace(device, offer=offer, uuid="", free=None)
         for device, offer in zip(devices, offers, strict=False)
@@ -87,6 +93,7 @@ def _split_host_memory(num_bytes: float, devices: Sequence[Device]) -> list[int]
     first = devices[0]
     is_gguf_gpu = first.kind != "cpu" and not first.runs(gguf=False)
     if len(devices) > 1 and (is_gguf_gpu or first.carve_out):
+        # The CPUs keep a quarter, up to `MAX_CPU_BESIDE_GPU`.
         gpu_offer = int(max(num_bytes * 3 / 4, num_bytes - MAX_CPU_BESIDE_GPU))
         num_cpus = len(devices) - 1
         cpu_offer = int(num_bytes - gpu_offer) // num_cpus
@@ -105,7 +112,7 @@ def memory_offer(settings: Settings, device: Device) -> int:
     total = hardware.memory_total()
     available = hardware.memory_available()
     offer = hardware.memory_offer(total, available, settings.memory)
-    limit = device.memory_limit
+    limit = device.memory_limit  # what a GPU may use of shared memory; 0 for no limit
     if device.carve_out:
         return min(offer + device.carve_out, _gpu_offer(device, limit))
     if not limit or offer <= limit:
@@ -120,6 +127,7 @@ def memory_offer(settings: Settings, device: Device) -> int:
 
 
 def _gpu_offer(gpu: Device, total: int) -> int:
+    """Return a GPU's free bytes less a margin, but at least a minimum share of `total`."""
     free = gpu.free
     if free is None:  # llama.cpp cannot use this GPU.
         free = hardware.gpu_memory_free(gpu.uuid, total)
@@ -127,7 +135,10 @@ def _gpu_offer(gpu: Device, total: int) -> int:
 
 
 def identify(settings: Settings) -> StoredIdentity:
-    """Read the data directory and begin a new incarnation. Raises `IdentityError`."""
+    """Read the data directory and begin a new incarnation. Raises `IdentityError`.
+
+    This writes to the directory: missing keys, a ticket's key, and the new incarnation.
+    """
     try:
         return _identify(settings)
     except OSError as error:
@@ -169,27 +180,27 @@ def _identify(settings: Settings) -> StoredIdentity:
         # Stamp 0 marks the choice as the oldest.
         state = msgspec.structs.replace(state, models=(0, *state.models[1:]))
     # Without keys there can be no node. Lost counters can be learned from other members.
-    new_seed = not files.node_key.exists()
+    is_new_seed = not files.node_key.exists()
     seed = identity.node_key(files.node_key)
-    unsaved = ""
+    save_error = ""
     try:
         if model_settings.all_entries:
             write_model_settings(files.model_settings, model_settings)
         identity.write_state(files.state, state)
     except OSError as error:
-        unsaved = error.strerror or str(error)
-        log.error("cannot write to %s: %s", settings.data_dir, unsaved)
+        save_error = error.strerror or str(error)
+        log.error("cannot write to %s: %s", settings.data_dir, save_error)
     addresses = ticket.addresses if ticket else ()
     return StoredIdentity(
         node_seed=seed,
-        new_seed=new_seed,
+        new_seed=is_new_seed,
         ring=ring,
         bans=bans,
         api_keys=api_keys,
         model_settings=model_settings,
         state=state,
         join=addresses,
-        unsaved=unsaved,
+        unsaved=save_error,
     )
 
 

@@ -31,6 +31,7 @@ def parse_size(text: str) -> float:
     cleaned = text.strip().lower()
     if (number := _parse_bare_number(cleaned)) is not None:
         return number
+    # A number, and then a unit such as "g", "gb", "gi" or "gib", or "b" for bytes.
     match = re.fullmatch(rf"({_NUMBER}) ?(?:([{_PREFIXES}])(b|ib?)?|b)", cleaned)
     if not match:
         raise ValueError(f"{text!r} is not a size such as 8GB, 8GiB or 512M")
@@ -48,6 +49,7 @@ def parse_duration(text: str) -> float:
     cleaned = text.strip().lower()
     if (number := _parse_bare_number(cleaned)) is not None:
         return number
+    # A duration is one to eight parts, each a number and a unit, as in "1h 30m".
     part = rf"({_NUMBER}) ?([a-zµ]+) ?"
     parts = re.findall(part, cleaned) if re.fullmatch(f"(?:{part}){{1,8}}", cleaned) else []
     if not parts or any(unit not in _SECONDS_PER_UNIT for _, unit in parts):

@@ -14,7 +14,7 @@ from pathlib import Path
 RELEASE = "0.1.0"
 """The release that this commit is, or leads to. Raise it in the first commit after a tag."""
 
-_COMMIT_FORMAT = "%ct %H %D"
+_COMMIT_FORMAT = "%ct %H %D"  # Unix time, hash, and the refs such as "HEAD, tag: v0.1.0"
 _ARCHIVED_COMMIT = "$Format:%ct %H %D$"
 """`git archive` fills this in: see .gitattributes."""
 
@@ -27,7 +27,8 @@ def find_version() -> str:
 
     In a checkout, git comes first: an editable install's metadata is stale after a pull.
     """
-    commit = _checked_out_commit() if _ARCHIVED_COMMIT.startswith("$") else _ARCHIVED_COMMIT
+    is_archive = not _ARCHIVED_COMMIT.startswith("$")
+    commit = _ARCHIVED_COMMIT if is_archive else _checked_out_commit()
     if commit:
         return _version_of(commit)
     # Takes as long to import as git takes to run.

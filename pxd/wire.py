@@ -3,6 +3,18 @@
 A frame is ``>II`` (header length, body length), a msgpack header and raw body bytes. The header is
 one of a closed set of msgspec structs; the body is tensor data described by the header's `Tensor`.
 Both lengths are checked against `Limits` before anything is allocated.
+
+Terms:
+- pipeline: one running copy of a model, as a chain of *stages* that each run a range of layers.
+- head: a pipeline's first stage, whose node runs the scheduler. (An *MTP head* is something else: a
+  model's multi-token prediction layer, which drafts tokens for speculative decoding.)
+- ingress: the node that a client sent its request to.
+- block: the KV cache of a fixed number of tokens. A *slot* holds a block that was offloaded.
+- rank: one of the workers that run a stage together in tensor parallelism (TP), as a *group*.
+
+The head sends a `Step` through the stages, the last stage answers with `Sampled`, and the head
+sends `Output` to the ingress. In `array_like` structs, the order of the fields is part of the
+protocol.
 """
 
 import math
@@ -341,6 +353,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     def num_draft_tokens(self, num_scored: int) -> int:
         """Count the row's draft tokens, given that the request scores `num_scored` tokens."""
         last_position = self.position + self.count - 1
+        # All sampled positions but the first hold drafts, except the scored ones, 1 to
+        # `num_scored`.
         return max(min(self.num_samples - 1, last_position - num_scored), 0)
 
 
@@ -776,10 +790,10 @@ def rest_of(parts: Sequence[Buffer], sent: int) -> list[memoryview]:
 
 def decode_prefix(prefix: Buffer, limits: Limits) -> tuple[int, int]:
     """Return (header length, body length). Raises `WireError` if either breaks `limits`."""
-    header, body = _PREFIX.unpack(prefix)
-    if not 0 < header <= limits.header or body > limits.body:
-        raise WireError(f"refusing a frame of header {header}, body {body} bytes")
-    return header, body
+    header_size, body_size = _PREFIX.unpack(prefix)
+    if not 0 < header_size <= limits.header or body_size > limits.body:
+        raise WireError(f"refusing a frame of header {header_size}, body {body_size} bytes")
+    return header_size, body_size
 
 
 def decode_header(

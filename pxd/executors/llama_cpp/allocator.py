@@ -1,7 +1,16 @@
-"""Chooses the size of a stage's context, and allocates it, all at once.
+"""Chooses the size of a stage's llama.cpp context, and allocates it, all at once.
 
-The plan gives a context length and a memory limit. The smallest context that holds this length is
-improved step by step, as long as that is useful and a simulation says that it fits.
+A llama.cpp context (the KV cache and the buffers of a step) cannot grow. The cluster's plan gives a
+`CacheTarget`: a context length in tokens, and a memory limit. The search starts from the smallest
+`CacheLayout` that holds this length, and raises one field at a time, as long as that is useful and
+fits. What a layout takes is known from simulating it on a model without weights.
+
+Terms:
+- cell: the KV of one token.
+- state: what layers overwrite with each token, that is, recurrent state or a sliding window.
+- snapshot: an earlier recurrent state within the context, for rolling back draft tokens.
+- checkpoint: a copy of a request's state in host memory, from which a cached prefix resumes.
+- paged: requests can share blocks of KV. If not, a checkpoint also holds the request's whole KV.
 """
 
 import logging
@@ -44,8 +53,8 @@ MAX_STATE_BYTES = 2 << 30
 """More than four requests, or snapshots for more than MTP's draft tokens, must fit into this."""
 MAX_CHECKPOINT_BYTES = 4 << 30
 """More than two checkpoints must fit into this."""
-CELL_METADATA = 64
-LAYER_METADATA = 256
+CELL_METADATA_BYTES = 64
+LAYER_METADATA_BYTES = 256
 """Upper bounds of the bytes that llama.cpp saves beside the values."""
 
 
@@ -53,8 +62,8 @@ class CacheLayout(NamedTuple):
     """What a stage holds beside its weights."""
 
     tokens: int  # of all requests and cached prefixes together
-    batch: int
-    requests: int = 1
+    batch: int  # the max tokens of one call of llama.cpp
+    requests: int = 1  # that run at the same time
     snapshots: int = 0  # of each request's recurrent state, to roll back draft tokens
     checkpoints: int = 0  # in the host's memory
 
@@ -88,11 +97,11 @@ class ContextAllocator:
         self._sizes = sizes
         self._compute_bytes = compute_bytes
         self._min_batch = max(min_batch, MIN_BATCH)
-        self._snapshots = snapshots
+        self._can_snapshot = snapshots
         self._state_bytes = sum(sizes.state)
         self._has_checkpoints = self._state_bytes > 0 or not sizes.is_paged
         # What plans count for a context beside its `kv_bytes`.
-        self._overhead = compute_bytes + spare_bytes + sum(sizes.planned_overhead)
+        self._overhead_bytes = compute_bytes + spare_bytes + sum(sizes.planned_overhead)
         self._context_bytes = lru_cache(lambda size: context_bytes(simulated, size, options))
 
     def allocate(self, target: CacheTarget) -> LlamaKVCache:
@@ -103,6 +112,7 @@ class ContextAllocator:
         """
         target = self._with_defaults(target)
         # A GPU's kernels allocate temporary buffers that no simulation shows.
+        # Leave a third of the compute budget for those.
         free_bytes = free_memory() - RESERVE - self._compute_bytes // 3
         while True:
             layout = self._choose(target, free_bytes)
@@ -110,15 +120,16 @@ class ContextAllocator:
                 context = LlamaContext(self._model, self._context_size(layout), self._options)
             except NoContext as error:
                 log.warning("llama.cpp cannot allocate %s: %s", layout, error)
+                # Try again with 10% less. `_choose` ends the loop when nothing fits anymore.
                 free_bytes = self._device_bytes(layout) * 9 // 10
                 continue
             log.info("llama.cpp has allocated %s", layout)
             cache_class = SharedPrefixCache if self._sizes.is_paged else WholeSequenceCache
-            kv_bytes = min(self._kv_bytes(layout, target), target.kv_bytes)
+            kv_bytes = min(self._kv_budget_used(layout, target), target.kv_bytes)
             return cache_class(context, self._spec(layout)._replace(allocated_bytes=kv_bytes))
 
     def _with_defaults(self, target: CacheTarget) -> CacheTarget:
-        """Complete the target of a stage that is in no pipeline's plan."""
+        """Fill in the fields that are 0, as they are for a stage that is in no plan."""
         token_bytes = sum(self._sizes.planned_token)
         sizes = CacheSizes(token_bytes, sum(self._sizes.planned_state), self._model.hidden_size)
         kv_bytes = target.kv_bytes or sizes.bytes_for(DEFAULT_KV_TOKENS)
@@ -129,22 +140,24 @@ class ContextAllocator:
         """Return the best layout within the plan and `free_bytes`. Raises `NoMemory`."""
 
         def fits(layout: CacheLayout) -> bool:
-            is_planned = self._kv_bytes(layout, target) <= target.kv_bytes
-            return is_planned and self._device_bytes(layout) <= free_bytes
+            is_within_plan = self._kv_budget_used(layout, target) <= target.kv_bytes
+            return is_within_plan and self._device_bytes(layout) <= free_bytes
 
         smallest = CacheLayout(target.context, self._min_batch)
+        # With an explicit `--context` (`min_context`), its length comes before prefill speed.
         if find_gpus() and not target.min_context:
             smallest = smallest._replace(batch=max(smallest.batch, MIN_GPU_BATCH))
         if self._has_checkpoints:
             smallest = smallest._replace(checkpoints=1)
-        # Simulations take time, and one is enough where memory is free.
-        best = self._improved(smallest, lambda _: True)
+        # Simulations take time, so try the ideal layout first. If it fits, one is enough.
+        best = self._apply_improvements(smallest, lambda _: True)
         if fits(best):
             return best
 
         def fits_free_memory(tokens: int) -> bool:
             return self._device_bytes(smallest._replace(tokens=tokens)) <= free_bytes
 
+        # Memory is short: settle the context length first, then spend what is left.
         tokens = longest(BLOCK_TOKENS, target.context, fits_free_memory)
         if not tokens:
             raise NoMemory(f"the weights leave no memory for KV caches; {ADVICE}")
@@ -153,11 +166,13 @@ class ContextAllocator:
                 f"--context asks for {target.min_context:,} tokens, but the free memory holds "
                 f"{tokens:,}; close other programs, or lower --context"
             )
-        return self._improved(smallest._replace(tokens=tokens), fits)
+        return self._apply_improvements(smallest._replace(tokens=tokens), fits)
 
-    def _improved(self, layout: CacheLayout, fits: Callable[[CacheLayout], bool]) -> CacheLayout:
+    def _apply_improvements(
+        self, layout: CacheLayout, fits: Callable[[CacheLayout], bool]
+    ) -> CacheLayout:
         """Apply each improvement that is useful, and that `fits`."""
-        exhausted = set()
+        exhausted = set()  # fields that failed once; their larger values are not tried
         for field, value in self._improvements(layout.tokens):
             larger = layout._replace(**{field: value})
             if field in exhausted or value <= getattr(layout, field):
@@ -168,11 +183,14 @@ class ContextAllocator:
                 exhausted.add(field)
         return layout
 
-    def _improvements(self, context: int) -> Iterator[tuple[str, int]]:
+    def _improvements(self, context_tokens: int) -> Iterator[tuple[str, int]]:
         """Yield fields of `CacheLayout` with larger values, the most valuable first."""
-        extra_tokens = context
+        # Room beyond one full-length request, for other requests and cached prefixes.
+        extra_tokens = context_tokens
         if not has_own_memory():
-            extra_tokens = min(context // 2, MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.token)))
+            extra_tokens = min(
+                context_tokens // 2, MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.token))
+            )
         if not self._state_bytes:
             yield "requests", MIN_BATCH - 1  # They cost next to nothing.
         yield from (("batch", batch) for batch in (64, 128, 256, CPU_BATCH))
@@ -180,13 +198,14 @@ class ContextAllocator:
         yield from (("snapshots", MAX_MTP_TOKENS), ("batch", 1024), ("requests", 4))
         yield from (("batch", 2048), ("checkpoints", 8))
         for quarters in range(1, 5):
-            yield "tokens", whole_blocks(context + extra_tokens * quarters // 4)
+            yield "tokens", whole_blocks(context_tokens + extra_tokens * quarters // 4)
         for count in (8, 16, 32):
             yield from (("requests", count), ("snapshots", count - 1), ("checkpoints", 2 * count))
         yield "requests", MAX_REQUESTS
 
     def _is_useful(self, layout: CacheLayout, field: str) -> bool:
         """Whether the model can use the value of `field`, and that is worth its memory."""
+        # Each request and the spare sequence hold their current state and its snapshots.
         state_bytes = (layout.requests + 1) * (layout.snapshots + 1) * self._state_bytes
         is_modest = state_bytes <= MAX_STATE_BYTES
         match field:
@@ -197,11 +216,12 @@ class ContextAllocator:
             case _ if not self._sizes.is_paged:
                 return False  # One request runs at a time, and leaves nothing in the context.
             case "requests":
+                # The requests' sliding windows must not need more cells than the KV pool has.
                 is_modest = is_modest and self._window_cells(layout) <= layout.tokens
                 return layout.requests < layout.batch and (layout.requests <= 4 or is_modest)
             case "snapshots":
                 # llama.cpp aborts if they outnumber a batch.
-                is_possible = self._snapshots and layout.batch > MIN_BATCH
+                is_possible = self._can_snapshot and layout.batch > MIN_BATCH
                 return is_possible and (layout.snapshots <= MAX_MTP_TOKENS or is_modest)
         return True
 
@@ -221,10 +241,11 @@ class ContextAllocator:
         nbytes = self._context_bytes(self._context_size(layout))
         return nbytes if has_own_memory() else nbytes + self._checkpoint_bytes(layout)
 
-    def _kv_bytes(self, layout: CacheLayout, target: CacheTarget) -> int:
+    def _kv_budget_used(self, layout: CacheLayout, target: CacheTarget) -> int:
         """Return how much of `target.kv_bytes` a layout takes."""
-        nbytes = self._device_bytes(layout) - self._overhead
+        nbytes = self._device_bytes(layout) - self._overhead_bytes
         if has_own_memory():
+            # Beside a discrete GPU, checkpoints count only beyond their own budget on the host.
             nbytes += max(0, self._checkpoint_bytes(layout) - target.host_bytes)
         # Working memory that a small batch leaves is not for KV.
         return max(nbytes, layout.tokens * sum(self._sizes.token))
@@ -234,7 +255,9 @@ class ContextAllocator:
         return layout.requests * min(self._model.window, layout.tokens)
 
     def _context_size(self, layout: CacheLayout) -> ContextSize:
+        """Convert a layout to llama.cpp's sizes, with room for a health check's tokens."""
         # Logits are in the step's buffer, in llama.cpp's output, and in our copy of that.
+        # At 4 bytes a value, each of the three gets an eighth of the compute budget (32 = 4 * 8).
         outputs = max(self._compute_bytes // (32 * self._model.vocab_size), MAX_DRAFT_TOKENS + 1)
         cells = layout.tokens
         if layout.requests > 1 and any(self._sizes.window_token):
@@ -243,13 +266,14 @@ class ContextAllocator:
             cells = max(cells, self._window_cells(layout) + layout.batch)
         return ContextSize(
             cells=pad_cells(cells + len(PROBE_TOKENS)),
-            sequences=layout.requests + 1 if self._sizes.is_paged else 1,
+            sequences=layout.requests + 1 if self._sizes.is_paged else 1,  # +1: the spare
             snapshots=layout.snapshots,
             batch=layout.batch,
             outputs=min(outputs, layout.batch),
         )
 
     def _spec(self, layout: CacheLayout) -> CacheSpec:
+        """Describe the cache to the scheduler, with the sizes of a saved block and state."""
         is_paged = self._sizes.is_paged
         capabilities = Capabilities(
             kv_tokens=layout.tokens,
@@ -262,11 +286,11 @@ class ContextAllocator:
             max_branches=MAX_BRANCHES if is_paged else 0,
             max_requests=layout.requests,
         )
-        metadata = LAYER_METADATA * (self._model.layers + 1)
+        metadata = LAYER_METADATA_BYTES * (self._model.layers + 1)
         kv_bytes = CacheSizes(sum(self._sizes.token), 0, self._model.hidden_size).block_bytes
-        state_bytes = self._state_bytes + CELL_METADATA * self._model.window + metadata
+        state_bytes = self._state_bytes + CELL_METADATA_BYTES * self._model.window + metadata
         return CacheSpec(
             capabilities,
             state_bytes=state_bytes if self._has_checkpoints else 0,
-            block_bytes=kv_bytes + CELL_METADATA * BLOCK_TOKENS + metadata,
+            block_bytes=kv_bytes + CELL_METADATA_BYTES * BLOCK_TOKENS + metadata,
         )

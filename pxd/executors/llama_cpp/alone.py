@@ -1,4 +1,8 @@
-"""Runs a GGUF file as llama.cpp's own programs do, for `pxd doctor --full`."""
+"""Runs a GGUF file as llama.cpp's own programs do, for `pxd doctor --full`.
+
+The whole file is loaded with llama.cpp's defaults, without pxd's stages or KV cache. Its logits are
+the reference for pxd's own.
+"""
 
 import ctypes
 import os
@@ -12,7 +16,7 @@ from pxd.executors.llama_cpp.library import count_cores, llama, logged
 
 
 def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
-    """Load a model, and return `_score` for it. Raises `RuntimeError`."""
+    """Load a model, and return `score(prompt, tokens)`; see `_score`. Raises `RuntimeError`."""
     with logged() as messages:
         model = llama.llama_model_load_from_file(bytes(path), llama.llama_model_default_params())
     if not model:
@@ -24,12 +28,13 @@ def _score(model: int, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator
     """Yield the logits ``(vocab,)`` that predict each of `tokens`, which follow `prompt`."""
     params = llama.llama_context_default_params()
     params.n_ctx = len(prompt) + len(tokens)
-    params.swa_full = False
+    params.swa_full = False  # Sliding-window layers keep only their window.
     threads = min(count_cores(), int(os.environ.get("OMP_NUM_THREADS") or count_cores()))
     params.n_threads = params.n_threads_batch = threads
     if not (context := llama.llama_init_from_model(model, params)):
         raise MemoryError(f"there is no room for a context of {params.n_ctx} tokens")
     vocab_size = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(model))
+    # One prefill, then one decode per token. The last token is only predicted, and never fed.
     steps = [prompt] + [[token] for token in tokens[:-1]]
     for step_tokens in steps:
         for start in range(0, len(step_tokens), params.n_batch):

@@ -1,4 +1,13 @@
-"""A `llama_context`: the KV cache and the buffers of a step, all of a fixed size."""
+"""A `llama_context`: the KV cache and the buffers of a step, all of a fixed size.
+
+A *sequence* is llama.cpp's slot for one request, numbered from 0. A *cell* holds the KV of one
+token, and can belong to several sequences. llama.cpp calls all KV and recurrent state together the
+context's *memory*.
+
+A whole model takes token ids and returns logits. A pipeline stage has only some layers, so it may
+have *ports*: tensors of the graph at which pxd writes the incoming hidden states and reads the
+outgoing ones. MTP is multi-token prediction, which llama.cpp calls "nextn".
+"""
 
 import ctypes
 import re
@@ -22,9 +31,12 @@ Integers = NDArray[np.int32]
 
 CELL_PADDING = 256
 """llama.cpp rounds the size of a KV cache up to a multiple of this."""
-_STATE_HEADER = 8
+_STATE_HEADER_BYTES = 8
 """The bytes before the content of a saved sequence."""
-_PARTIAL = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
+_STATE_ONLY = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
+"""Save or load only sliding windows and recurrent state, without the KV of full attention."""
+_ALLOCATION_FAILED = -2  # a status of `llama_decode`
+# A context's sizes are read from what llama.cpp logs while it creates the context.
 _CACHE_SIZE = re.compile(r"[:,] size = +([\d.]+) MiB")
 _COMPUTE_BUFFER = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
@@ -87,10 +99,12 @@ class LlamaContext:
         self._hidden_io = HiddenStateIO(self.ports, size.batch + size.sequences)
         if self.ports.input or self.ports.output:
             on_graph = self._hidden_io.connect
+        # The last values given to llama.cpp's setters; 0 and None until the first call.
         self._threads = 0
         self._is_causal: bool | None = None
         params = _context_params(size, options)
         if on_graph is not None:
+            # The hook poses as a sampler, because llama.cpp shows each new graph to its samplers.
             self._hook = GraphHook(on_graph)
             params.samplers = self._hook.samplers
             params.n_samplers = 1
@@ -107,6 +121,7 @@ class LlamaContext:
         self.cache_bytes = int(sum(map(float, caches)) * 2**20)
         """The size of all KV and state, which llama.cpp logs to a hundredth of a MiB."""
         self.memory = llama.llama_get_memory(self.pointer)
+        # llama.cpp may grant less than was asked for; `self.size` has the real sizes.
         batch = llama.llama_n_ubatch(self.pointer)  # no more than its cells
         snapshots = llama.llama_n_rs_seq(self.pointer)  # none unless the architecture has them
         self.size = size._replace(
@@ -118,14 +133,17 @@ class LlamaContext:
 
     def keep_all_rows(self) -> None:
         """Have the last layer compute all tokens, as for an MTP head, and not only the outputs."""
-        llama.llama_set_embeddings_nextn(self.pointer, True, False)
+        llama.llama_set_embeddings_nextn(self.pointer, True, False)  # on, and not masked
 
     @cached_property
     def paged_kv(self) -> int | None:
-        """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`."""
+        """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`.
+
+        This is a pointer, 0 for a model without attention, or None if KV cannot be edited apart.
+        """
         # Some files name a window that their architecture ignores.
-        state_bytes = llama.llama_state_seq_get_size_ext(self.pointer, 0, _PARTIAL)
-        return find_paged_kv(self.memory, has_state=state_bytes > _STATE_HEADER)
+        state_bytes = llama.llama_state_seq_get_size_ext(self.pointer, 0, _STATE_ONLY)
+        return find_paged_kv(self.memory, has_state=state_bytes > _STATE_HEADER_BYTES)
 
     @property
     def saved_layout(self) -> str:
@@ -154,8 +172,9 @@ class LlamaContext:
             copy: If false, the logits are only valid until the next batch, or until `close`.
         """
         if self.ports.output is not None:
-            # The last layer leaves out the tokens that are no outputs. With the whole vocabulary,
-            # their logits would take too much memory, so such a stage has `keep_all_rows` instead.
+            # The last layer computes only the tokens that are marked as outputs, so mark all. That
+            # is cheap, as the stage's vocabulary has one token. A stage that `reads_tokens` has the
+            # whole vocabulary, so it marks none, and relies on `keep_all_rows`.
             outputs = np.full_like(batch.outputs, not self.ports.reads_tokens)
             self._run_with_input(batch._replace(outputs=outputs))
             llama.llama_synchronize(self.pointer)
@@ -210,6 +229,7 @@ class LlamaContext:
             self._run(batch)
             return
         self._hidden_io.write(batch.inputs)
+        # llama.cpp still wants token ids. The port overwrites what it computes from these zeros.
         self._run(batch._replace(inputs=np.zeros(len(batch.inputs), np.int32)))
         self._hidden_io.check_input(batch.inputs)
 
@@ -218,11 +238,13 @@ class LlamaContext:
         inputs = batch.inputs
         positions = batch.positions
         is_embedded = inputs.ndim == 2
+        # DeepStack models take wider inputs than their hidden states; text has zeros there.
         if is_embedded and (missing := self.model.input_size - inputs.shape[1]):
             inputs = np.pad(inputs, ((0, 0), (0, missing)))
         if is_embedded and self.model.has_mrope:
-            plain = np.zeros_like(positions), positions, positions
-            time, rows, columns = plain if batch.rope is None else batch.rope
+            # M-RoPE takes four positions per embedding. The first also addresses the KV cell.
+            text_rope = np.zeros_like(positions), positions, positions
+            time, rows, columns = text_rope if batch.rope is None else batch.rope
             positions = np.concatenate([positions, rows, columns, time])
         if not self._options.pooling and batch.causal != self._is_causal:
             llama.llama_set_causal_attn(self.pointer, batch.causal)
@@ -232,7 +254,7 @@ class LlamaContext:
         with logged() as messages:
             status = llama.llama_decode(self.pointer, c_batch)
         if status:
-            error = MemoryError if status == -2 else RuntimeError
+            error = MemoryError if status == _ALLOCATION_FAILED else RuntimeError
             raise error(f"llama_decode returned {status}: {messages.reason}")
 
     def remove(self, sequence: int, start: int = -1) -> None:
@@ -250,7 +272,7 @@ class LlamaContext:
 
     def save(self, sequence: int, *, state_only: bool = False) -> memoryview:
         """Return a sequence as bytes, or only its windows and recurrent state."""
-        flags = _PARTIAL if state_only else 0
+        flags = _STATE_ONLY if state_only else 0
         size = llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags)
         data = np.empty(size, np.uint8).data  # NumPy takes huge pages, and does not zero them.
         written = llama.llama_state_seq_get_data_ext(
@@ -265,7 +287,7 @@ class LlamaContext:
 
         `data` must be writable, and may be padded.
         """
-        flags = _PARTIAL if state_only else 0
+        flags = _STATE_ONLY if state_only else 0
         if not llama.llama_state_seq_set_data_ext(
             self.pointer, _c_bytes(data), len(data), sequence, flags
         ):
@@ -307,6 +329,7 @@ class _BatchBuffers:
         self._positions = np.zeros(4 * max_tokens, np.int32)  # M-RoPE has four for each token.
         self._sequences = np.zeros(max_tokens, np.int32)
         self._outputs = np.zeros(max_tokens, bool)
+        # `seq_id` is an array of pointers: each token's points at its entry of `_sequences`.
         offsets = self._sequences.itemsize * np.arange(max_tokens, dtype=np.uintp)
         self._arrays: dict[str, NDArray[Any]] = {
             "token": self._tokens,
@@ -317,9 +340,9 @@ class _BatchBuffers:
         }
         types = dict(llama.llama_batch._fields_)
         pointers = {name: array.ctypes.data_as(types[name]) for name, array in self._arrays.items()}
-        self._of_tokens = llama.llama_batch(**pointers)
+        self._token_batch = llama.llama_batch(**pointers)
         del pointers["token"]
-        self._of_embeddings = llama.llama_batch(**pointers)
+        self._embedding_batch = llama.llama_batch(**pointers)
 
     def fill(
         self, inputs: NDArray[Any], positions: Integers, sequences: Integers, outputs: NDArray[Any]
@@ -330,10 +353,10 @@ class _BatchBuffers:
         self._sequences[:count] = sequences
         self._outputs[:count] = outputs
         if inputs.ndim == 1:
-            batch = self._of_tokens
+            batch = self._token_batch
             self._tokens[:count] = inputs
         else:
-            batch = self._of_embeddings
+            batch = self._embedding_batch
             batch.embd = ctypes.cast(inputs.ctypes.data, ctypes.POINTER(ctypes.c_float))
         batch.n_tokens = count
         return batch

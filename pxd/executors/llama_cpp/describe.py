@@ -1,4 +1,7 @@
-"""Describes a GGUF model with the sizes that llama.cpp reports for it."""
+"""Describes a GGUF model with the sizes that llama.cpp reports for it.
+
+No weights are read: the sizes come from a simulated model, and from the file's header.
+"""
 
 import operator
 from pathlib import Path
@@ -36,9 +39,11 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     if model.layers != files.layers:
         raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")
     sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
+    # `splits.cuts` are the layers at which a later stage may begin; empty if there are none.
     splits = run_once("splits", Splits, SplitProver(header).find_splits)
     description = describe_with(
         files,
+        # The values per token that go from stage to stage; `width` is 0 without cuts.
         hidden_size=splits.width or model.hidden_size,
         context=files.context or llama.llama_model_n_ctx_train(model.pointer) or DEFAULT_CONTEXT,
         kv_bytes_per_token=sizes.planned_token,
@@ -49,6 +54,9 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     layer_bytes = tuple(map(operator.add, files.layer_bytes, sizes.planned_overhead))
     lm_head_bytes = files.lm_head_bytes
     embedding_bytes = files.embedding_bytes
+    # llama.cpp demands embeddings and an lm_head of every stage. Where a stage with the whole
+    # vocabulary needs only one of them, it gets zeros for the other, which take memory too. That
+    # applies to the last stage, and to a first stage whose layers read token ids.
     if splits.cuts:
         lm_head_bytes += placeholder_bytes(stage_header(header, splits.cuts[-1], files.layers))
     if splits.reads_tokens:

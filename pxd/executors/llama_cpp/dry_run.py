@@ -1,4 +1,10 @@
-"""Has llama.cpp build a model's graph and fill its inputs, without weights or computation."""
+"""Has llama.cpp build a model's graph and fill its inputs, without weights or computation.
+
+`split_proof.py` compares the dry run of a stage with that of the whole model. A tensor is passed
+around as its C address, an int. *Leaves* are the graph's weights, caches and inputs; *nodes* are
+its operations, and their operands are *sources*. Digests come from `hash`, so they are comparable
+only between processes that were forked from the same parent.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -27,8 +33,10 @@ NUM_TOKENS = 13
 NO_LAYER = -1
 _CELLS = 16_384
 """More than any window or top-k, so that the graph shows those."""
-_UNWRITTEN = 0xA5
+_UNWRITTEN = 0xA5  # Input buffers start with this byte, to show which ones llama.cpp fills.
+# Finds the 7 in "blk.7.attn_q.weight", "cache_k_l7" and "conv_states_all-7".
 _LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$|(?<=^conv_states_all-)\d+")
+# The running numbers in names, which differ between a stage and the whole model.
 _VARYING_NAME = re.compile(rb"^leaf_\d+|-\d+$")
 _SHAPE = slice(GgmlTensor.ne.offset, GgmlTensor.nb.offset)
 _OPERATION = slice(GgmlTensor.ne.offset, GgmlTensor.flags.offset)
@@ -45,12 +53,14 @@ class DryRun:
         self._header = header
         self._first_layer = first_layer
         self.model = simulate(header)
+        # The memory of each input tensor, by address. None except during `fill_inputs`.
         self._buffers: dict[int, HostBuffer] | None = None
         size = ContextSize(_CELLS, 1, batch=NUM_TOKENS, outputs=NUM_TOKENS)
         self.context = LlamaContext(self.model, size, ContextOptions(), on_graph=self._on_graph)
         self.context.set_threads(1)
 
     def _on_graph(self, graph: Graph) -> None:
+        """Record a new graph. During `fill_inputs`, also give its inputs memory."""
         self.graph = graph
         """The latest graph. The first has a full KV cache."""
         self._nodes = graph.nodes()
@@ -62,7 +72,7 @@ class DryRun:
                 buffer = self._buffers[address] = HostBuffer(ggml.ggml_nbytes(address))
                 buffer.data[:] = _UNWRITTEN
                 buffer.attach(address)
-        ggml.ggml_graph_clear(graph.pointer)
+        ggml.ggml_graph_clear(graph.pointer)  # llama.cpp fills the inputs, and computes nothing.
 
     def fill_inputs(self, inputs: NDArray[Any]) -> set[int]:
         """Run a batch on an emptied graph, and return digests of its masks, positions and so on.
@@ -112,6 +122,7 @@ class DryRun:
         return digests
 
     def _leaf_digest(self, address: int) -> int:
+        """Identify a leaf in a way that does not depend on how a stage numbers its layers."""
         tensor = tensor_at(address)
         if weight := self._header.tensors.get(tensor.name.decode()):
             return hash(weight)  # It has the place in the file, which a placeholder lacks.
@@ -119,6 +130,7 @@ class DryRun:
         return hash((name, self._layer_of(address), tensor.type, *tensor.ne))
 
     def _layer_of(self, leaf: int) -> int:
+        """Return a leaf's layer in the whole model, or `NO_LAYER`."""
         number = _LAYER_NUMBER.search(tensor_at(leaf).name)
         return self._first_layer + int(number[0]) if number else NO_LAYER
 
@@ -127,6 +139,7 @@ class DryRun:
         layers = {}
         for address in self._leaves:
             leaf = tensor_at(address)
+            # A leaf that has a buffer and is not a weight is a cache.
             if leaf.buffer and leaf.name.decode() not in self._header.tensors:
                 layers[address] = self._layer_of(address)
         for address in self._nodes:
@@ -138,12 +151,15 @@ class DryRun:
 
         Such a tensor is a dominator: all paths from the embeddings to the logits lead through it.
         """
+        # The highest layer whose weights or caches each tensor depends on.
         last_layer = {address: self._layer_of(address) for address in self._leaves}
         for address in self._nodes:
             layers = (last_layer[source] for source in _sources(address))
             last_layer[address] = max(layers, default=NO_LAYER)
-        hidden = dict.fromkeys(hidden_nodes(self.graph))
+        hidden = dict.fromkeys(hidden_nodes(self.graph))  # an ordered set
         inputs: dict[int, int] = {}
+        # Walk back from the logits. `needed` has the tensors that the nodes passed so far still
+        # depend on. Whenever that is a single tensor, everything flows through it.
         needed = {self.graph.logits}
         for address in reversed(hidden):
             if address not in needed:
@@ -158,7 +174,7 @@ class DryRun:
         """Return the shortest path to a target for `follow_sources`; None if there is none."""
         queue = [skip_identities(self.graph.logits)]
         paths: dict[int, tuple[int, ...]] = {queue[0]: ()}
-        for address in queue:
+        for address in queue:  # breadth first: the queue grows during the loop
             if is_target(address):
                 return paths[address]
             for index, source in enumerate(tensor_at(address).src[:]):

@@ -1,4 +1,8 @@
-"""Runs encoders from GGUF files. llama.cpp pools, as some have layers that follow the pooling."""
+"""Runs embedding models and rerankers (encoders) from GGUF files.
+
+Pooling turns the hidden states of a text into one vector. It is left to llama.cpp, because some
+encoders have further layers after it.
+"""
 
 from pathlib import Path
 
@@ -21,7 +25,7 @@ from pxd.wire import MAX_VECTORS
 
 CALL_TOKENS = 256
 """Short texts share a call of this size. Its attention covers all tokens, and is then masked."""
-_POOLINGS = {"mean": 1, "cls": 2, "lasttoken": 3, "rerank": 4}
+_POOLINGS = {"mean": 1, "cls": 2, "lasttoken": 3, "rerank": 4}  # `llama_pooling_type`
 
 
 class LlamaEncoder:
@@ -32,7 +36,7 @@ class LlamaEncoder:
         flash = use_fast_path("flash-attention")
         self._options = ContextOptions(pooling=_POOLINGS[pooling], flash_attention=flash)
         self._reranks = pooling == "rerank"
-        self._threads = ThreadCount(count_cores()).half()
+        self._threads = ThreadCount(count_cores()).half()  # only to begin with; see `adapted`
         self._context = self._new_context(CALL_TOKENS)
 
     def _new_context(self, tokens: int) -> LlamaContext:
@@ -43,6 +47,7 @@ class LlamaEncoder:
         """Encode ``(texts, length)`` to ``(texts, 1, hidden)``, or to scores ``(texts, 1)``."""
         length = tokens.shape[1]
         results = []
+        # A text must fit into one call. The pointer is null if the last enlargement has failed.
         if length > self._context.size.batch or not self._context.pointer:
             self._context.close()
             self._context = self._new_context(pad_cells(length))
@@ -50,6 +55,7 @@ class LlamaEncoder:
         texts_per_call = max(1, CALL_TOKENS // length)
         with adapted(self._threads, self._context.set_threads):
             for first in range(0, len(tokens), texts_per_call):
+                # Leave out the padding, where `mask` is 0. Each text becomes one sequence.
                 rows, positions = np.nonzero(mask[first : first + texts_per_call])
                 batch = Batch(
                     inputs=tokens[first + rows, positions].astype(np.int32),
@@ -71,12 +77,13 @@ def check_encoder(path: Path) -> None:
     reason = ""
     if llama.llama_model_is_diffusion(pointer):
         reason = "it is a diffusion model"
-    elif read_embedding(path).encoder != "rerank":
+    elif read_embedding(path).encoder != "rerank":  # The later branches are for rerankers.
         if llama.llama_model_n_embd_out(pointer) != model.hidden_size:
             reason = "its embeddings are not as wide as its hidden states"
     elif (labels := llama.llama_model_n_cls_out(pointer)) != 1:
         reason = f"it is a classifier with {labels} labels, and a reranker has one"
     elif model.architecture == "bert" and token_types and token_types.shape[1:] > (1,):
+        # The table ``(hidden, types)`` has several types, which tell query from document.
         reason = "llama.cpp leaves out the pooler and the token types of a BERT reranker"
     if reason:
         raise ModelRefused(f"this GGUF file cannot be served: {reason}; use the original model")

@@ -1,4 +1,9 @@
-"""Runs a job in a forked process, since llama.cpp aborts on headers that it does not expect."""
+"""Runs a job in a forked process, since llama.cpp aborts on headers that it does not expect.
+
+The child writes one reply to a pipe, and its exit status says what that is: the result as msgpack
+(0), or an error message (`_FAILED`). A crash also counts as a failure of the job. Any other end,
+such as a timeout or a kill, says nothing about the job, and raises `ExecutorError`.
+"""
 
 import faulthandler
 import gc
@@ -53,8 +58,8 @@ def run_all_forked(
 ) -> list[ResultT | JobFailed]:
     """Run jobs as `run_forked` does, several at a time. Return each one's result or failure."""
     max_running = min(MAX_PROCESSES, os.cpu_count() or 1)
-    running: deque[tuple[int, int]] = deque()
-    endings = []
+    running: deque[tuple[int, int]] = deque()  # (pid, pipe), oldest first
+    endings = []  # (exit status, reply), in the order of `jobs`
     try:
         for job in jobs:
             if len(running) == max_running:
@@ -77,7 +82,7 @@ def _start(job: Callable[[], object]) -> tuple[int, int]:
         try:
             _run_child(job, writer, gpu_backends)
         finally:
-            os._exit(_FAILED)
+            os._exit(_FAILED)  # The child must never return into the parent's code.
     os.close(writer)
     return pid, reader
 
@@ -100,16 +105,19 @@ def _result(status: int, reply: bytes, result_type: type[ResultT]) -> ResultT | 
 
 
 def _run_child(job: Callable[[], object], writer: int, gpu_backends: set[int]) -> NoReturn:
+    """Run the job in the child, write its reply to the descriptor `writer`, and exit."""
+
     def finish(status: int, reply: bytes) -> NoReturn:
         with open(writer, "wb") as pipe:
             pipe.write(reply)
         os._exit(status)
 
     gc.disable()  # It could free the parent's objects on a GPU.
+    # Crashes are expected, so print no traceback and write no core dump.
     faulthandler.disable()
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(TIMEOUT_S)
+    signal.alarm(TIMEOUT_S)  # The default action of SIGALRM ends the process.
     on_abort = AbortCallback(lambda message: finish(_FAILED, abort_reason(message).encode()))
     ggml.ggml_set_abort_callback(on_abort)
     for backend in gpu_backends:  # No GPU driver works after a fork.

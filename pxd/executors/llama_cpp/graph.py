@@ -2,6 +2,8 @@
 
 llama.h offers `cb_eval`, but calls it for each of a token's thousands of nodes, while the GPU
 idles. A backend sampler is called only when a graph is built, so one of those serves as the hook.
+
+Tensors are passed around as their C addresses; `tensor_at` gives the struct at an address.
 """
 
 import ctypes
@@ -13,7 +15,7 @@ import numpy as np
 
 from pxd.executors.llama_cpp.library import GgmlTensor, ggml, llama
 
-INPUT_FLAG = 1
+INPUT_FLAG = 1  # GGML_TENSOR_FLAG_INPUT
 TOKEN_IDS = b"inp_tokens"
 """The name of the input tensor with a batch's token ids."""
 _UNUSED_SEQUENCE = 255
@@ -21,6 +23,7 @@ _UNUSED_SEQUENCE = 255
 
 
 def _op_code(name: bytes) -> int:
+    """Return the value that an operator has in this build's `enum ggml_op`."""
     return next(code for code in count() if ggml.ggml_op_name(code) == name)
 
 
@@ -64,6 +67,7 @@ class Graph(NamedTuple):
 
 
 def is_embedding_lookup(tensor: GgmlTensor) -> bool:
+    """Whether a node looks up the batch's token ids in the embedding table."""
     if tensor.op != OP_GET_ROWS:
         return False
     names = [tensor_at(source).name for source in tensor.src[:2]]
@@ -73,6 +77,7 @@ def is_embedding_lookup(tensor: GgmlTensor) -> bool:
 def is_identity(tensor: GgmlTensor) -> bool:
     """Whether a node has the values of its first source, if all tokens are outputs."""
     if tensor.op == OP_GET_ROWS:
+        # This node selects the rows of the tokens that are outputs.
         return bool(tensor_at(tensor.src[1]).name == b"out_ids")
     return bool(tensor.op == OP_RESHAPE)
 
@@ -92,6 +97,8 @@ class GraphHook:
 
     def __init__(self, on_graph: Callable[[Graph], None]) -> None:
         def apply(_sampler: object, arena: int, pointer: int, data: ctypes.c_void_p) -> None:
+            # `data` begins with a pointer to the sampler's row of logits. That row is a view of a
+            # padded copy of the model's logits, so those are two sources back.
             logits_row = ctypes.cast(data, ctypes.POINTER(ctypes.c_void_p))
             padded_logits = tensor_at(logits_row[0]).src[0]
             if padded_logits:  # llama.cpp first tries a sampler on a graph without a model.

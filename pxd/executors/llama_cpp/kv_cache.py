@@ -1,6 +1,13 @@
-"""The KV cache on llama.cpp. Each running request has one of the context's sequences.
+"""Implements pxd's KV cache on a llama.cpp context.
 
-The context has a cell for every token of the head's pool, so nothing is evicted or allocated here.
+The pipeline's scheduler counts in *blocks* of `BLOCK_TOKENS` tokens, and decides which to assign
+and evict. llama.cpp counts in *sequences*, one per running request, and *cells*, one per token.
+These classes translate. The context has a cell for every token that the scheduler may assign, so
+nothing is allocated here.
+
+*State* is what layers overwrite with each token: recurrent state and sliding windows. It cannot be
+shared in blocks, and is saved and restored as a whole. `pxd.executors.runner.KVCache` documents the
+methods.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -21,7 +28,7 @@ from pxd.wire import Buffer, Step
 @dataclass
 class _Sequence:
     id: int
-    length: int = 0
+    length: int = 0  # in tokens
     has_snapshots: bool = False  # llama.cpp can roll back its state
 
 
@@ -32,7 +39,7 @@ class LlamaKVCache(PagedKVCache):
         super().__init__(spec.num_blocks)
         self.context = context
         self.spec = spec
-        self._running: dict[int, _Sequence] = {}
+        self._running: dict[int, _Sequence] = {}  # by request
         self._free_ids = set(range(context.size.sequences))
 
     def sequence_of(self, request: int) -> int:
@@ -64,6 +71,7 @@ class LlamaKVCache(PagedKVCache):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
+        """Hide the running requests while a health check runs. Yield a block for its tokens."""
         if not self._free_ids:
             raise MemoryError("all of llama.cpp's sequences are in use")
         running = self._running
@@ -94,7 +102,7 @@ class WholeSequenceCache(LlamaKVCache):
         super().check(replace(step, new_requests=new_requests), seq_lens)
 
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
-        return [None] * len(blocks)
+        return [None] * len(blocks)  # No single block can be offloaded.
 
     def read_state(self, request: int) -> Buffer:
         return self.context.save(self.sequence_of(request))
@@ -104,7 +112,7 @@ class WholeSequenceCache(LlamaKVCache):
 
 
 class SharedPrefixCache(LlamaKVCache):
-    """For sequences that can be cut: requests share prefixes, and roll back draft tokens.
+    """For KV that divides into blocks: requests share prefixes, and roll back draft tokens.
 
     The context has one sequence more than requests may use. Health checks take it, and blocks on
     their way to and from the disk.
@@ -113,15 +121,18 @@ class SharedPrefixCache(LlamaKVCache):
     def __init__(self, context: LlamaContext, spec: CacheSpec) -> None:
         super().__init__(context, spec)
         self._cells = SharedCells(context)
-        self._keeps_draft_states = False
+        self._keeps_draft_states = False  # the latest result of `keep_draft_states`
 
     def open(self, step: Step) -> None:
+        """Give new requests their cached prefixes (`hits`), and drop the blocks that are stale."""
         super().open(step)
-        in_place: set[int] = set()
+        in_place: set[int] = set()  # hits that keep their block id in the request's table
         for new in step.new_requests:
             self._cells.share(new.hits, self.sequence_of(new.request))
             pairs = zip(new.hits, self.block_table(new.request), strict=False)
             in_place.update(hit for hit, block in pairs if hit == block)
+        # A newly assigned block loses its old content, unless it is such a hit. This must follow
+        # the sharing above, since a hit may be evicted in the same step.
         assigned = {block for new in step.new_blocks for block in new.blocks}
         self._tables.forget(step.evicted)
         self._cells.remove((*(assigned - in_place), *step.evicted))
@@ -129,6 +140,7 @@ class SharedPrefixCache(LlamaKVCache):
             self.commit(new.request, 0, new.cached)
 
     def commit(self, request: int, start: int, end: int) -> None:
+        """Record that positions [start, end) are computed, and keep the full blocks for reuse."""
         super().commit(request, start, end)
         sequence = self._running[request]
         sequence.length = end
@@ -151,6 +163,7 @@ class SharedPrefixCache(LlamaKVCache):
         return self._keeps_draft_states
 
     def truncate(self, request: int, length: int) -> None:
+        """Roll a request back to `length` tokens."""
         super().truncate(request, length)
         self._cells.remove(self.block_table(request)[length // BLOCK_TOKENS :])
         sequence = self._running[request]
@@ -174,6 +187,7 @@ class SharedPrefixCache(LlamaKVCache):
 
     @contextmanager
     def _spare_sequence(self) -> Iterator[int]:
+        """Lend an unused sequence, and empty it afterwards."""
         spare = min(self._free_ids)
         try:
             yield spare
@@ -181,6 +195,7 @@ class SharedPrefixCache(LlamaKVCache):
             self.context.remove(spare)
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
+        """Return each block's bytes, padded. llama.cpp saves only sequences, hence the spare."""
         saved: list[Buffer] = []
         for block in blocks:
             with self._spare_sequence() as spare:
@@ -191,6 +206,7 @@ class SharedPrefixCache(LlamaKVCache):
         return saved
 
     def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
+        """Load blocks from `read_blocks` into a request, from its block number `index` on."""
         positions = range(index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
         for block in data:
             with self._spare_sequence() as spare:

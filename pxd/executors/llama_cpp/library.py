@@ -24,11 +24,11 @@ log = logging.getLogger("pxd.executors")
 llama: Any = llama_cpp
 ggml: Any = SimpleNamespace()
 
-_P = ctypes.c_void_p
+_POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_size_t
 _DISCRETE_GPU = 1  # GGML_BACKEND_DEVICE_TYPE_GPU
 _INTEGRATED_GPU = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
-_ERROR = 4  # GGML_LOG_LEVEL_ERROR
+_LOG_LEVEL_ERROR = 4  # GGML_LOG_LEVEL_ERROR
 
 
 class TypeTraits(ctypes.Structure):
@@ -40,7 +40,7 @@ class TypeTraits(ctypes.Structure):
         ("interleave", ctypes.c_int64),
         ("type_size", _SIZE),
         ("is_quantized", ctypes.c_bool),
-        ("to_float", ctypes.CFUNCTYPE(None, _P, _P, ctypes.c_int64)),
+        ("to_float", ctypes.CFUNCTYPE(None, _POINTER, _POINTER, ctypes.c_int64)),
     )
 
 
@@ -49,16 +49,16 @@ class GgmlTensor(ctypes.Structure):
 
     _fields_ = (
         ("type", ctypes.c_int),
-        ("buffer", _P),
-        ("ne", ctypes.c_int64 * 4),
-        ("nb", _SIZE * 4),
+        ("buffer", _POINTER),
+        ("ne", ctypes.c_int64 * 4),  # the shape, innermost dimension first
+        ("nb", _SIZE * 4),  # the strides in bytes
         ("op", ctypes.c_int),
         ("op_params", ctypes.c_int32 * 16),
         ("flags", ctypes.c_int32),
-        ("src", _P * 10),
-        ("view_src", _P),
+        ("src", _POINTER * 10),  # the operands
+        ("view_src", _POINTER),  # the tensor whose memory this one is a view of
         ("view_offs", _SIZE),
-        ("data", _P),
+        ("data", _POINTER),
         ("name", ctypes.c_char * 64),
     )
 
@@ -71,34 +71,34 @@ def declare(name: str, result: Any, *arguments: Any) -> Any:
     return function
 
 
-declare("ggml_get_name", ctypes.c_char_p, _P)
-declare("ggml_nbytes", _SIZE, _P)
-declare("ggml_nrows", ctypes.c_int64, _P)
+declare("ggml_get_name", ctypes.c_char_p, _POINTER)
+declare("ggml_nbytes", _SIZE, _POINTER)
+declare("ggml_nrows", ctypes.c_int64, _POINTER)
 declare("ggml_get_type_traits", ctypes.POINTER(TypeTraits), ctypes.c_int)
-declare("ggml_backend_tensor_get", None, _P, _P, _SIZE, _SIZE)
-declare("ggml_backend_cpu_buffer_type", _P)
-declare("ggml_backend_buft_alloc_buffer", _P, _P, _SIZE)
-declare("ggml_backend_buffer_get_base", _P, _P)
-declare("ggml_backend_buffer_free", None, _P)
-declare("ggml_backend_tensor_alloc", ctypes.c_int, _P, _P, _P)
-declare("ggml_backend_unload", None, _P)
-declare("ggml_backend_dev_backend_reg", _P, _P)
+declare("ggml_backend_tensor_get", None, _POINTER, _POINTER, _SIZE, _SIZE)
+declare("ggml_backend_cpu_buffer_type", _POINTER)
+declare("ggml_backend_buft_alloc_buffer", _POINTER, _POINTER, _SIZE)
+declare("ggml_backend_buffer_get_base", _POINTER, _POINTER)
+declare("ggml_backend_buffer_free", None, _POINTER)
+declare("ggml_backend_tensor_alloc", ctypes.c_int, _POINTER, _POINTER, _POINTER)
+declare("ggml_backend_unload", None, _POINTER)
+declare("ggml_backend_dev_backend_reg", _POINTER, _POINTER)
 declare("ggml_backend_dev_count", _SIZE)
-declare("ggml_backend_dev_get", _P, _SIZE)
-declare("ggml_backend_dev_type", ctypes.c_int, _P)
-declare("ggml_backend_dev_memory", None, _P, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
-declare("ggml_set_output", None, _P)
-declare("ggml_set_input", None, _P)
+declare("ggml_backend_dev_get", _POINTER, _SIZE)
+declare("ggml_backend_dev_type", ctypes.c_int, _POINTER)
+declare("ggml_backend_dev_memory", None, _POINTER, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
+declare("ggml_set_output", None, _POINTER)
+declare("ggml_set_input", None, _POINTER)
 declare("ggml_op_name", ctypes.c_char_p, ctypes.c_int)
-declare("ggml_is_contiguous", ctypes.c_bool, _P)
-declare("ggml_dup_tensor", _P, _P, _P)
-declare("ggml_build_forward_expand", None, _P, _P)
-declare("ggml_graph_clear", None, _P)
-declare("ggml_graph_n_nodes", ctypes.c_int, _P)
-declare("ggml_graph_node", ctypes.POINTER(GgmlTensor), _P, ctypes.c_int)
-# llama-ext.h has C++ names.
+declare("ggml_is_contiguous", ctypes.c_bool, _POINTER)
+declare("ggml_dup_tensor", _POINTER, _POINTER, _POINTER)
+declare("ggml_build_forward_expand", None, _POINTER, _POINTER)
+declare("ggml_graph_clear", None, _POINTER)
+declare("ggml_graph_n_nodes", ctypes.c_int, _POINTER)
+declare("ggml_graph_node", ctypes.POINTER(GgmlTensor), _POINTER, ctypes.c_int)
+# Builds a graph for (context, n_tokens, n_seqs, n_outputs). llama-ext.h has mangled C++ names.
 graph_reserve = declare(
-    "_Z19llama_graph_reserveP13llama_contextjjj", _P, _P, *[ctypes.c_uint32] * 3
+    "_Z19llama_graph_reserveP13llama_contextjjj", _POINTER, _POINTER, *[ctypes.c_uint32] * 3
 )
 
 
@@ -107,7 +107,8 @@ def viewed_tensors(context: int) -> set[int]:
 
     This allocates a small buffer on the device, even in a simulation. Raises `NoMemory`.
     """
-    graph = graph_reserve(context, *[llama.llama_n_seq_max(context)] * 3)
+    num_sequences = llama.llama_n_seq_max(context)  # each with one token and one output
+    graph = graph_reserve(context, num_sequences, num_sequences, num_sequences)
     if not graph:
         raise NoMemory("the device has no free memory; close other programs that use it")
     count = ggml.ggml_graph_n_nodes(graph)
@@ -131,7 +132,7 @@ def device_memory(device: int) -> tuple[int, int]:
 
 def has_own_memory() -> bool:
     """Whether the layers are on a GPU that does not share the host's memory."""
-    is_mac = sys.platform == "darwin"
+    is_mac = sys.platform == "darwin"  # Metal has a discrete GPU's type, but unified memory.
     return not is_mac and _DISCRETE_GPU in map(ggml.ggml_backend_dev_type, find_gpus())
 
 
@@ -144,6 +145,7 @@ def free_memory() -> int:
         return gpu_free
     if not gpu_total:
         return host_memory()
+    # An integrated GPU uses host memory, plus what the firmware has set aside for it.
     return min(gpu_free, host_memory() + hardware.carve_out(gpu_total))
 
 
@@ -169,7 +171,7 @@ class Messages:
         return text or name
 
 
-_listeners: list[Messages] = []
+_listeners: list[Messages] = []  # one per open `logged` block; the innermost gets the messages
 
 
 @contextmanager
@@ -187,11 +189,11 @@ def on_log(level: int, data: bytes, _: object) -> None:
     text = data.decode(errors="replace").strip()
     if _listeners:
         messages = _listeners[-1]
-        if level == _ERROR:
+        if level == _LOG_LEVEL_ERROR:
             messages.errors.append(text)
         else:
             messages.lines.append(text)
-    elif level == _ERROR:
+    elif level == _LOG_LEVEL_ERROR:
         log.error("llama.cpp: %s", text)
 
 
@@ -212,6 +214,6 @@ def _on_abort(message: bytes) -> None:
     log.error("%s", abort_reason(message))
 
 
-declare("ggml_set_abort_callback", _P, AbortCallback)(_on_abort)
+declare("ggml_set_abort_callback", _POINTER, AbortCallback)(_on_abort)
 llama.llama_log_set(on_log, None)
 llama.llama_backend_init()

@@ -1,4 +1,12 @@
-"""Loads layers of a GGUF model."""
+"""Loads a pipeline stage, which is a range of layers, from a GGUF model.
+
+llama.cpp loads only whole models. So a stage gets a GGUF header of its own, which presents its
+layers as a small model, and *ports*: the tensors at which hidden states enter and leave.
+`SplitProver` finds the ports, and rejects a stage that would compute other values than the whole
+model. Here, `header` is always the whole file's header, and `stage` is the one that is loaded.
+
+The last stage also loads the multi-token prediction (MTP) head, if the file has one that fits.
+"""
 
 import os
 from functools import partial
@@ -75,15 +83,17 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     projector, encoder = _load_vision(spec)
 
     # A partial model gets a header of its own. So does one that needs M-RoPE for images.
-    grids = projector is not None and projector.mrope
-    is_whole = len(layers) == files.layers and not grids
+    has_image_grids = projector is not None and projector.mrope
+    is_whole = len(layers) == files.layers and not has_image_grids
     stage = header
     ports = StagePorts()
     if not is_whole:
-        prove = partial(SplitProver(header).prove_stage, spec.start, spec.end, grids=grids)
-        ports = run_once(f"ports with grids={grids}", StagePorts, prove)
+        prove = partial(
+            SplitProver(header).prove_stage, spec.start, spec.end, grids=has_image_grids
+        )
+        ports = run_once(f"ports with grids={has_image_grids}", StagePorts, prove)
         stage = stage_header(
-            header, spec.start, spec.end, reads_tokens=ports.reads_tokens, grids=grids
+            header, spec.start, spec.end, reads_tokens=ports.reads_tokens, grids=has_image_grids
         )
     stage = with_long_rope(stage)
 
@@ -95,29 +105,33 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     device_bytes = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
     check_fits(device_bytes, free_memory(), ADVICE)
     has_mtp = False
-    head_bytes = mtp_bytes(header, layer_sizes) if is_last else 0
-    if head_bytes:
-        with_head = stage
+    mtp_head_bytes = mtp_bytes(header, layer_sizes) if is_last else 0
+    if mtp_head_bytes:
+        stage_with_mtp = stage
         if not is_whole:
-            with_head = stage_header(header, spec.start, spec.end, grids=grids, mtp=True)
+            stage_with_mtp = stage_header(
+                header, spec.start, spec.end, grids=has_image_grids, mtp=True
+            )
 
-        def check_head() -> None:
-            check_fits(device_bytes + head_bytes + spec.working_bytes, free_memory(), ADVICE)
-            LlamaMtpHead(simulate(with_head, mtp=True), options)
+        def check_mtp_head() -> None:
+            check_fits(device_bytes + mtp_head_bytes + spec.working_bytes, free_memory(), ADVICE)
+            LlamaMtpHead(simulate(stage_with_mtp, mtp=True), options)
 
-        has_mtp = try_fast_path("mtp", check_head)
+        has_mtp = try_fast_path("mtp", check_mtp_head)
         if has_mtp:
-            stage = with_head
+            stage = stage_with_mtp
 
+    # If the header is unchanged, llama.cpp can open the files itself.
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     model = LlamaModel(source, host_layers=spec.host_layers, progress=progress, mtp=has_mtp)
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
 
-    # The rest of the working memory is for frames and sampling.
+    # llama.cpp gets three quarters of the working memory. The rest is for frames and sampling.
     compute_bytes = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
     if mtp_head is not None:
         compute_bytes -= mtp_head.compute_bytes
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
+    # The exception is a tied table that also serves as this stage's lm_head.
     has_table_on_host = has_own_memory() and spec.start == 0 and not (files.tied and is_last)
     can_snapshot = layer_sizes.is_paged and layer_sizes.can_snapshot
     allocator = ContextAllocator(
@@ -127,9 +141,11 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         layer_sizes,
         compute_bytes=max(0, compute_bytes),
         spare_bytes=files.embedding_bytes if has_table_on_host else 0,
+        # Image tokens that attend to each other must run in one call.
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
         snapshots=can_snapshot and use_fast_path("state-snapshots"),
     )
+    # If llama.cpp has no embedding table on the first stage, pxd looks up the tokens itself.
     has_vocabulary = is_whole or ports.reads_tokens
     embedding = Embedding(header) if spec.start == 0 and not has_vocabulary else None
     return LlamaRunner(
@@ -155,6 +171,7 @@ def _load_vision(spec: LoadSpec) -> tuple[Projector | None, VisionEncoder | None
     try:
         return projector, VisionEncoder(path)
     except ModelRefused as refusal:
+        # Report the reason, and go on with text only.
         record_fast_path(VISION_ENCODER, str(refusal))
         return None, None
 
@@ -163,17 +180,18 @@ def _open_mtp_head(
     model: LlamaModel, options: ContextOptions, header: GgufHeader, stage: GgufHeader
 ) -> LlamaMtpHead | None:
     """Return the MTP head, or None if its first pass fails. `header` is the whole file's."""
-    head = None
+    mtp_head = None
+    # A tensor without a path is a placeholder of zeros. Some MTP heads have their own table.
     has_embeddings = (
         stage.tensors[EMBEDDING].path is not None
         or f"blk.{count_layers(stage)}.nextn.embed_tokens.weight" in stage.tensors
     )
 
     def run() -> None:
-        nonlocal head
-        head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
-        logits, _ = head([0], np.zeros((1, model.hidden_size), np.float32), 0)
+        nonlocal mtp_head
+        mtp_head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
+        logits, _ = mtp_head([0], np.zeros((1, model.hidden_size), np.float32), 0)
         if not np.isfinite(logits).all():
             raise ArithmeticError("its logits are not finite")
 
-    return head if try_fast_path("mtp", run) else None
+    return mtp_head if try_fast_path("mtp", run) else None

@@ -1,4 +1,7 @@
-"""Measures the speed and memory of the device that llama.cpp uses."""
+"""Measures the speed and memory of the device that llama.cpp uses.
+
+The speed is that of matrix products, which run directly on ggml, without a model.
+"""
 
 import ctypes
 from collections.abc import Callable
@@ -19,7 +22,7 @@ _CPU = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
 _INTEGRATED = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
 _F32 = 0  # GGML_TYPE_F32
 _F16 = 1  # GGML_TYPE_F16
-_P = ctypes.c_void_p
+_POINTER = ctypes.c_void_p
 _INT = ctypes.c_int
 _SIZE = ctypes.c_size_t
 _TEXT = ctypes.c_char_p
@@ -40,23 +43,23 @@ class _Properties(ctypes.Structure):
 
 
 class _InitParams(ctypes.Structure):
-    _fields_ = (("size", _SIZE), ("buffer", _P), ("no_alloc", ctypes.c_bool))
+    _fields_ = (("size", _SIZE), ("buffer", _POINTER), ("no_alloc", ctypes.c_bool))
 
 
-declare("ggml_backend_dev_get_props", None, _P, ctypes.POINTER(_Properties))
-declare("ggml_backend_dev_by_type", _P, _INT)
-declare("ggml_backend_dev_init", _P, _P, _TEXT)
-declare("ggml_backend_cpu_set_n_threads", None, _P, _INT)
-declare("ggml_init", _P, _InitParams)
-declare("ggml_free", None, _P)
-declare("ggml_new_tensor_2d", _P, _P, _INT, ctypes.c_int64, ctypes.c_int64)
-declare("ggml_mul_mat", _P, _P, _P, _P)
-declare("ggml_new_graph", _P, _P)
-declare("ggml_build_forward_expand", None, _P, _P)
-declare("ggml_backend_alloc_ctx_tensors", _P, _P, _P)
-declare("ggml_backend_buffer_clear", None, _P, ctypes.c_uint8)
-declare("ggml_backend_buffer_free", None, _P)
-declare("ggml_backend_graph_compute", _INT, _P, _P)
+declare("ggml_backend_dev_get_props", None, _POINTER, ctypes.POINTER(_Properties))
+declare("ggml_backend_dev_by_type", _POINTER, _INT)
+declare("ggml_backend_dev_init", _POINTER, _POINTER, _TEXT)
+declare("ggml_backend_cpu_set_n_threads", None, _POINTER, _INT)
+declare("ggml_init", _POINTER, _InitParams)
+declare("ggml_free", None, _POINTER)
+declare("ggml_new_tensor_2d", _POINTER, _POINTER, _INT, ctypes.c_int64, ctypes.c_int64)
+declare("ggml_mul_mat", _POINTER, _POINTER, _POINTER, _POINTER)
+declare("ggml_new_graph", _POINTER, _POINTER)
+declare("ggml_build_forward_expand", None, _POINTER, _POINTER)
+declare("ggml_backend_alloc_ctx_tensors", _POINTER, _POINTER, _POINTER)
+declare("ggml_backend_buffer_clear", None, _POINTER, ctypes.c_uint8)
+declare("ggml_backend_buffer_free", None, _POINTER)
+declare("ggml_backend_graph_compute", _INT, _POINTER, _POINTER)
 
 
 def _properties(device: int) -> _Properties:
@@ -98,7 +101,7 @@ def measure() -> Device:
     with ExitStack() as buffers:
 
         def product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
-            buffers.close()
+            buffers.close()  # Free the tensors of the previous product.
             return _product(backend, buffers, rows, inputs, outputs, dtype)
 
         tflops, bandwidth = measure_speed(product, initial.total, on_cpu=not gpus)
@@ -106,10 +109,12 @@ def measure() -> Device:
         kind=kind,
         name=(initial.description.decode() if gpus else hardware.device_name())[:128],
         memory=initial.total if has_own_memory else host_bytes,
+        # How much of the host's memory a GPU without its own may use; 0 for other devices.
         memory_limit=initial.total if gpus and not has_own_memory else 0,
         tflops=tflops,
         bandwidth=bandwidth,
         executors=(LLAMA_CPP,),
+        # The GPU memory that the runtime keeps, now that the tensors are freed.
         overhead=context_bytes(initial.free - _properties(device).free) if has_own_memory else 0,
         integrated=integrated,
         uuid=(initial.pci_id or b"").decode()[:64],
@@ -123,7 +128,8 @@ def _product(
 
     Closing `buffers` frees its tensors.
     """
-    context = ggml.ggml_init(_InitParams(1 << 20, None, True))
+    # The 1 MiB is for the graph and the tensors' structs. Their data is allocated below.
+    context = ggml.ggml_init(_InitParams(size=1 << 20, buffer=None, no_alloc=True))
     buffers.callback(ggml.ggml_free, context)
     weight = ggml.ggml_new_tensor_2d(context, _F32 if dtype == "float32" else _F16, inputs, outputs)
     x = ggml.ggml_new_tensor_2d(context, _F32, inputs, rows)

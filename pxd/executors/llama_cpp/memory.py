@@ -2,6 +2,9 @@
 
 llama.h edits all three together, but a cached prefix must hold KV alone. Each part implements
 `llama_memory_t`, so the functions of llama.h work on it. Only the way to a part needs C++ symbols.
+
+"Memory" is llama.cpp's word for all that a context keeps of past tokens. In its class names, `iswa`
+is interleaved sliding-window attention, and `dsa` is DeepSeek's sparse attention.
 """
 
 import ctypes
@@ -30,6 +33,7 @@ def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
     """
     for name, getter in _ATTENTION_GETTERS.items():
         if _is_instance(memory, name):
+            # The mangled name of `name::getter() const`. Its only argument is `this`.
             symbol = f"_ZNK{len(name)}{name}{len(getter)}{getter}Ev"
             attention = declare(symbol, ctypes.c_void_p, ctypes.c_void_p)(memory)
             return find_paged_kv(attention, has_state=False)
@@ -41,6 +45,7 @@ def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
 
 def _is_instance(pointer: int, class_name: str) -> bool:
     """Whether a C++ object has exactly this class. False if the library hides the class."""
+    # `_ZTV…` is the mangled name of a class's vtable, to which an object's first word points.
     vtable = getattr(llama._lib, f"_ZTV{len(class_name)}{class_name}", None)
     address = ctypes.cast(vtable, ctypes.c_void_p).value if vtable else None
     if address is None:

@@ -1,4 +1,9 @@
-"""Loads the weights of a GGUF file, or only simulates that."""
+"""Loads the weights of a GGUF file, or only simulates that.
+
+A simulated model is built from the header alone. It shows whether llama.cpp accepts the file and
+what memory it would need. A header need not be that of a real file: a pipeline stage has one that
+lists only its own layers, and llama.cpp reads it through a stream.
+"""
 
 import ctypes
 import os
@@ -72,7 +77,7 @@ class LlamaModel:
         self.input_size: int = llama.llama_model_n_embd_inp(self.pointer)
         """The width of an input embedding. With DeepStack, it exceeds `hidden_size`."""
         self.vocab_size: int = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(self.pointer))
-        self.window: int = llama.llama_model_n_swa(self.pointer)
+        self.window: int = llama.llama_model_n_swa(self.pointer)  # sliding window in tokens, or 0
         is_hybrid = llama.llama_model_is_hybrid(self.pointer)
         self.is_recurrent: bool = llama.llama_model_is_recurrent(self.pointer) or is_hybrid
         self.has_mrope = llama.llama_model_rope_type(self.pointer) in _MROPE
@@ -109,7 +114,9 @@ def weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
 
     A GPU leaves the embeddings, and the routed experts of `host_layers` layers, to the host.
     """
+    # On a CPU nothing is left out: "$^" matches no tensor's name.
     on_host = re.compile(f"{_experts_pattern(host_layers)}|token_embd" if on_gpu else "$^")
+    # The decoder layers, and all tensors outside of layers. An MTP head is a later `blk`.
     loaded = re.compile(f"{_layers_pattern(count_layers(header))}|(?!blk)")
     return sum(
         tensor.nbytes
@@ -129,6 +136,7 @@ def simulate(header: GgufHeader, host_layers: int = 0, *, mtp: bool = False) -> 
 def without_tokenizer(header: GgufHeader) -> GgufHeader:
     """Return `header` as that of a single file, with the vocabulary replaced by its size."""
     metadata = header.metadata
+    # The `split.*` keys describe a model that comes in several files.
     encoded = {key: value for key, value in metadata.encoded.items() if "split." not in key}
     if size := metadata.array_length("tokenizer.ggml.tokens"):
         encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
@@ -181,7 +189,7 @@ class Embedding:
             values = np.empty(len(tokens) * self.width, np.float32)
             to_float(data, values.ctypes.data, values.size)
         else:
-            values = np.frombuffer(data, np.float32)
+            values = np.frombuffer(data, np.float32)  # Float32 needs no conversion.
         return values.reshape(-1, self.width)
 
     def __del__(self) -> None:

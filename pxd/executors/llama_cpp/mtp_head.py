@@ -1,4 +1,9 @@
-"""Runs a file's MTP head in a context of its own, as llama.cpp's `common/speculative.cpp` does."""
+"""Runs a file's MTP head in a context of its own, as llama.cpp's `common/speculative.cpp` does.
+
+A multi-token prediction (MTP) head is an extra layer that drafts tokens for speculative decoding.
+The file stores it as the block after the last decoder layer, and llama.cpp calls it "nextn". Its
+context has a single sequence.
+"""
 
 import ctypes
 from collections.abc import Sequence
@@ -27,6 +32,9 @@ ARCHITECTURES = (
 """The architectures whose MTP head is tested. Some others chain heads, or cannot roll back."""
 
 
+_SEQUENCE = 0
+
+
 def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
     """Return the bytes of the MTP head's weights and KV; 0 if there is none that pxd can run."""
     block = f"blk.{count_layers(header)}."
@@ -39,6 +47,7 @@ def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
     weight_bytes = sum(
         tensor.nbytes for name, tensor in header.tensors.items() if name.startswith(block)
     )
+    # Count its KV per token as that of the largest decoder layer.
     return weight_bytes + MTP_CONTEXT * max(sizes.token)
 
 
@@ -64,7 +73,11 @@ class LlamaMtpHead(LlamaContext):
     def __call__(
         self, tokens: Sequence[int], hidden: Floats, position: int
     ) -> tuple[Floats, Floats]:
-        self.remove(0, position)
+        """Run `tokens` with their hidden states, replacing the KV from `position` on.
+
+        Return the last token's logits ``(1, vocab)`` and hidden state ``(1, hidden)``.
+        """
+        self.remove(_SEQUENCE, position)
         hidden = np.ascontiguousarray(hidden, np.float32)
         embedded = None if self._embedding is None else self._embedding(np.array(tokens, np.int32))
         # `llama_decode` cannot take a hidden state beside an embedding.
@@ -72,9 +85,10 @@ class LlamaMtpHead(LlamaContext):
         try:
             for index, token in enumerate(tokens):
                 if embedded is None:
-                    llama.llama_batch_ext_add_token(batch, 0, token)
+                    llama.llama_batch_ext_add_token(batch, _SEQUENCE, token)
                 else:
-                    llama.llama_batch_ext_add_embd(batch, 0, _c_row(embedded[index]))
+                    llama.llama_batch_ext_add_embd(batch, _SEQUENCE, _c_row(embedded[index]))
+                # the same on M-RoPE's four axes
                 axes = (ctypes.c_int32 * 4)(*[position + index] * 4)
                 llama.llama_batch_ext_set_pos(batch, index, axes)
                 llama.llama_batch_ext_set_embd_state(batch, index, _c_row(hidden[index]))

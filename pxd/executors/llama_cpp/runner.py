@@ -1,4 +1,9 @@
-"""Runs the steps of a stage as calls of `llama_decode`."""
+"""Runs the steps of a stage as calls of `llama_decode`.
+
+A *step* is one batch from the scheduler, and a *row* is one request's consecutive tokens in it. One
+*call* takes a limited number of tokens and outputs, so a step may need several. A *pooled* row
+belongs to an embedding request, which needs the final hidden state of each of its tokens.
+"""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
@@ -27,7 +32,7 @@ from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
 from pxd.weights.dtypes import to_float32
 from pxd.wire import Buffer, DType, Row, Tensor
 
-_DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}
+_DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}  # NumPy has no bfloat16.
 
 
 class LlamaRunner:
@@ -62,6 +67,7 @@ class LlamaRunner:
         self._mtp_head = mtp_head
         model = self._context.model
         self._threads = ThreadCount(count_cores()).half()
+        # image positions have rows and columns
         self._has_grids = projector is not None and projector.mrope
         first = layers.start == 0
         ports = self._context.ports
@@ -71,7 +77,7 @@ class LlamaRunner:
             first=first,
             last=last,
             vocab_size=(embedding or model).vocab_size,
-            hidden_bytes=4 * output_width,
+            hidden_bytes=4 * output_width,  # per token, in float32
             takes_images=projector is not None,
             encode_image=encode_image,
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
@@ -102,29 +108,36 @@ class LlamaRunner:
         outputs = np.zeros(len(inputs), bool)
         outputs[batch.logits_indices] = True
         results: list[Floats] = []
-        normed: dict[int, list[Floats]] = {}
+        normed_by_row: dict[int, list[Floats]] = {}
         mtp_hidden: list[Floats] = []
-        calls = list(self._calls(batch))
+        calls = list(self._split_into_calls(batch))
         with adapted(self._threads, self._set_threads):
-            for part, pooled_row in calls:
-                call_inputs = inputs[part]
+            for token_slice, pooled_row in calls:
+                call_inputs = inputs[token_slice]
                 if self._embedding is not None:
                     call_inputs = self._embedding(call_inputs)
-                call = Batch(call_inputs, positions[part], sequences[part], outputs[part])
+                call = Batch(
+                    call_inputs,
+                    positions[token_slice],
+                    sequences[token_slice],
+                    outputs[token_slice],
+                )
                 if self._has_grids:
+                    # For text, M-RoPE's time, row and column all equal the position.
                     call = call._replace(rope=np.tile(call.positions, (3, 1)))
                 if batch.images is not None:
-                    call = _with_images(call, part, batch.images)
+                    call = _with_images(call, token_slice, batch.images)
                 if pooled_row is None:
+                    # The next call would overwrite llama.cpp's buffer of logits.
                     results.append(context.decode(call, copy=len(calls) > 1))
                 else:
                     logits, states = context.decode_normed(call)
                     results.append(logits)
-                    normed.setdefault(pooled_row, []).append(states)
+                    normed_by_row.setdefault(pooled_row, []).append(states)
                 if batch.for_mtp:
                     mtp_hidden.append(context.mtp_hidden(len(call.inputs)))
         values = results[0] if len(results) == 1 else np.concatenate(results)
-        pooled = {row: np.concatenate(parts) for row, parts in normed.items()}
+        pooled = {row: np.concatenate(parts) for row, parts in normed_by_row.items()}
         return ForwardOutput(values, pooled, np.concatenate(mtp_hidden) if mtp_hidden else None)
 
     def _set_threads(self, count: int) -> None:
@@ -132,11 +145,12 @@ class LlamaRunner:
             context.set_threads(count)
 
     def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
+        """Return whether llama.cpp itself can roll back `count` draft tokens of `batch`."""
         assert isinstance(self.kv_cache, SharedPrefixCache), "only that one takes draft tokens"
-        num_calls = len(list(self._calls(batch)))
+        num_calls = len(list(self._split_into_calls(batch)))
         return self.kv_cache.keep_draft_states(count, is_one_call=num_calls == 1)
 
-    def _calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:
+    def _split_into_calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:
         """Divide a step among calls. Yield each call's tokens, and the row that it pools, if any.
 
         Rows share a call if they fit. With recurrent state only decodes do, because llama.cpp
@@ -170,9 +184,11 @@ class LlamaRunner:
             takes_more_rows = can_share
             requests.add(row.request)
 
+            # A pooled or oversized row is alone in its call here. Yield it now, in pieces.
             max_tokens = size.outputs if row_outputs > size.outputs else size.batch
             if is_pooled or row.count > max_tokens:
                 while start < end:
+                    # Avoid a tiny last piece, which is slow on a CPU.
                     count = without_short_rest(min(max_tokens, end - start), end - start)
                     yield slice(start, start + count), index if is_pooled else None
                     start += count
@@ -191,6 +207,7 @@ class LlamaRunner:
         return Tensor("f32", hidden_states.shape), hidden_states.data.cast("B")
 
     def skip_to(self, layer: int) -> None:
+        """Raise `ExecutorError` for any layer but the first: llama.cpp cannot skip layers."""
         check_skip((), self._layers.start, self._layers.stop, layer)
 
     def deterministic(self) -> AbstractContextManager[None]:
@@ -210,19 +227,23 @@ def _split_at_images(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:
             count = len(list(run))
             position = row.position + row.count - num_left
             num_left -= count
+            # A row's samples are at its end, so the pieces after this one take theirs first.
             num_samples = min(count, max(0, row.num_samples - num_left))
             yield index, Row(row.request, position, count, num_samples), is_image
 
 
 def _with_images(call: Batch, part: slice, images: BatchImages) -> Batch:
     """Apply `images` to the call of the tokens `part`, which are all text or all image."""
+    # The call has the image tokens [low, high), counted among those of the whole step.
     low, high = np.searchsorted(images.indices, (part.start, part.stop))
     if images.rope_positions is not None:
         call = call._replace(rope=images.rope_positions[:, part].astype(np.int32))
     is_image = high > low
     if is_image and images.embeddings is not None:
+        # (layers, tokens, hidden) -> (tokens, layers * hidden)
         embeddings = np.concatenate(images.embeddings[:, low:high], axis=1)
         call = call._replace(inputs=embeddings, is_image=True)
+    # The image's tokens attend to each other in both directions, so the call must have them all.
     if is_image and images.attention_ends is not None:
         if images.attention_ends[part.start] != call.positions[-1]:
             raise RuntimeError("the tokens of an image do not fit into one call of llama.cpp")

@@ -3,6 +3,8 @@
 llama.cpp addresses KV by sequence and position, and frees a cell that belongs to no sequence. So
 each block is also added to a *holder*: a sequence id that never runs, and has no state. One holder
 takes unrelated blocks, as long as their positions differ. Nothing is ever copied.
+
+A *cell* is llama.cpp's KV of one token. A *block* is the scheduler's unit of `BLOCK_TOKENS` tokens.
 """
 
 from collections import defaultdict
@@ -16,7 +18,7 @@ MAX_REQUESTS = 64
 HOLDERS = range(MAX_REQUESTS + 1, 256)
 """A unified KV cache has 256 sequence ids, however few of them may run."""
 MAX_BRANCHES = len(HOLDERS) - MAX_REQUESTS
-"""Beside the cached blocks at a position, each running request may have one of its own."""
+"""The max cached blocks at one position. Each running request may need one more holder there."""
 
 
 class _Slot(NamedTuple):
@@ -25,18 +27,18 @@ class _Slot(NamedTuple):
 
 
 class SharedCells:
-    """Maps the head's block ids to cells of a context."""
+    """Maps the scheduler's block ids to cells of a context."""
 
     def __init__(self, context: LlamaContext) -> None:
         self._context = context
-        self._slots: dict[int, _Slot] = {}
-        self._holders_at: defaultdict[int, set[int]] = defaultdict(set)
+        self._slots: dict[int, _Slot] = {}  # by block id
+        self._holders_at: defaultdict[int, set[int]] = defaultdict(set)  # in use, by position
 
     def add(self, sequence: int, blocks: Sequence[int], first: int) -> None:
         """Keep consecutive blocks of a sequence, the first at index `first` of its block table.
 
         Raises:
-            RuntimeError: The head has exceeded `MAX_BRANCHES`.
+            RuntimeError: The scheduler has exceeded `MAX_BRANCHES`.
         """
         added = {
             block: _Slot(self._free_holder(position), position)
@@ -80,5 +82,5 @@ def _runs(slots: Iterable[_Slot]) -> Iterator[tuple[int, range]]:
         while (holder, end) in remaining:
             remaining.remove(_Slot(holder, end))
             end += 1
-        if end > start:
+        if end > start:  # Otherwise, an earlier run has included this slot.
             yield holder, range(start * BLOCK_TOKENS, end * BLOCK_TOKENS)

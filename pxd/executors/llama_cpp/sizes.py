@@ -1,4 +1,10 @@
-"""Measures the memory that a model's contexts take, by having llama.cpp simulate them."""
+"""Measures the memory that a model's contexts take, by having llama.cpp simulate them.
+
+A *cell* holds the KV of one token. To learn what each layer costs, two contexts are simulated, one
+with twice the cells of the other. A cache tensor that grows is KV, paid per token. One that does
+not is *state*, paid per request: a sliding window, or recurrent state. A *checkpoint* is a copy of
+that state, from which a cached prefix resumes.
+"""
 
 import re
 from collections import Counter
@@ -26,7 +32,7 @@ _CACHE_TENSOR = re.compile(rb"(?:(?:cache|dsv4)_\w+_l|conv_states_all-)(\d+)")
 
 
 class LayerSizes(NamedTuple):
-    """The bytes that each layer keeps."""
+    """The bytes of cache that a model needs. Each tuple has one entry per layer."""
 
     token: tuple[int, ...]  # for each position
     state: tuple[int, ...]  # for each sequence: recurrent state, or a window
@@ -72,6 +78,7 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
     if llama.llama_model_has_encoder(pointer) or llama.llama_model_is_diffusion(pointer):
         raise ModelRefused("pxd runs neither encoder-decoder models nor diffusion models")
     window_cells = pad_cells(model.window + MIN_BATCH)
+    # Much longer than the window, so that a window's tensors are the same in both contexts.
     cells = 4 * window_cells + 32_768  # so that compressed KV needs no padding
     context = _simulate_context(model, ContextSize(cells, 1, batch=MIN_BATCH), options)
     longer = _simulate_context(model, ContextSize(2 * cells, 1, batch=MIN_BATCH), options)
@@ -91,6 +98,7 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
             state[tensor.layer] += tensor.nbytes
     can_snapshot = False
     if model.is_recurrent:
+        # Ask for one snapshot. llama.cpp grants none if the architecture cannot roll back.
         with_snapshot = ContextSize(CELL_PADDING, 1, snapshots=1)
         can_snapshot = _simulate_context(model, with_snapshot, options).size.snapshots > 0
     layers = range(model.layers)
@@ -137,6 +145,7 @@ def _cache_tensors(context: LlamaContext) -> list[_CacheTensor]:
 
 
 def max_batch() -> int:
+    """Return the most tokens that one call of llama.cpp should take on this device."""
     return GPU_BATCH if find_gpus() else CPU_BATCH
 
 

@@ -5,6 +5,12 @@ produce its output by the same operations on the same weights, and make the same
 caches. For one short batch, its masks and other inputs must have the same content, too.
 
 So no architecture needs to be known here. `scripts/architectures llama.cpp` tests the proof itself.
+
+Terms:
+- stage: a range of layers, loaded as a model of its own.
+- cut: the index of a layer at which a stage other than the first begins.
+- digest: a hash of a tensor's operation and all that feeds it. Equal digests mean equal values.
+- ports: the tensors at which a stage's hidden states are written and read.
 """
 
 import logging
@@ -63,8 +69,8 @@ class _Reference(NamedTuple):
     boundaries: dict[int, _Boundary]  # by layer; 0 has the embeddings, and the end has the logits
     cache_accesses: list[set[int]]  # of each layer
     entry_rank: int  # of the first layer's input, in `hidden_nodes`
-    inputs: set[int]
-    window: int
+    inputs: set[int]  # digests of the content of masks, positions and so on
+    window: int  # the sliding window in tokens, or 0
 
 
 class SplitProver:
@@ -92,15 +98,17 @@ class SplitProver:
         candidates = sorted(boundaries.keys() - {0, self._num_layers})
         if not candidates:
             return Splits(why_whole="more than the hidden state crosses every layer")
-        tails, tail_errors = self._prove_all([range(cut, self._num_layers) for cut in candidates])
-        heads, head_errors = self._prove_all([range(tail.start) for tail in tails])
-        if not heads:
-            reason = mode((head_errors or tail_errors).values())
+        last_stages, last_errors = self._prove_all(
+            [range(cut, self._num_layers) for cut in candidates]
+        )
+        first_stages, first_errors = self._prove_all([range(stage.start) for stage in last_stages])
+        if not first_stages:
+            reason = mode((first_errors or last_errors).values())  # the most common one
             if reason.startswith("llama.cpp"):  # Its own words would suggest a damaged file.
                 log.info("no stage of the model loads: %s", reason)
                 reason = "llama.cpp cannot run only some of its layers"
             return Splits(why_whole=reason)
-        first_cut, *later_cuts = sorted(head.stop for head in heads)
+        first_cut, *later_cuts = sorted(layers.stop for layers in first_stages)
         cuts = [first_cut]
         for cut in later_cuts:
             # A hybrid's stage, for example, needs a layer of each kind.
@@ -108,7 +116,9 @@ class SplitProver:
             if proven:
                 cuts.append(cut)
         width = max(boundaries[cut].width for cut in cuts)
-        return Splits(tuple(cuts), width, any(ports.reads_tokens for ports in heads.values()))
+        return Splits(
+            tuple(cuts), width, any(ports.reads_tokens for ports in first_stages.values())
+        )
 
     def prove_stage(self, start: int, end: int, *, grids: bool = False) -> StagePorts:
         """Prove the stage of layers [start, end), and return its ports.
@@ -127,6 +137,7 @@ class SplitProver:
         if errors:
             raise StageRejected(f"the model cannot be split at these layers: {errors[layers]}")
         ports = proven[layers]
+        # A port at the embedding lookup can give way to llama.cpp's own input for embeddings.
         enters_at_lookup = ports.input is not None and ports.input.rank == 0
         if grids:
             # llama.cpp undoes a Hadamard rotation only for its own lookup.
@@ -150,6 +161,7 @@ class SplitProver:
 
         proven: dict[range, StagePorts] = {}
         errors: dict[range, str] = {}
+        # Try without the vocabulary first, which takes less memory.
         for reads_tokens in (False, True):
             jobs = [partial(check, layers, reads_tokens) for layers in stages]
             for layers, result in zip(stages, run_all_forked(jobs, StagePorts), strict=True):
@@ -171,6 +183,7 @@ class SplitProver:
 
 
 def _trace_whole(header: GgufHeader) -> _Reference:
+    """Digest the whole model's graph. Runs in a forked process; raises `JobFailed`."""
     run = DryRun(header)
     num_layers = count_layers(header)
     lookup = next(hidden_nodes(run.graph), None)
@@ -206,6 +219,7 @@ def _check_stage(
     outgoing = whole.boundaries[layers.stop]
     run = DryRun(stage, layers.start)
 
+    # Assume that the stage gets the right hidden states, and meaningless token ids.
     overrides = {}
     input_port = None
     if not reads_tokens:
@@ -215,6 +229,8 @@ def _check_stage(
             raise JobFailed("its first layer takes another input than later ones")
         overrides = {entry: incoming.digest, run.find_tensor(TOKEN_IDS): _PLACEHOLDER_DIGEST}
 
+    # Then some tensor must equal the whole model's at the stage's end. On the last stage, that must
+    # be the logits themselves, whose path is empty.
     digests = run.digests(overrides)
     path = run.find_path(lambda address: digests[address] == outgoing.digest)
     is_last = layers.stop == len(whole.cache_accesses)
@@ -228,6 +244,7 @@ def _check_stage(
     if not inputs <= whole.inputs:
         raise JobFailed("a stage would get other inputs than the whole model, or lack the tokens")
     if reads_tokens:
+        # Rebuild the graph with one sequence and one output; the port must still have all tokens.
         run.context.keep_all_rows()
         graph_reserve(run.context.pointer, NUM_TOKENS, 1, 1)
         if _width(follow_sources(run.graph, path)) != outgoing.width:

@@ -1,6 +1,9 @@
 """Presents a header and tensors of other files to llama.cpp as one GGUF file, without a copy.
 
 llama.cpp cannot load a part of a file, but it can read from a C stream that calls back into Python.
+
+This virtual file is the encoded header, followed by each tensor's bytes, which are read on demand
+from the real file. A tensor without a path is a placeholder, and reads as zeros.
 """
 
 import ctypes
@@ -16,10 +19,10 @@ from pxd.weights.gguf import GgufHeader, encode_header
 log = logging.getLogger("pxd.executors")
 
 BUFFER_BYTES = 1 << 20
-_IOFBF = 0
+_IOFBF = 0  # `setvbuf`'s mode for full buffering
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_P = ctypes.c_void_p
+_POINTER = ctypes.c_void_p
 _OFFSET = ctypes.c_int64
 
 
@@ -27,7 +30,8 @@ class _Content:
     """The bytes of the file. A read ends early at the end of a tensor."""
 
     def __init__(self, header: GgufHeader, files: ExitStack) -> None:
-        self._head, self._offsets = encode_header(header)
+        # `_offsets` has each tensor's start in the virtual file, and then the file's size.
+        self._header_bytes, self._offsets = encode_header(header)
         self._tensors = list(header.tensors.values())
         paths = {tensor.path for tensor in self._tensors if tensor.path}
         self._files = {path: files.enter_context(path.open("rb", 0)) for path in paths}
@@ -51,11 +55,11 @@ class _Content:
     def _read(self, address: int, size: int) -> int:
         position = self._position
         index = bisect_right(self._offsets, position) - 1
-        if index < 0:
-            data = self._head[position : position + size]
+        if index < 0:  # within the header
+            data = self._header_bytes[position : position + size]
             ctypes.memmove(address, data, len(data))
             return len(data)
-        if index == len(self._tensors):
+        if index == len(self._tensors):  # at the end of the file
             return 0
         tensor = self._tensors[index]
         inner_offset = position - self._offsets[index]
@@ -77,21 +81,26 @@ def open_stream(header: GgufHeader) -> Iterator[int]:
         if not stream:
             raise OSError(ctypes.get_errno(), "no stream can be opened")
         buffer = ctypes.create_string_buffer(BUFFER_BYTES)
-        _libc.setvbuf(_P(stream), buffer, _IOFBF, ctypes.c_size_t(BUFFER_BYTES))
+        _libc.setvbuf(_POINTER(stream), buffer, _IOFBF, ctypes.c_size_t(BUFFER_BYTES))
         try:
             yield stream
         finally:
-            _libc.fclose(_P(stream))
+            _libc.fclose(_POINTER(stream))
             del callbacks  # C has used them until now
 
 
 def _fopencookie(content: _Content) -> tuple[int, object]:
     """Open a stream on Linux. Return it and its callbacks, which must outlive it."""
-    read_type = ctypes.CFUNCTYPE(ctypes.c_ssize_t, _P, _P, ctypes.c_size_t)
-    seek_type = ctypes.CFUNCTYPE(ctypes.c_int, _P, ctypes.POINTER(_OFFSET), ctypes.c_int)
+    read_type = ctypes.CFUNCTYPE(ctypes.c_ssize_t, _POINTER, _POINTER, ctypes.c_size_t)
+    seek_type = ctypes.CFUNCTYPE(ctypes.c_int, _POINTER, ctypes.POINTER(_OFFSET), ctypes.c_int)
 
     class Functions(ctypes.Structure):
-        _fields_ = (("read", read_type), ("write", _P), ("seek", seek_type), ("close", _P))
+        _fields_ = (
+            ("read", read_type),
+            ("write", _POINTER),
+            ("seek", seek_type),
+            ("close", _POINTER),
+        )
 
     def seek(_cookie: int, offset: "ctypes._Pointer[ctypes.c_int64]", whence: int) -> int:
         offset[0] = content.seek(offset[0], whence)
@@ -99,15 +108,15 @@ def _fopencookie(content: _Content) -> tuple[int, object]:
 
     read = read_type(lambda _cookie, address, size: content.read(address, size))
     functions = Functions(read, None, seek_type(seek), None)
-    _libc.fopencookie.restype = _P
+    _libc.fopencookie.restype = _POINTER
     return _libc.fopencookie(None, b"rb", functions), functions
 
 
 def _funopen(content: _Content) -> tuple[int, object]:
     """Open a stream on macOS. Return it and its callbacks, which must outlive it."""
-    read_type = ctypes.CFUNCTYPE(ctypes.c_int, _P, _P, ctypes.c_int)
-    seek_type = ctypes.CFUNCTYPE(_OFFSET, _P, _OFFSET, ctypes.c_int)
+    read_type = ctypes.CFUNCTYPE(ctypes.c_int, _POINTER, _POINTER, ctypes.c_int)
+    seek_type = ctypes.CFUNCTYPE(_OFFSET, _POINTER, _OFFSET, ctypes.c_int)
     read = read_type(lambda _cookie, address, size: content.read(address, size))
     seek = seek_type(lambda _cookie, offset, whence: content.seek(offset, whence))
-    _libc.funopen.restype = _P
+    _libc.funopen.restype = _POINTER
     return _libc.funopen(None, read, None, seek, None), (read, seek)

@@ -1,8 +1,12 @@
 """Makes the header of a stage: a smaller GGUF file, whose layers are numbered from 0.
 
 llama.cpp derives some settings from a layer's index or from the number of layers, and a stage's
-header spells them out. These rules only make more cuts possible: where one is missing or wrong,
+header spells them out. These rules only make more splits work: where one is missing or wrong,
 `split_proof.py` rejects the stage. Bad metadata raises `ModelError`.
+
+A *setting* is a metadata key without the architecture's prefix. A *block* is GGUF's `blk.N`: a
+decoder layer, or the multi-token prediction (MTP) head after the last one. A *placeholder* is a
+tensor of zeros that stands in for one that llama.cpp demands but the stage does not use.
 """
 
 import re
@@ -33,12 +37,13 @@ _LEADING_COUNTS = ("leading_dense_block_count", "hash_layer_count", "n_deepstack
 """Settings that say how many of the first layers are of some kind."""
 _OTHER_ARRAYS = ("ple.", "rope.dimension_sections")
 """Settings that are not per layer, even if they are as long as a shallow model."""
+_F32 = 0
 _SMALLEST_TYPES = (41, 42, 2, 1)  # Q1_0, Q2_0, Q4_0, F16
 
 
 def count_layers(header: GgufHeader) -> int:
     """Return the number of decoder layers, without MTP layers."""
-    count = _number(header, "block_count") - _number(header, "nextn_predict_layers")
+    count = _read_count(header, "block_count") - _read_count(header, "nextn_predict_layers")
     if not 0 < count <= MAX_LAYERS:
         raise ModelError(f"the GGUF file is damaged: it claims {count} layers")
     return count
@@ -72,7 +77,8 @@ def stage_header(
     settings["block_count"] = encode_value(UINT32, len(blocks))
     settings["nextn_predict_layers"] = encode_value(UINT32, 1 if mtp else 0)
     settings["vocab_size"] = encode_value(UINT32, vocab_size)
-    # Tokens ignore the file's order, but embeddings would not.
+    # Which M-RoPE position is which axis. llama.cpp ignores the file's order for token ids but not
+    # for embeddings, so always set it.
     settings["rope.section_order"] = encode_value(STRING, "zyxt" if grids else "tyxz")
     encoded = {
         key: value
@@ -82,20 +88,21 @@ def stage_header(
     encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
     encoded |= {f"{header.architecture}.{name}": value for name, value in settings.items()}
     if header.metadata.array_length(_TENSOR_NAMES):
-        names = [_renamed(str(name), blocks) for name in header.metadata[_TENSOR_NAMES]]
+        names = [_name_in_stage(str(name), blocks) for name in header.metadata[_TENSOR_NAMES]]
         encoded[_TENSOR_NAMES] = encode_value(STRING, names)
 
     tensors = {}
-    is_head_tied = is_last and LM_HEAD not in header.tensors
+    is_lm_head_tied = is_last and LM_HEAD not in header.tensors
     for name, tensor in header.tensors.items():
-        # A node has only the tensors of `ModelFiles.tensors_for`.
+        # This must agree with `ModelFiles.tensors_for`, since a machine has only those tensors. The
+        # layers of other stages are dropped below, by their empty new name.
         if _LAYER.fullmatch(name):
             is_needed = True
         elif tensor_names.EMBEDDING.search(name):
-            is_needed = reads_tokens or (is_head_tied and name == EMBEDDING)
+            is_needed = reads_tokens or (is_lm_head_tied and name == EMBEDDING)
         else:
             is_needed = is_last or not tensor_names.LM_HEAD.search(name)
-        if new_name := _renamed(name, blocks):
+        if new_name := _name_in_stage(name, blocks):
             tensors[new_name] = tensor if is_needed else _placeholder(header, tensor, vocab_size)
     return _without_unused_tensors(GgufHeader(Metadata(encoded), tensors))
 
@@ -105,12 +112,13 @@ def placeholder_bytes(stage: GgufHeader) -> int:
     return sum(tensor.nbytes for tensor in stage.tensors.values() if tensor.path is None)
 
 
-def _renamed(name: str, blocks: range) -> str:
+def _name_in_stage(name: str, blocks: range) -> str:
     """Return a tensor's name in the stage of `blocks`; empty if it is in another stage."""
     layer = _LAYER.fullmatch(name)
     if layer is None:
         return name
-    return f"blk.{int(layer[1]) - blocks.start}.{layer[2]}" if int(layer[1]) in blocks else ""
+    index, suffix = layer.groups()
+    return f"blk.{int(index) - blocks.start}.{suffix}" if int(index) in blocks else ""
 
 
 def _placeholder(header: GgufHeader, tensor: GgufTensor, vocab_size: int) -> GgufTensor:
@@ -119,7 +127,8 @@ def _placeholder(header: GgufHeader, tensor: GgufTensor, vocab_size: int) -> Ggu
     if shape[-1] == _vocab_size(header):
         shape = (*shape[:-1], vocab_size)
     if len(shape) == 1 or shape[-1] == 1:
-        return GgufTensor(shape, 0)
+        return GgufTensor(shape, _F32)
+    # A row must be a whole number of the type's quantization blocks.
     return GgufTensor(
         shape, next(kind for kind in _SMALLEST_TYPES if shape[0] % TYPES[kind][1] == 0)
     )
@@ -149,12 +158,13 @@ def _sliced_settings(header: GgufHeader, blocks: range) -> dict[str, bytes]:
         name = key.removeprefix(prefix)
         length = metadata.array_length(key) or 0
         if name in _LEADING_COUNTS:
-            count = min(_number(header, name), blocks.stop) - blocks.start
+            count = min(_read_count(header, name), blocks.stop) - blocks.start
             settings[name] = encode_value(UINT32, max(0, count))
         elif name == _NGRAM_LAYERS and length:
             layers = [blocks.index(layer) for layer in metadata[key] if layer in blocks]
             settings[name] = encode_value(UINT32, layers)
         elif num_layers <= length <= MAX_LAYERS and not name.startswith(_OTHER_ARRAYS):
+            # An array of this length is taken to have one entry per layer.
             values = metadata[key][blocks.start : blocks.stop]
             settings[name] = encode_value(metadata.item_type(key), values)
     return settings
@@ -165,28 +175,29 @@ def _implied_settings(header: GgufHeader, layers: range) -> dict[str, bytes]:
     settings = {}
     match header.architecture:
         case "gemma3" if header.setting(_WINDOWS) is None:
+            # Five sliding-window layers, then one with full attention.
             settings[_WINDOWS] = encode_value(BOOL, [layer % 6 < 5 for layer in layers])
         case "glm-dsa" if header.setting(_INDEXERS) is None:
-            if _number(header, "context_length") >= 1 << 20:  # GLM-5.2
+            if _read_count(header, "context_length") >= 1 << 20:  # GLM-5.2
                 has_indexer = [layer < 2 or layer % 4 == 2 for layer in layers]
                 settings[_INDEXERS] = encode_value(BOOL, has_indexer)
         case "deepseek2" | "mistral4":
             if "blk.0.attn_q_a.weight" not in header.tensors:
                 settings["attention.q_lora_rank"] = encode_value(UINT32, 0)
             is_glm_flash = count_layers(header) in (47, 48) and _vocab_size(header) == 154_880
-            if is_glm_flash and not _number(header, "expert_gating_func"):
+            if is_glm_flash and not _read_count(header, "expert_gating_func"):
                 settings["expert_gating_func"] = encode_value(UINT32, 2)  # sigmoid
     return settings
 
 
 def _vocab_size(header: GgufHeader) -> int:
     tensor = header.tensors.get(EMBEDDING)
-    if tensor is None or len(tensor.shape) != 2 or max(tensor.shape) >> 31:
+    if tensor is None or len(tensor.shape) != 2 or max(tensor.shape) >= 1 << 31:
         raise ModelError(f"the GGUF file is damaged: {EMBEDDING} is missing or has an odd shape")
     return tensor.shape[1]
 
 
-def _number(header: GgufHeader, name: str) -> int:
+def _read_count(header: GgufHeader, name: str) -> int:
     """Return a setting that is a count; 0 if it is missing."""
     value = header.setting(name, 0)
     if not isinstance(value, int) or not 0 <= value < 1 << 32:

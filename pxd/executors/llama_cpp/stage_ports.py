@@ -2,6 +2,11 @@
 
 llama.cpp takes a stage for a whole model, from token ids to logits. The stage gets placeholder
 tokens, and the tensor that enters its first layer is overwritten. `split_proof.py` finds it.
+
+That tensor is the *input port*, and the one that leaves the last layer is the *output port*.
+llama.cpp builds new graphs as batches change, so a port says how to find its tensor in any of them.
+Tensors are passed around as their C addresses. A *node* is an operation of the graph, and its
+*sources* are its operands.
 """
 
 from collections.abc import Iterator
@@ -72,7 +77,9 @@ class HiddenStateIO:
 
     def __init__(self, ports: StagePorts, max_tokens: int) -> None:
         self._ports = ports
+        # 4 bytes for each float32 value.
         self._buffer = HostBuffer(4 * max_tokens * ports.input.width if ports.input else 0)
+        # The ports' tensors in the latest graph.
         self._input: int | None = None
         self._output: int | None = None
 
@@ -94,6 +101,7 @@ class HiddenStateIO:
         ggml.ggml_set_input(source)
         self._buffer.attach(source)
         ggml.ggml_build_forward_expand(graph.pointer, source)
+        # Edit the node in place, so that all its consumers get the new values. CONT is a copy.
         node = tensor_at(address)
         node.op = OP_CONT
         node.src = (source,)

@@ -1,4 +1,8 @@
-"""Runs the vision encoder of an mmproj file, with llama.cpp's library mtmd."""
+"""Runs the vision encoder of an mmproj file, with llama.cpp's library mtmd.
+
+An mmproj file is the GGUF file with a model's vision encoder and projector. pxd has already scaled
+the image and chosen its tokens, so mtmd must produce exactly one embedding for each placeholder.
+"""
 
 import ctypes
 from pathlib import Path
@@ -26,6 +30,8 @@ _CANNOT_LOAD = "llama.cpp cannot load its mmproj file: "
 
 
 class _Usage(ctypes.Structure):
+    """Room for the C++ result of `mtmd_get_memory_usage`, which is never read."""
+
     _fields_ = (("opaque", ctypes.c_uint64 * 32),)  # more than C++ needs for it
 
 
@@ -37,6 +43,7 @@ def why_no_images(directory: Path) -> str:
             SplitProver(header).prove_stage(0, count_layers(header), grids=True)
         except StageRejected:
             return "pxd cannot give this model the positions of an image"
+    # This C++ function loads the file without its weights. Only the errors that it logs matter.
     prototype = ctypes.CFUNCTYPE(_Usage, ctypes.c_char_p, mtmd.mtmd_context_params)
     simulate = prototype(("_Z21mtmd_get_memory_usagePKc19mtmd_context_params", mtmd._libmtmd))
     with logged() as messages:
@@ -66,6 +73,7 @@ def _read_row_break(directory: Path) -> np.ndarray | None:
     header = read_header(directory / MMPROJ)
     if (tensor := header.tensors.get("v.token_embd.img_break")) is None:
         return None
+    # Treat it as an embedding table of one token, so that `Embedding` reads and dequantizes it.
     table = {EMBEDDING: tensor._replace(shape=(tensor.shape[0], 1))}
     return Embedding(header._replace(tensors=table))(np.zeros(1, np.int32))
 
@@ -79,7 +87,7 @@ class VisionEncoder:
         # mtmd wants the vocabulary, which a stage lacks, and checks the width of the embeddings.
         self._text_model = LlamaModel(header, simulate=True)
         self._embedding = Embedding(header)
-        self._side = Projector(directory).side
+        self._side = Projector(directory).side  # of the square that one token covers, in pixels
         self._row_break = _read_row_break(directory)
         with logged() as messages:
             path = bytes(directory / MMPROJ)
@@ -99,10 +107,11 @@ class VisionEncoder:
         hidden = self._text_model.hidden_size
         pixels = inputs.arrays["pixels"].numpy()
         encoded = self._encode(pixels)
+        # An image's tokens begin with a placeholder. Any other token is a separator.
         is_image = tokens == tokens[0]
         if self._row_break is not None:
             columns = pixels.shape[1] // self._side
-            encoded[columns :: columns + 1] = self._row_break
+            encoded[columns :: columns + 1] = self._row_break  # one after each row
         if len(encoded) != is_image.sum():
             raise ExecutorError(
                 f"llama.cpp makes {len(encoded)} tokens of this image instead of {is_image.sum()}; "
@@ -123,6 +132,7 @@ class VisionEncoder:
         chunks = mtmd.mtmd_input_chunks_init()
         try:
             marker = mtmd.mtmd_default_marker()
+            # A prompt of only the image's marker, with add_special=False and parse_special=True.
             text = mtmd.mtmd_input_text(marker, len(marker), False, True)
             if mtmd.mtmd_tokenize(self._pointer, chunks, text, (ctypes.c_void_p * 1)(bitmap), 1):
                 raise ExecutorError("llama.cpp cannot prepare this image; try another size")

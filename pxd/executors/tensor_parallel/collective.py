@@ -2,6 +2,9 @@
 
 Each rank holds some attention heads and some columns of the MLP of every layer, so a layer needs
 two all-reduces (Megatron-LM, arXiv:1909.08053, section 3).
+
+A *rank* is one worker process of the group. Rank 0 leads: it gets the stage's steps, and returns
+their results.
 """
 
 import socket
@@ -54,9 +57,11 @@ class Messenger(Protocol):
     ring: Sequence[socket.socket]
     """The sockets of `LinkSpec.ring`, without TLS."""
 
-    def send(self, *parts: Buffer, to: int | None = None) -> None: ...
+    def send(self, *parts: Buffer, to: int | None = None) -> None:
+        """Send `parts` as one message to rank `to`, or to all others."""
 
-    def receive(self, rank: int, limit: int) -> bytearray: ...
+    def receive(self, rank: int, limit: int) -> bytearray:
+        """Return the next message from `rank`, which may have at most `limit` bytes."""
 
 
 @runtime_checkable

@@ -1,6 +1,10 @@
 """Keeps a worker's link to the other ranks, and tells the daemon when the group breaks.
 
 The daemon holds the sockets too. It closes them after it has reported the failure to rank 0.
+
+A worker is one *rank* of a tensor-parallel group, and listens to two things: its own daemon, and
+the *link*, which is its sockets to all other ranks. Rank 0 gets steps from its daemon (`step`) and
+passes them on. The other ranks get them over the link (`serve`).
 """
 
 import logging
@@ -27,7 +31,7 @@ SILENCE_S = MAX_S
 """How long a rank may be silent: a first step may compile. The daemons notice dead ranks sooner."""
 IDLE_POLL_S = 0.5
 """How often rank 0 polls its link between steps. Spinning on it would take its daemon's core."""
-FOLLOWING_EVERY_S = 1.0
+FOLLOWING_EVERY_S = 1.0  # how often another rank tells its daemon that it is running steps
 
 
 class GroupMembership:
@@ -36,7 +40,7 @@ class GroupMembership:
     def __init__(self, engine: ShardEngine, frames: FrameSocket[Command]) -> None:
         self._engine = engine
         self._frames = frames
-        self._link: SocketCollective | None = None
+        self._link: SocketCollective | None = None  # None outside of a group
         self._reported_at = -math.inf
 
     @property
@@ -73,6 +77,7 @@ class GroupMembership:
                 if link.rank != 0:
                     raise GroupBroken("its session has ended")
                 return self._engine.lead(link, step, body)
+        # Also reached when `_leave_on_error` has swallowed an error above.
         raise StepRejected("session-closed", "its group is not linked")
 
     def wait(self, seconds: float) -> bool:
@@ -96,6 +101,7 @@ class GroupMembership:
         with self._leave_on_error():
             if link.rank != 0:
                 return self._follow(link)
+            # Between steps nobody writes to rank 0, so anything on the link is a failure.
             while not self._frames.wait(IDLE_POLL_S):
                 if (sender := link.wait((), 0)) is not None:
                     link.receive(sender, 0)  # If the sender is gone, this raises with the reason.
@@ -109,6 +115,7 @@ class GroupMembership:
         if link.wait((self._frames.fileno(),), timeout) is None:
             return False
         # What has come may be the all-reduce of a rank that got the step earlier.
+        # Rank 0's message must then be on its way, so the shorter timeout is enough.
         link.timeout = HANDSHAKE_S
         message, body = receive_message(link)
         link.timeout = SILENCE_S
@@ -121,7 +128,10 @@ class GroupMembership:
 
     @contextmanager
     def _leave_on_error(self) -> Iterator[None]:
-        """Leave the group after an error, unless the other ranks know of it."""
+        """Swallow an error, report it to the daemon, and leave the group.
+
+        Only `StepRejected` passes through: the other ranks know of it, and the group goes on.
+        """
         try:
             yield
         except StepRejected:
@@ -133,5 +143,6 @@ class GroupMembership:
             self._break(f"{type(error).__name__}: {error}".removesuffix(": "), code_of(error))
 
     def _break(self, reason: str, own_failure: NackCode | None) -> None:
+        """Report and leave. `own_failure` is None if another rank or the link is at fault."""
         self._frames.send(GroupBroke(reason[:MAX_REASON], own_failure))
         self.leave()

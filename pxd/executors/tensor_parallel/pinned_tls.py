@@ -12,11 +12,11 @@ def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
     """Return the TLS context for `peer`. Raises `ssl.SSLError` for a malformed certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if peer.dialled else ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False
+    context.check_hostname = False  # The pinned certificate identifies the peer.
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=peer.certificate)
     if not peer.dialled:
-        context.num_tickets = 0
+        context.num_tickets = 0  # Sessions are never resumed.
     certificate_pem = ssl.DER_cert_to_PEM_cert(spec.certificate).encode()
     with as_file(certificate_pem) as certificate, as_file(spec.key) as key:
         context.load_cert_chain(certificate, key)

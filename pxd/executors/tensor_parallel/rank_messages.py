@@ -1,4 +1,8 @@
-"""Defines what rank 0 sends to the other ranks, in the framing of `pxd.wire`."""
+"""Defines what rank 0 sends to the other ranks, in the framing of `pxd.wire`.
+
+Rank 0 leads a tensor-parallel group, and the others repeat its steps. A message is a prefix with
+two lengths, a msgpack header, and a raw body.
+"""
 
 import msgspec
 
@@ -52,7 +56,8 @@ def receive_message(
     try:
         if len(data) < PREFIX_SIZE:
             raise WireError("it is too short")
-        body_start = PREFIX_SIZE + decode_prefix(data[:PREFIX_SIZE], limits)[0]
+        header_size, _ = decode_prefix(data[:PREFIX_SIZE], limits)
+        body_start = PREFIX_SIZE + header_size
         message = decode_header(data[PREFIX_SIZE:body_start], len(data) - body_start, _decoder)
         return message, data[body_start:]
     except WireError as error:

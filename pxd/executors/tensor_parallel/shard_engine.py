@@ -1,4 +1,6 @@
-"""The engine of one rank. All ranks of a group run the same steps, and so keep the same state.
+"""The engine of one rank, which is one worker of a tensor-parallel group.
+
+Each rank holds a shard of every layer. All run the same steps, and so keep the same state.
 
 Rank 0 checks each step, sends it to the others, and only then runs it. They send nothing back but
 their all-reduces and logits. What happens to one rank alone must not go unnoticed by the rest:
@@ -7,7 +9,7 @@ their all-reduces and logits. What happens to one rank alone must not go unnotic
 - If its result is not finite, it tells them to drop the same requests.
 - Any other error, on any rank, breaks the group.
 - Health checks run without the collective. Each rank resizes its KV cache and offloads its blocks
-  as a stage of a pipeline does, and the head keeps to what all of them can do.
+  as a stage of a pipeline does, and the scheduler keeps to what all of them can do.
 """
 
 import dataclasses
@@ -51,9 +53,9 @@ class ShardEngine(Engine):
     After `GroupBroken` from any method, call `leave`.
     """
 
-    _link: SocketCollective | None = None
-    _collective: Collective | None = None
-    _last_step: Step | None = None
+    _link: SocketCollective | None = None  # carries messages; None while the rank is alone
+    _collective: Collective | None = None  # runs all-reduces: the link, or the backend's own
+    _last_step: Step | None = None  # what a `Discard` from rank 0 refers to
 
     def join(self, link: SocketCollective, spec: LinkSpec, kind: CollectiveKind) -> None:
         """Join a group, with an empty KV cache.
@@ -88,7 +90,7 @@ class ShardEngine(Engine):
         try:
             self.admit(step, body)
         except StepRejected as error:
-            if step.moves:  # It is unknown whether they were applied.
+            if step.moves:  # It is unknown whether its KV blocks were moved.
                 raise RankFailed(error) from error
             send_message(link, _applied_part(step))
             raise
@@ -117,6 +119,7 @@ class ShardEngine(Engine):
             raise GroupBroken("rank 0 is out of step")
 
     def probe(self) -> StepOutput:
+        """Run a health check on this rank alone, and then reconnect to the group."""
         link = self._link
         self._link = None
         self._sharded().set_collective(None)
@@ -158,7 +161,7 @@ class ShardEngine(Engine):
         link = self._link
         if link is None or batch.images is None or batch.images.embeddings is None:
             return batch
-        local = batch.images.embeddings
+        local = batch.images.embeddings  # (layers, tokens, hidden); empty except on rank 0
         if link.rank == 0:
             send_message(
                 link, StepEmbeddings(Tensor("f32", local.shape)), local.astype("<f4").tobytes()
@@ -172,11 +175,13 @@ class ShardEngine(Engine):
         return dataclasses.replace(batch, images=images)
 
     def _rejection(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
+        """Convert a step's error as `Engine` does, but let `GroupBroken` propagate."""
         if isinstance(error, GroupBroken):
             raise error
         return super()._rejection(runner, step, error)
 
     def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
+        """Return the step's output on rank 0, and nothing on the other ranks."""
         if self._link is not None and self._link.rank != 0:
             return ()
         return super()._result(runner, step, output)

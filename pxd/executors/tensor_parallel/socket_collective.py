@@ -2,6 +2,10 @@
 
 In an all-reduce every rank sends its whole array to every other one. That takes one trip, where a
 ring takes 2(N-1). A token's array has only a few kilobytes, so latency matters, not bandwidth.
+
+All sockets are non-blocking. An operation sets each peer's bytes to send and buffer to fill, and
+`_transfer` then works on all peers until both are done. Every frame's header counts the all-reduces
+so far, so a rank that is out of step is noticed before its bytes are summed.
 """
 
 import math
@@ -26,7 +30,7 @@ from pxd.wire import Buffer, LinkSpec
 
 SPIN_S = 0.0005
 """How long to poll before sleeping. A thread that sleeps wakes late, at every all-reduce."""
-MAX_MESSAGE = 1 << 30
+MAX_MESSAGE = 1 << 30  # bytes
 KEPT_BYTES = 1 << 20
 """Buffers for arrays up to this size are used again."""
 
@@ -61,6 +65,7 @@ class _Frames:
     def __init__(self, num_ranks: int, count: int) -> None:
         self.count = count
         frames = np.empty((num_ranks, _HEADER.size + 4 * count), np.uint8)
+        # The same memory twice: whole frames for the sockets, and only their values for NumPy.
         self.views = [frame.data for frame in frames]
         self.arrays = [frame[_HEADER.size :].view(np.float32) for frame in frames]
 
@@ -75,6 +80,7 @@ class SocketCollective:
 
     def __init__(self, spec: LinkSpec, sockets: Sequence[socket.socket], timeout: float) -> None:
         """Take over `sockets`, as in an `OpenLink`. Call `handshake` next."""
+        # One socket per peer comes first. Any others are for MLX's ring, and only closed here.
         self.ring = sockets[len(spec.peers) :]
         self.rank = spec.rank
         self.size = len(spec.peers) + 1
@@ -84,10 +90,11 @@ class SocketCollective:
         """Seconds for which a rank may be silent while this one waits for it."""
         self.spin_s = SPIN_S
         self._peers: list[_Peer] = []
-        self._number = 0  # the all-reduces so far, as in `_HEADER`
+        self._num_all_reduces = 0  # the all-reduces so far, as in `_HEADER`
         self._frames = _Frames(self.size, 0)
-        self._broken = ""  # why the link is broken; empty while it works
-        self._closing = threading.Lock()
+        self._broken_reason = ""  # why the link is broken; empty while it works
+        # Keeps another thread's `abort` from using a descriptor that `release` is closing.
+        self._close_lock = threading.Lock()
         try:
             for peer, connection in zip(spec.peers, sockets[: self.size - 1], strict=True):
                 connection.setblocking(False)
@@ -108,6 +115,7 @@ class SocketCollective:
     def handshake(self) -> None:
         """Begin TLS with the ranks on other nodes, and return when all ranks have done so."""
         deadline = time.monotonic() + self.timeout
+        # The peers whose handshake is unfinished, each with the poll event that it waits for.
         events = dict.fromkeys(self._peers, select.POLLOUT)
         while events:
             for peer in tuple(events):
@@ -123,7 +131,7 @@ class SocketCollective:
                     raise self._break(f"no TLS with {self.names[peer.rank]}: {error}") from error
             wanted = ((peer.socket.fileno(), event) for peer, event in events.items())
             if events and not _poll(wanted, deadline - time.monotonic(), 0.0):
-                raise self._silent(next(iter(events)))
+                raise self._break_as_silent(next(iter(events)))
         # In TLS 1.3, a client learns only from its first read that it was refused.
         self.all_reduce(np.zeros(1, np.float32))
 
@@ -137,14 +145,15 @@ class SocketCollective:
         views = frames.views
         arrays = frames.arrays
         out = views[self.rank]
-        header = (_ALL_REDUCE, self._number, 4 * values.size)
+        header = (_ALL_REDUCE, self._num_all_reduces, 4 * values.size)
         _HEADER.pack_into(out, 0, *header)
         arrays[self.rank][:] = values.ravel()
         for peer in self._peers:
             peer.out = out
             peer.into = peer.unchecked = views[peer.rank]
         self._transfer(self._peers, header)
-        self._number = (self._number + 1) & 0xFFFFFFFF
+        self._num_all_reduces = (self._num_all_reduces + 1) & 0xFFFFFFFF
+        # Add in rank order, so that all ranks round alike.
         total = arrays[0] + arrays[1]
         for array in arrays[2:]:
             total += array
@@ -157,7 +166,7 @@ class SocketCollective:
         at the same time.
         """
         size = sum(memoryview(part).nbytes for part in parts)
-        frame = memoryview(b"".join((_HEADER.pack(_MESSAGE, self._number, size), *parts)))
+        frame = memoryview(b"".join((_HEADER.pack(_MESSAGE, self._num_all_reduces, size), *parts)))
         peers = self._peers if to is None else [self._by_rank[to]]
         for peer in peers:
             peer.out = frame
@@ -168,8 +177,8 @@ class SocketCollective:
         peer = self._by_rank[rank]
         header = memoryview(self._read(peer, _HEADER.size))
         kind, number, size = _HEADER.unpack(header)
-        if (kind, number) != (_MESSAGE, self._number):
-            raise self._unexpected(peer, header, (_MESSAGE, self._number, 0))
+        if (kind, number) != (_MESSAGE, self._num_all_reduces):
+            raise self._break_as_out_of_step(peer, header, (_MESSAGE, self._num_all_reduces, 0))
         if size > limit:
             raise self._break(
                 f"{self.names[rank]} sent a message of {size} bytes; {limit} are allowed"
@@ -181,11 +190,11 @@ class SocketCollective:
 
         Return None if one of `descriptors` is readable first, or after `seconds`.
         """
-        if self._broken:
-            raise GroupBroken(self._broken)
+        if self._broken_reason:
+            raise GroupBroken(self._broken_reason)
         ranks = {peer.socket.fileno(): peer.rank for peer in self._peers}
         for peer in self._peers:
-            if peer.has_decrypted_data():
+            if peer.has_decrypted_data():  # `poll` does not see what TLS has buffered.
                 return peer.rank
         wanted = ((fd, select.POLLIN) for fd in (*ranks, *descriptors))
         ready = _poll(wanted, seconds, self.spin_s)
@@ -193,8 +202,8 @@ class SocketCollective:
 
     def abort(self, reason: str = "the link was closed") -> None:
         """Make all calls of all ranks raise `GroupBroken`, including those that wait now."""
-        with self._closing:
-            self._broken = self._broken or reason
+        with self._close_lock:
+            self._broken_reason = self._broken_reason or reason
             for peer in self._peers:
                 # It may be shut down already. `SSLSocket.shutdown` would turn TLS off.
                 with suppress(OSError):
@@ -206,8 +215,8 @@ class SocketCollective:
 
     def release(self) -> None:
         """Close the sockets. While a daemon holds them too, the other ranks notice nothing."""
-        with self._closing:
-            self._broken = self._broken or "the link was closed"
+        with self._close_lock:
+            self._broken_reason = self._broken_reason or "the link was closed"
             for connection in (*self.ring, *(peer.socket for peer in self._peers)):
                 connection.close()
 
@@ -222,7 +231,7 @@ class SocketCollective:
 
         Sending and receiving alternate: ranks that all sent large arrays first would deadlock.
         """
-        while not self._broken:
+        while not self._broken_reason:
             made_progress = is_unfinished = False
             for peer in peers:
                 if peer.out:
@@ -236,7 +245,7 @@ class SocketCollective:
                 return
             if not made_progress:
                 self._wait_for_any([peer for peer in peers if peer.into or peer.out])
-        raise GroupBroken(self._broken)
+        raise GroupBroken(self._broken_reason)
 
     def _send_some(self, peer: _Peer) -> bool:
         """Send what the socket takes without blocking. Return whether it took anything."""
@@ -246,7 +255,7 @@ class SocketCollective:
         except _NOT_READY:
             return False
         except OSError as error:
-            raise self._gone(peer) from error
+            raise self._break_as_gone(peer) from error
         return True
 
     def _receive_some(self, peer: _Peer, header: tuple[int, ...]) -> bool:
@@ -256,18 +265,19 @@ class SocketCollective:
         except _NOT_READY:
             return False
         except OSError as error:
-            raise self._gone(peer) from error
+            raise self._break_as_gone(peer) from error
         if not count:
-            raise self._gone(peer)
+            raise self._break_as_gone(peer)
         peer.into = peer.into[count:]
         frame = peer.unchecked
         if frame is None:
             return True
+        # Check the header as soon as it is complete: the rest of a wrong frame may never come.
         arrived = len(frame) - len(peer.into)
         if arrived >= _HEADER.size:
             peer.unchecked = None
             if _HEADER.unpack_from(frame) != header:
-                raise self._unexpected(peer, frame[:arrived], header)
+                raise self._break_as_out_of_step(peer, frame[:arrived], header)
         return True
 
     def _wait_for_any(self, peers: Sequence[_Peer]) -> None:
@@ -279,9 +289,11 @@ class SocketCollective:
             for peer in peers
         ]
         if not _poll(wanted, self.timeout, self.spin_s):
-            raise self._silent(peers[0])
+            raise self._break_as_silent(peers[0])
 
-    def _unexpected(self, peer: _Peer, received: memoryview, header: Sequence[int]) -> GroupBroken:
+    def _break_as_out_of_step(
+        self, peer: _Peer, received: memoryview, header: Sequence[int]
+    ) -> GroupBroken:
         """Break the link, because the frame that starts with `received` lacks `header`."""
         sent = _describe(*_HEADER.unpack_from(received))
         expected = _describe(*header)
@@ -289,16 +301,16 @@ class SocketCollective:
             f"{self.names[peer.rank]} is out of step: it sent {sent}, not {expected}"
         )
 
-    def _gone(self, peer: _Peer) -> GroupBroken:
+    def _break_as_gone(self, peer: _Peer) -> GroupBroken:
         return self._break(f"lost the link to {self.names[peer.rank]}")
 
-    def _silent(self, peer: _Peer) -> GroupBroken:
+    def _break_as_silent(self, peer: _Peer) -> GroupBroken:
         return self._break(f"{self.names[peer.rank]} was silent for {self.timeout:.3g} s")
 
     def _break(self, reason: str) -> GroupBroken:
         """Shut the link down, and return the error for the caller to raise."""
         self.abort(reason)
-        return GroupBroken(self._broken)
+        return GroupBroken(self._broken_reason)
 
 
 def _describe(kind: int, number: int, size: int) -> str:

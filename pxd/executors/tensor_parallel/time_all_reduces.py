@@ -1,4 +1,8 @@
-"""Times all-reduces on a link, for the planner."""
+"""Times all-reduces on a link, for the planner.
+
+Small arrays, like those of one decoded token, give the latency. Large ones, like those of a prompt,
+give the bandwidth.
+"""
 
 import time
 from contextlib import closing
@@ -36,13 +40,15 @@ def time_all_reduces(collective: SocketCollective) -> AllReduceTimes:
         batches = []
         for index in range(BATCHES):
             # On a busy core, a thread that sleeps gets its turn sooner than one that polls.
+            # So the batches try both in turn.
             collective.spin_s = SPIN_S if index % 2 else 0.0
             batches.append(_time_batch(collective, TOKEN_BYTES, SAMPLES, BUDGET_S / BATCHES))
         best = min(batches, key=lambda batch: float(np.percentile(batch, 90)))
         median, p90 = map(float, np.percentile(best, (50, 90)))
         collective.spin_s = 0.0
         prompt_s = min(_time_batch(collective, PROMPT_BYTES, PROMPT_SAMPLES, BUDGET_S))
-        transfer_s = max(prompt_s - median, prompt_s / 2)  # without the latency
+        # Subtract the latency, but at most half, so that noise cannot inflate the bandwidth.
+        transfer_s = max(prompt_s - median, prompt_s / 2)
         return AllReduceTimes(median, p90, PROMPT_BYTES / transfer_s / 1e9)
 
 
