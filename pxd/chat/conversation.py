@@ -1,4 +1,4 @@
-"""Defines what a chat consists of."""
+"""Defines messages, tools and output constraints, in the form that all APIs are converted to."""
 
 from typing import Any, Literal
 

@@ -8,6 +8,7 @@ from pxd.chat.conversation import TextPair
 from pxd.models.errors import ModelError
 
 CHARACTERS_PER_TOKEN = 8
+"""A generous first guess of how much text to tokenize. If it falls short, more is taken."""
 CUT_MARGIN_TOKENS = 64
 """When a text is cut, this many tokens before the cut may differ from those of the whole text."""
 EXACT_COUNT_CHARS = 1 << 14
@@ -17,7 +18,7 @@ EXACT_COUNT_CHARS = 1 << 14
 class InputTokens(msgspec.Struct, frozen=True, tag="input-tokens"):
     tokens: list[int]
     second_segment: int = 0
-    """See `pxd.wire.EncoderPass`."""
+    """The index of the first token of type 1, which marks a pair's document; 0 if there is none."""
 
 
 def encode_input(
@@ -36,6 +37,7 @@ def encode_input(
         parts = [part.lower() for part in parts]
     if isinstance(text, TextPair) and text.max_document_tokens:
         parts[1] = _truncate_to_tokens(tokenizer, parts[1], text.max_document_tokens)
+    # Beside the special tokens, each text needs at least one token.
     if truncate and max_tokens < tokenizer.num_special_tokens_to_add(len(parts) > 1) + len(parts):
         raise ModelError(f"{max_tokens} tokens leave no room for any text")
     truncates_left = tokenizer.truncation_side == "left"
@@ -63,6 +65,10 @@ def _truncate_roughly(tokenizer: Any, text: str, max_tokens: int, *, from_end: b
 
 
 def _truncate_to_tokens(tokenizer: Any, text: str, max_tokens: int) -> str:
+    """Return the beginning of `text` that its first `max_tokens` tokens cover."""
     part = _truncate_roughly(tokenizer, text, max_tokens)
     spans = tokenizer(part, add_special_tokens=False, return_offsets_mapping=True)["offset_mapping"]
-    return part[: spans[max_tokens - 1][1]] if len(spans) > max_tokens else part
+    if len(spans) <= max_tokens:
+        return part
+    _, end_char = spans[max_tokens - 1]
+    return part[:end_char]

@@ -2,6 +2,16 @@
 
 `pxd.executors.sampling.structured_output` enforces them. Reasoning may come first, and is not
 constrained.
+
+A grammar describes the model's whole output: optional reasoning, and then text, tool calls or both.
+It is a JSON list of *parts*. The first is written in Lark, and refers as `@name` to the others: the
+tools' JSON schemas, and the client's constraint.
+
+A *marker* is fixed text by which a model structures its output, such as `<think>` or `<tool_call>`.
+A *section* is all calls of one message, and a *lead* is what the model writes before it. The
+*trigger* is the marker at which text turns into calls; a format without one can call only at the
+start. llguidance's lexer is greedy and never backtracks, so it matters which text forms one
+*lexeme*.
 """
 
 import json
@@ -147,7 +157,7 @@ class _OutputGrammar:
         self, vocabulary: Vocabulary, constraint: Constraint | None, calls: ToolConstraint | None
     ) -> None:
         self._vocabulary = vocabulary
-        self._form = vocabulary.tool_format
+        self._tool_format = vocabulary.tool_format
         self._constraint = constraint
         self._calls = calls or ToolConstraint(())
         control = {
@@ -155,23 +165,26 @@ class _OutputGrammar:
         }
         self._rules = LarkRules(control)
         markers = vocabulary.markers
-        self._text_begin = markers.plain if markers else "".join(self._form.text_begins[:1])
+        # The marker before ordinary text, as in gpt-oss. Most models have none: "".
+        self._text_begin = markers.plain if markers else "".join(self._tool_format.text_begins[:1])
         self._json_parts: dict[str, Part] = {}
-        self._bodies = dict(map(self._name_and_body, self._calls.functions))
+        self._bodies_by_name = dict(map(self._name_and_body, self._calls.functions))
 
     def write(self, *, thinks: bool) -> bytes:
+        """Return the grammar as JSON. With `thinks`, the prompt has opened the reasoning."""
         rules = self._rules
-        form = self._form
+        tool_format = self._tool_format
         markers = self._vocabulary.markers
-        options = [self._content(self._text_begin, form.lead_at_start)]
+        options = [self._content(self._text_begin, tool_format.lead_at_start)]
         if markers:
-            content = self._content(markers.after, form.lead_after_reasoning)
-            reasoned = f"{rules.up_to(markers.end)} {rules.space()} {content}"
-            options.append(f"{self._at_start(markers.begin)} {reasoned}")
+            content = self._content(markers.after, tool_format.lead_after_reasoning)
+            from_inside_reasoning = f"{rules.up_to(markers.end)} {rules.space()} {content}"
+            options.append(f"{self._at_start(markers.begin)} {from_inside_reasoning}")
             if self._constraint is None and not markers.plain:
+                # Some models skip their reasoning by writing only its end marker.
                 options.append(f"{self._at_start(markers.end)} {rules.space()} {content}")
             if thinks:
-                options = [reasoned]
+                options = [from_inside_reasoning]
         # The first output token's leading space may not be part of the text.
         space = '" "? ' if self._vocabulary.drops_space and not thinks else ""
         rules.lines.append(f"start: {space}{rules.choice(options)}")
@@ -186,6 +199,7 @@ class _OutputGrammar:
         if not marker:
             return ""
         if self._text_begin or self._calls.needed:
+            # No free text can begin here, so the marker competes only with other markers.
             return f'(" " | "\\n")? {rules.literal(marker)}'
         # It must be one lexeme, or the greedy lexer would take it for content.
         return rules.up_to(marker, '""' if self._constraint else r"/[ \n]{0,2}/")
@@ -193,90 +207,98 @@ class _OutputGrammar:
     def _content(self, text_begin: str, lead: str) -> str:
         """Match text after `text_begin`, or calls after `lead`, or both."""
         rules = self._rules
-        form = self._form
+        tool_format = self._tool_format
         options = []
-        if self._bodies:
-            options.append(self._section(lead, self._at_start))
+        if self._bodies_by_name:
+            options.append(self._section(lead, self._at_start))  # only calls
         begin = self._at_start(text_begin)
         if self._calls.needed:
-            if text_begin in form.text_begins and form.lead_after_text:
+            if text_begin in tool_format.text_begins and tool_format.lead_after_text:
                 # Such a model may write an empty text first.
-                options.append(f"{begin} {self._section(form.lead_after_text, rules.literal)}")
+                options.append(
+                    f"{begin} {self._section(tool_format.lead_after_text, rules.literal)}"
+                )
             return rules.choice(options)
-        end = rules.choice(["", rules.literal(form.text_end)])
+        end = rules.choice(["", rules.literal(tool_format.text_end)])
         if self._constraint:
             return rules.choice([*options, f"{begin} @constraint {end}"])
         prose = self._prose()
-        options.append(f"{begin} {prose} {end}")
-        if self._bodies and form.trigger:
-            begins = rules.choice(map(self._at_start, (text_begin, *form.text_begins)))
-            calls = self._section(form.lead_after_text, partial(rules.up_to, text=prose))
-            options.append(f"{begins} {calls}")
+        options.append(f"{begin} {prose} {end}")  # only text
+        if self._bodies_by_name and tool_format.trigger:
+            begins = rules.choice(map(self._at_start, (text_begin, *tool_format.text_begins)))
+            calls = self._section(tool_format.lead_after_text, partial(rules.up_to, text=prose))
+            options.append(f"{begins} {calls}")  # text, and then calls
         return rules.choice(options)
 
     def _prose(self) -> str:
         """Match text in which nothing can be taken for reasoning or for a call."""
-        form = self._form
+        tool_format = self._tool_format
         markers = self._vocabulary.markers
-        triggers = [GENERIC.trigger, form.trigger]
+        triggers = [GENERIC.trigger, tool_format.trigger]
         # A model that may not write the first tag of a call tries the next, or the last.
-        second = first_marker(form.opening.removeprefix(form.trigger))
+        second = first_marker(tool_format.opening.removeprefix(tool_format.trigger))
         if second.startswith("<"):
             triggers.append(second)
-        _, last = form.outer_markers
-        if last.startswith("</") and last not in form.text_end:
+        _, last = tool_format.outer_markers
+        if last.startswith("</") and last not in tool_format.text_end:
             triggers.append(last)
         patterns = [f".*{escaped(trigger)}" for trigger in triggers if trigger]
         if markers:
             patterns.append(rf"\s*{escaped(markers.begin)}")
-        if not form.trigger:
+        if not tool_format.trigger:
+            # Such calls are a bare list or object, so text must not begin like one.
             patterns.append(r"\s*[\[{]")
+        # Any text that does not begin with a match of one of the patterns.
         return self._rules.terminal(f"TEXT & ~/(?s:({'|'.join(patterns)}).*)/")
 
     def _section(self, lead: str, up_to: Callable[[str], str]) -> str:
         """Match all calls of a message. `up_to(marker)` matches through their first marker."""
         rules = self._rules
-        form = self._form
-        headers = [form.call_begin, *form.other_call_begins]
+        tool_format = self._tool_format
+        headers = [tool_format.call_begin, *tool_format.other_call_begins]
         first_calls = []
         for header in headers:
-            opening = (lead + form.section_begin + header).lstrip()
+            opening = (lead + tool_format.section_begin + header).lstrip()
             marker = first_marker(opening)
             first_calls.append(f"{up_to(marker)} {self._call(opening.removeprefix(marker))}")
         more_calls = ""
-        if form.is_parallel and not self._calls.one:
-            separator = marker_rule(rules, form.separator.strip())
+        if tool_format.is_parallel and not self._calls.one:
+            separator = marker_rule(rules, tool_format.separator.strip())
             calls = rules.choice(self._call(header.lstrip()) for header in headers)
             gap = f"{separator} {rules.space()}" if separator else ""
             more_calls = f"({rules.space()} {gap} {calls})*"
-        end = marker_rule(rules, form.section_end)
-        if end and TAG.search(form.call_end):
+        end = marker_rule(rules, tool_format.section_end)
+        if end and TAG.search(tool_format.call_end):
             end = f"({end})?"  # Some templates leave it out after a single call.
         return rules.rule(f"{rules.choice(first_calls)} {more_calls} {end} {rules.space()}")
 
     def _call(self, begin: str) -> str:
         """Match one call of any function, from the marker `begin` on."""
-        call = begin + "{arguments}" + self._form.call_end
+        call = begin + "{arguments}" + self._tool_format.call_end
         # Shared by all functions, so that the parser tracks them only from their names on.
         shared = PLACEHOLDER.split(call)[0]
         rests = (
             marker_rule(self._rules, call.removeprefix(shared), name=name, arguments=body)
-            for name, body in self._bodies.items()
+            for name, body in self._bodies_by_name.items()
         )
         return f"{self._rules.literal(shared)} {self._rules.choice(rests)}"
 
     def _name_and_body(self, function: Tool) -> tuple[str, str]:
         """Return the expressions for a function's name, and for the body of its calls."""
-        text = quoted(function.name)[1:-1]
+        text = quoted(function.name)[1:-1]  # escaped as in JSON, without the quotes
         # Where a name competes with a marker, as in `to=search` and `to=self`, it is spelled out.
         name = self._rules.literal(text) if self._text_begin else quoted(text)
         json_rule = partial(self._json_rule, lenient=not function.strict)
-        grammar = CallGrammar(self._rules, self._form, _parameters(function), json_rule)
+        grammar = CallGrammar(self._rules, self._tool_format, _parameters(function), json_rule)
         return name, self._rules.rule(grammar.body(name))
 
     def _json_rule(self, schema: dict[str, Any], *, lenient: bool) -> str:
+        """Add `schema` to the grammar's parts, and return a reference to it.
+
+        If `lenient`, llguidance ignores the keywords that it cannot enforce.
+        """
         schema = schema | {"x-guidance": _json_options(lenient=lenient)}
-        if self._form.sorts_keys:
+        if self._tool_format.sorts_keys:
             # llguidance enforces the schema's order, so the model would skip earlier keys.
             schema = json.loads(json.dumps(schema, sort_keys=True))
         part = {"name": f"json{len(self._json_parts)}", "json_schema": schema}
@@ -286,6 +308,7 @@ class _OutputGrammar:
 
 
 def _constraint(constraint: Constraint) -> Part:
+    """Convert a client's constraint to the part named "constraint". Raises `GrammarRefused`."""
     kind = constraint.kind
     text = constraint.text
     if kind == "json_schema":
@@ -307,7 +330,7 @@ def _parameters(function: Tool) -> dict[str, Any]:
         return dict(_schema_part("parameters", schema, lenient=not function.strict)["json_schema"])
     except GrammarRefused as error:
         if not function.strict:
-            return {"type": "object"}
+            return {"type": "object"}  # Allow any arguments, and do not fail the request.
         raise GrammarRefused(f"the parameters of {function.name}: {error}") from error
 
 
@@ -316,6 +339,7 @@ def _json_options(*, lenient: bool) -> dict[str, Any]:
 
 
 def _schema_part(name: str, text: str, *, lenient: bool) -> Part:
+    """Convert the JSON schema `text` to a validated part. Raises `GrammarRefused`."""
     try:
         root = json.loads(text)
         schema = for_grammar(root, root)
@@ -336,6 +360,7 @@ def _error_path(schema: dict[str, Any], error: str) -> str:
     """Return a message prefix with the path of the innermost subschema that causes `error`."""
     shared = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
     path: list[str] = []
+    # Descend into the first child that causes the same error alone, until there is none.
     while len(path) < _ERROR_PATH_DEPTH:
         for step, part in _subschemas(schema):
             if _find_error({"json_schema": {**shared, **part}}) == error:

@@ -1,6 +1,10 @@
 """Encodes prompts for fill-in-the-middle (FIM), as the models' makers do.
 
 The texts before and after the gap are tokenized separately, and never yield control tokens.
+
+A template such as `<|fim_prefix|>…<|fim_suffix|>…<|fim_middle|>` has placeholders for those two
+texts. It is split once into *parts*: an int is a token id, and a string is a placeholder or literal
+text.
 """
 
 import re
@@ -11,7 +15,7 @@ from typing import Any
 from pxd.models.errors import ModelError
 from pxd.models.infill_templates import PLACEHOLDER, PREFIX, SPACED_PREFIX, SUFFIX
 
-_SPACE = "\N{LOWER ONE EIGHTH BLOCK}"
+_SPACE = "\N{LOWER ONE EIGHTH BLOCK}"  # how SentencePiece writes a space
 _END_TOKENS = (
     *("<|fim_pad|>", "<fim_pad>", "<fim-pad>", "<|repo_name|>", "<|fim_repo|>", "<repo_name>"),
     *("<reponame>", "<|file_sep|>", "<file_sep>", "<|file_separator|>", "<|endoftext|>"),
@@ -41,11 +45,13 @@ class InfillEncoder:
         self.ends = tuple(dict.fromkeys((*template_ids, *end_ids)))
 
         control = {token for token, entry in added.items() if entry.special} | {*self.ends}
+        # The ids that a client's text must never turn into.
         self._control = control & (added.keys() - {tokenizer.unk_token_id})
         texts = [added[token].content.lstrip(_SPACE) for token in self._control]
         # The tokenizer of Code Llama makes a FIM prompt of its own around <FILL_ME>.
         self._control_texts = re.compile(f"(?={_any_of([*texts, '<FILL_ME>'])})")
 
+        # A sample shows what the tokenizer adds to a text on its own.
         with_special = tokenizer.encode("a")
         plain = tokenizer.encode("a", add_special_tokens=False)
         self._adds_space = b"".join(map(piece, plain)).startswith(b" ")
@@ -57,7 +63,7 @@ class InfillEncoder:
         `ModelError`, and what `encode` raises."""
         spaced = f" {prefix}" if prefix and self._adds_space else prefix
         texts = {PREFIX: prefix, SPACED_PREFIX: spaced, SUFFIX: suffix}
-        if self._parts[:1] != self._bos_ids:
+        if self._parts[:1] != self._bos_ids:  # unless the template itself begins with BOS
             yield self._bos_ids
         for is_token, parts in groupby(self._parts, key=lambda part: isinstance(part, int)):
             if is_token:
@@ -71,6 +77,8 @@ class InfillEncoder:
 
     def _encode_plain(self, text: str, encode: Encode) -> list[int]:
         """Encode `text` without an added leading space, and check that it has no control token."""
+        # Put a guard first to take the added space, and then drop the guard's tokens. If it merges
+        # with the text, try the next guard.
         guards = _GUARDS if self._adds_space else ("",)
         for guard in guards:
             guard_ids = encode(guard)

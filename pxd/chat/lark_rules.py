@@ -1,4 +1,9 @@
-"""Collects the rules of a grammar in llguidance's dialect of Lark."""
+"""Collects the rules of a grammar in llguidance's dialect of Lark.
+
+llguidance first cuts the output into *lexemes*, and then parses those. A *terminal* (upper case)
+matches one lexeme, and a *rule* (lower case) a sequence of them. A control token is not text, and
+is matched by its id, as `<[id]>`.
+"""
 
 import json
 import re
@@ -14,8 +19,8 @@ class LarkRules:
         """`control` maps the text of each control token to its id. No lexeme matches those."""
         self.lines = ['%llguidance {"no_forcing": true}', "TEXT: /(?s:.*)/"]
         self._control = control
-        self._names: dict[str, str] = {}
-        self._literals: dict[str, str] = {}
+        self._names: dict[str, str] = {}  # of rules and terminals, by their definition
+        self._literals: dict[str, str] = {}  # rule names, by the text that they match
         self._num_names = 0
 
     def new_name(self) -> str:
@@ -56,13 +61,15 @@ class LarkRules:
 
     def up_to(self, marker: str, text: str = "TEXT") -> str:
         """Match the terminal `text`, and then the first occurrence of `marker`."""
-        start = self._split(marker)[0]
-        rest = self.literal(marker.removeprefix(start))
-        if not start:
+        # Split the marker at its first control token. No lexeme runs past such a token.
+        plain_prefix = self._split(marker)[0]
+        rest = self.literal(marker.removeprefix(plain_prefix))
+        if not plain_prefix:
             return f"{self.terminal(text)} {rest}"
         if rest:
-            return f"{self.terminal(f'({text}) {quoted(start)}')} {rest}"
-        return self.rule(f"{self.terminal(text)} {quoted(start)}", "[lazy]")
+            return f"{self.terminal(f'({text}) {quoted(plain_prefix)}')} {rest}"
+        # The marker is all plain text, so only `lazy` makes the match stop there.
+        return self.rule(f"{self.terminal(text)} {quoted(plain_prefix)}", "[lazy]")
 
     def terminal(self, expression: str) -> str:
         """Make one lexeme of an expression."""

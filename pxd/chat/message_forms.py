@@ -2,6 +2,13 @@
 
 Each rewriting leaves the beginning of a growing conversation as it was, so that it hits the prefix
 cache.
+
+Templates differ in what they can print: some know no system role or tools, and some demand that
+user and assistant alternate. `ChatTemplate` first applies `canonical`, and then tries combinations
+of the other functions until nothing is lost. None of them changes its argument.
+
+A *result* is a message with the role "tool". A *mark* is the one character that stands for an image
+in a message's text.
 """
 
 import json
@@ -40,7 +47,7 @@ def canonical(chat: Chat) -> list[Message]:
     Most templates print neither names nor call ids. So speakers' names move into the text, and
     tool results are put in the order of their calls.
     """
-    assistants = {message.name for message in chat if message.role == "assistant"} - {""}
+    assistant_names = {message.name for message in chat if message.role == "assistant"} - {""}
     matcher = _ResultMatcher()
     normalized: list[Message] = []
     for are_results, messages in groupby(chat, lambda message: message.role == "tool"):
@@ -49,7 +56,7 @@ def canonical(chat: Chat) -> list[Message]:
             continue
         for message in messages:
             # A single assistant would only learn to begin its responses with its name.
-            shows_name = message.role != "assistant" or len(assistants) > 1
+            shows_name = message.role != "assistant" or len(assistant_names) > 1
             if shows_name and message.content and message.name not in ("", message.role):
                 message = replace(message, content=f"{message.name}: {message.content}")
             if message.role == "assistant":
@@ -76,11 +83,12 @@ class _ResultMatcher:
 
     def __init__(self) -> None:
         self._calls: list[ToolCall] = []
+        # The number of the latest call with each id, and with each tool name.
         self._by_id: dict[str, int] = {}
         self._by_name: dict[str, int] = {}
-        self._unanswered: list[int] = []
+        self._unanswered: list[int] = []  # of the assistant's latest turn
         # The call that a model would assume the next result to answer.
-        self._next = 0
+        self._expected_number = 0
         # Each call's position in its turn, from 1.
         self._positions: list[int] = []
 
@@ -88,7 +96,7 @@ class _ResultMatcher:
         """Note the calls of an assistant's message."""
         if not same_turn:
             self._unanswered = []
-            self._next = len(self._calls)
+            self._expected_number = len(self._calls)
         for call in calls:
             number = len(self._calls)
             self._by_id[call.id] = number
@@ -102,23 +110,23 @@ class _ResultMatcher:
         late, its text names the call."""
         # Results with a known id are matched first.
         results = sorted(results, key=lambda result: result.tool_call_id not in self._by_id)
-        matched = [(self._match(result), result) for result in results]
-        first = self._next
+        matched = [(self._claim_call(result), result) for result in results]
+        first = self._expected_number
         ordered = []
-        # Late and unmatched results go last.
+        # Sort by call number. Numbers below `first` go last: late results, and -1 for no match.
         for number, result in sorted(matched, key=lambda pair: (pair[0] < first, pair[0])):
             if number >= 0:
                 call = self._calls[number]
                 result = replace(result, tool_call_id=call.id)
-                if number != self._next:
+                if number != self._expected_number:
                     called = f"{call.name}({call.arguments[:_QUOTED_ARGUMENTS]})"
                     label = f"Result of call {self._positions[number]}, {called}:"
                     result = replace(result, content=f"{label}\n{result.content}")
-            self._next += 1
+            self._expected_number += 1
             ordered.append(result)
         return ordered
 
-    def _match(self, result: Message) -> int:
+    def _claim_call(self, result: Message) -> int:
         """Return the number of a result's call, or -1, and mark that call as answered.
 
         Match by id, or else by the tool's name: the first unanswered such call, or the latest.
@@ -197,6 +205,7 @@ def calls_apart(chat: Chat) -> list[Message]:
 
 
 def _index_after_call(chat: Chat, call_id: str) -> int:
+    """Return the index after this call's message; the end if it is not in the current turn."""
     for index in range(len(chat) - 1, -1, -1):
         if any(call.id == call_id for call in chat[index].calls):
             return index + 1
@@ -262,6 +271,7 @@ def images_by_user(chat: Chat, *, alternating: bool) -> list[Message]:
     moved: list[Message] = []
     pending_images = ""
 
+    # `pending_images` has the references and marks that wait for the next user message.
     def add_user(message: Message) -> None:
         nonlocal pending_images
         if alternating and moved[-1].role == "tool":

@@ -1,4 +1,8 @@
-"""Builds short test prompts with a model's own tokenizer and chat template."""
+"""Builds short test prompts with a model's own tokenizer and chat template.
+
+A *probe* is a prompt whose next token is obvious. pxd's self-test uses them to notice a model that
+loads but computes nonsense.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any

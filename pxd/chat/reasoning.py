@@ -1,6 +1,9 @@
 """Separates a model's reasoning from its content while the text streams in.
 
 mlx-lm has the same markers, but importing it needs MLX, which a node that takes requests may lack.
+
+*Markers* are the texts around the reasoning, such as `<think>` and `</think>`. *Content* is the
+response that follows it.
 """
 
 import re
@@ -81,12 +84,12 @@ class ReasoningParser:
     def __init__(self, markers: ReasoningMarkers | None, *, begun: bool = False) -> None:
         """`begun` says that the prompt already ends with the first marker."""
         self._markers = markers or ReasoningMarkers("", "")
-        self._held = ""
+        self._pending = ""  # text that has arrived, but was not returned yet
         self._state: Literal["start", "reasoning", "gap", "content"] = (
             "start" if markers else "content"
         )
         self._prompt_opens_reasoning = begun
-        self._has_reasoning = False
+        self._has_reasoning = False  # whether any was returned; until then, strip white space
         self.call = "", ""
         """The markers around tool calls. A call that ends the output inside the reasoning counts as
         content, because some models forget to end their reasoning first."""
@@ -103,18 +106,18 @@ class ReasoningParser:
 
     def add(self, text: str) -> tuple[str, str]:
         """Take more output, and return the new (reasoning, content)."""
-        self._held += text
+        self._pending += text
         if self._state == "start":
             self._find_start()
         reasoning = self._take_reasoning() if self._state == "reasoning" else ""
         if self._state == "gap":
             self._skip_gap()
-        content = self._take(len(self._held)) if self._state == "content" else ""
+        content = self._take(len(self._pending)) if self._state == "content" else ""
         return reasoning, content
 
     def finish(self) -> tuple[str, str]:
         """Return the text that was held back; the text has ended."""
-        rest = self._take(len(self._held))
+        rest = self._take(len(self._pending))
         if self.is_reasoning:
             begin, end = self.call
             call_start = len(rest)
@@ -127,58 +130,64 @@ class ReasoningParser:
         return "", rest
 
     def _take(self, end: int) -> str:
-        taken = self._held[:end]
-        self._held = self._held[end:]
+        """Remove the first `end` pending characters, and return them."""
+        taken = self._pending[:end]
+        self._pending = self._pending[end:]
         return taken
 
     def _find_start(self) -> None:
+        """Leave the state "start", unless the pending text could still become a marker."""
         begin = self._markers.begin
         end = self._markers.end
         plain = self._markers.plain
-        text = self._held.lstrip()
+        text = self._pending.lstrip()
         if text.startswith(begin):
-            self._held = text.removeprefix(begin)
+            self._pending = text.removeprefix(begin)
             self._state = "reasoning"
         elif plain and text.startswith(plain):
-            self._held = text.removeprefix(plain)
+            self._pending = text.removeprefix(plain)
             self._state = "gap"
         elif text.startswith(end):
             # Some models skip their reasoning this way.
-            self._held = text.removeprefix(end)
+            self._pending = text.removeprefix(end)
             self._state = "gap"
         elif not any(marker.startswith(text) for marker in (begin, end, plain)):
             self._state = "reasoning" if self._prompt_opens_reasoning else "content"
 
     def _take_reasoning(self) -> str:
+        """Consume and return the reasoning that is certain. At its end marker, go to "gap"."""
         if not self._has_reasoning:
-            self._held = self._held.lstrip()
+            self._pending = self._pending.lstrip()
         end = self._markers.end
-        index = self._held.find(end)
-        length = index if index >= 0 else self._safe_length(end, self.call[0])
-        reasoning = self._held[:length].rstrip()
+        index = self._pending.find(end)
+        call_begin, _ = self.call
+        length = index if index >= 0 else self._safe_length(end, call_begin)
+        reasoning = self._pending[:length].rstrip()
         if index >= 0:
-            self._held = self._held[index + len(end) :]
+            self._pending = self._pending[index + len(end) :]
             self._state = "gap"
         else:
-            self._held = self._held[len(reasoning) :]
+            # Trailing white space stays pending, since the end marker may follow.
+            self._pending = self._pending[len(reasoning) :]
         if reasoning:
             self._has_reasoning = True
         return reasoning
 
     def _skip_gap(self) -> None:
-        self._held = self._held.lstrip()
+        """Drop white space and the `after` marker, and go to "content" once that is decided."""
+        self._pending = self._pending.lstrip()
         after = self._markers.after
-        is_partial_marker = self._held != after and after.startswith(self._held)
-        if self._held and not is_partial_marker:
-            self._held = self._held.removeprefix(after)
+        is_partial_marker = self._pending != after and after.startswith(self._pending)
+        if self._pending and not is_partial_marker:
+            self._pending = self._pending.removeprefix(after)
             self._state = "content"
 
     def _safe_length(self, end: str, call: str) -> int:
         """Return how much held text comes before any possible start of `end` or `call`."""
-        call_start = self._held.find(call) if call else -1
+        call_start = self._pending.find(call) if call else -1
         if call_start >= 0:
             return call_start
-        return len(self._held) - max(_overlap(end, self._held), _overlap(call, self._held))
+        return len(self._pending) - max(_overlap(end, self._pending), _overlap(call, self._pending))
 
 
 def _overlap(marker: str, text: str) -> int:

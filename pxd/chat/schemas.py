@@ -1,6 +1,11 @@
 """Rewrites JSON schemas for llguidance, and validates output where a grammar is not enough.
 
 Both may take any time, so they run in `pxd.chat.tokenization.chat_worker`.
+
+llguidance, which constrains sampling, lacks some JSON Schema keywords. `for_grammar` replaces them
+with equivalents where it can, and otherwise drops them. For such schemas, `violation` checks the
+finished output. A *part* is any subschema, and `root` is the whole schema, which `$ref` points
+into.
 """
 
 import json
@@ -14,8 +19,10 @@ import regex
 
 from pxd.chat.tools.argument_types import Schema, resolve
 
+# Keywords whose value maps names to subschemas. Those names are not keywords.
 PARTS_BY_NAME = frozenset({"$defs", "definitions", "patternProperties", "properties"})
 
+# Keywords whose value is data, which must not be rewritten.
 _LITERAL_KEYWORDS = frozenset({"const", "default", "enum", "examples"})
 _FORMATS = frozenset(
     ["date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"],
@@ -28,7 +35,10 @@ _KEY_FORMATS = {
 _MAX_SETS = 400
 """The most arrays that a grammar lists for `uniqueItems`: all orders of up to five values."""
 
+# Finds the keywords that a grammar only approximates, and lookarounds in patterns.
 _APPROXIMATED = regex.compile(r'"(?:uniqueItems|propertyNames|oneOf)"|\(\?<?[=!]')
+# Matches a whole lookahead or lookbehind in a pattern. The first line skips escapes and character
+# classes, whose parentheses do not count. The second matches the group, with nested ones.
 _LOOKAROUND = regex.compile(
     r"(?P<atom>\\.|\[(?:\\.|[^\]\\])*+\])(*SKIP)(*FAIL)"
     r"|\(\?<?[=!](?P<body>(?:(?&atom)|[^()]|\((?&body)\))*+)\)"
@@ -49,7 +59,7 @@ def for_grammar(part: Any, root: Any) -> Any:
         return [for_grammar(child, root) for child in part]
     if not isinstance(part, dict):
         return part
-    if part.get("not") in ({}, True):
+    if part.get("not") in ({}, True):  # "Not anything" is the schema False, which allows nothing.
         return False
     part = _rewrite_property_names(part, root)
     rewritten = {}
@@ -149,10 +159,12 @@ def violation(schema: str, text: str) -> str:
     def parse_exactly(word: str) -> int | Decimal:
         # As a float, 0.3 is no multiple of 0.1.
         exact = Decimal(word)
+        # 1.0 counts as an integer. The limit on digits keeps 1e999999999 from being expanded.
         return int(exact) if exact.adjusted() < 400 and exact == int(exact) else exact
 
     rules = json.loads(schema, parse_float=parse_exactly)
     value = json.loads(text, parse_float=parse_exactly)
+    # A list as `items` describes a tuple in draft 7, and is invalid in draft 2020-12.
     has_old_tuples = regex.search(r'"items"\s*:\s*\[', schema)
     draft = Draft7Validator if has_old_tuples else Draft202012Validator
     validator = validators.extend(draft, {"pattern": pattern})

@@ -1,4 +1,8 @@
-"""Fits the variables of a request to a chat template."""
+"""Fits the variables of a request to a chat template.
+
+Clients send `reasoning_effort`, but templates have other names for it, and know only some of the
+levels in `EFFORTS`. Both are learned from the template's source text.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -40,7 +44,8 @@ class TemplateOptions:
         rank = EFFORTS.index(resolved.pop("reasoning_effort"))
         # Of two that are equally near, the higher one wins.
         nearest = min(reversed(self._efforts), key=lambda level: abs(EFFORTS.index(level) - rank))
-        return self._effort_options(nearest) | resolved
+        return self._effort_options(nearest) | resolved  # A variable that the client set wins.
 
     def _effort_options(self, effort: str) -> dict[str, Any]:
+        """Return options that set all of the template's effort variables to `effort`."""
         return dict.fromkeys(self._variables, effort)

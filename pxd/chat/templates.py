@@ -5,6 +5,9 @@ Most templates are written in Jinja. mlx-lm has some in Python, for models witho
 Templates silently drop what they do not support. So `ChatTemplate` first renders small chats of
 *sentinels*, unique words that can be searched for in the prompt, to learn what its template prints.
 A real chat is then tried in several forms (see `message_forms`), until one is printed in full.
+
+A *mark* is the one character that stands for an image in a message's text. *Markers* are something
+else: the texts around reasoning and tool calls, such as `<think>`.
 """
 
 import hashlib
@@ -51,8 +54,8 @@ class _CallStyle(NamedTuple):
     """The form in which a template wants the calls in a chat."""
 
     ids: Literal["any", "nine characters", "function and number"] = "any"
-    has_null_content: bool = False
-    has_text_arguments: bool = False
+    has_null_content: bool = False  # A message with only calls has None as content, and not "".
+    has_text_arguments: bool = False  # Arguments are a JSON string, and not a dict.
 
 
 class ChatTemplate:
@@ -81,11 +84,14 @@ class ChatTemplate:
             eos: The texts of the tokens that end an output.
             markers: The reasoning markers to use if the template prints no reasoning.
         """
+        # The order matters: each test below renders with what the earlier ones have found.
         self._render = render
         self._developer_role = "developer" if "developer" in source else "system"
+        # The roles whose content must be passed as [{"type": "text", "text": …}].
         self._roles_in_parts: frozenset[str] = frozenset()
         self._style = _CallStyle()
         replaced = sorted(set(_REPLACED.findall(source)), key=len, reverse=True)
+        # "(?!)" never matches.
         self._replaced = re.compile("|".join(map(re.escape, replaced)) or "(?!)")
         # A few templates refuse an assistant's message without a reasoning field. Try without one.
         self._needs_reasoning = False
@@ -129,7 +135,7 @@ class ChatTemplate:
         return bool(self._try_write(_sentinel_chat(("user",)), options | _THINKING, ()))
 
     def _detect_parts(self, chat: Sequence[Message]) -> None:
-        """Pass texts as parts only for roles whose plain strings are not printed."""
+        """Add a role to `_roles_in_parts` if that makes the template print all of `chat`."""
         before = self._roles_in_parts
         for role in dict.fromkeys(message.role for message in chat):
             self._roles_in_parts = before | {role}
@@ -138,14 +144,14 @@ class ChatTemplate:
         self._roles_in_parts = before
 
     def _detect_call_style(self) -> None:
-        """Find out in which form the template wants calls."""
+        """Try each `_CallStyle` on a sample call, and set `_style` to the best that prints it."""
         call = ToolCall(
             "functions.any:0", _sentinel(0, "name"), json.dumps({_sentinel(0, "key"): "x"})
         )
         result = Message("tool", _sentinel(2), tool_call_id=call.id)
         chat = [*_sentinel_chat(("user",)), Message("assistant", "", "", (call,)), result]
         tools = _TOOLS if self._takes_tools_alone else ()
-        ranks: dict[_CallStyle, tuple[bool, bool, int]] = {}
+        ranks: dict[_CallStyle, tuple[bool, bool, int]] = {}  # The lowest wins.
         for ids in ("any", "nine characters", "function and number"):
             for has_null_content, has_text_arguments in product((False, True), repeat=2):
                 self._style = _CallStyle(ids, has_null_content, has_text_arguments)
@@ -198,7 +204,7 @@ class ChatTemplate:
                 try:
                     return self._write_checked(form, options, template_tools)
                 except Exception as error:  # noqa: BLE001 - templates refuse by any exception
-                    refusal = refusal or error
+                    refusal = refusal or error  # Report that of the least changed form.
         assert refusal is not None
         raise refusal
 
@@ -215,14 +221,14 @@ class ChatTemplate:
             yield chat, ()
         elif takes_tools or self._takes_tools_with_system:
             if not takes_tools:
-                chat = [Message("system", ""), *chat]
+                chat = [Message("system", ""), *chat]  # Tools are printed only with one.
             yield chat, tools
             yield chat, [with_plain_schema(tool) for tool in tools]
             if (
                 self.tool_format.notation == "object"
                 and self.tool_format.trigger == GENERIC.trigger
             ):
-                # This is the template's own way to offer tools, in other words.
+                # The model uses the generic format, so pxd's own list of tools suits it too.
                 yield with_tools(chat, tools, self.tool_format), ()
         else:
             yield with_tools(chat, tools, self.tool_format), ()
@@ -233,9 +239,12 @@ class ChatTemplate:
         as_text = calls_as_text(chat, self.tool_format)
         forms = []
         if self.tool_format.origin == "template" or self.tool_format.refusal:
+            # Leave the calls to the template.
             forms = [chat, calls_apart(chat), in_turns(chat), calls_apart(in_turns(chat))]
         elif self._takes_tools_alone or self._takes_tools_with_system:
+            # The template knows tools, but prints no calls.
             forms = [as_text, in_turns(as_text)]
+        # The last resort needs no support for tools at all.
         forms += [results_by_user(as_text), in_turns(results_by_user(as_text))]
         if any(message.role != "user" and MARK.search(message.content) for message in chat):
             # Many templates drop or refuse these images.
@@ -246,45 +255,51 @@ class ChatTemplate:
         self, chat: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
     ) -> str:
         """Render a chat. Raise `ModelError` if the prompt lacks any of its texts or images."""
-        text = self._write(chat, options, tools)
+        prompt = self._write(chat, options, tools)
         sentinels = [_with_sentinels(index, message) for index, message in enumerate(chat)]
         try:
             # A prompt may contain a short text by chance, but a sentinel only if it was printed.
-            printed = self._write(sentinels, options, tools)
+            sentinel_prompt = self._write(sentinels, options, tools)
         except Exception:  # noqa: BLE001 - a template may need texts of a certain form
-            printed = "".join(part for message in sentinels for part in _expected_texts(message))
-        if _IMAGE_SENTINEL.findall(printed) != _IMAGE_SENTINEL.findall(
+            # Let the checks of sentinels pass, and rely on the search for the real texts.
+            sentinel_prompt = "".join(
+                part for message in sentinels for part in _expected_texts(message)
+            )
+        if _IMAGE_SENTINEL.findall(sentinel_prompt) != _IMAGE_SENTINEL.findall(
             "".join(m.content for m in sentinels)
         ):
             raise ModelError("the model's chat template leaves out images, or changes their order")
         offset = 0
         for index, message in enumerate(chat):
-            offset = _find_message(message, text, offset, self._replaced)
-            if offset < 0 or not all(part in printed for part in _expected_texts(sentinels[index])):
+            offset = _find_message(message, prompt, offset, self._replaced)
+            if offset < 0 or not all(
+                part in sentinel_prompt for part in _expected_texts(sentinels[index])
+            ):
                 raise ModelError(
                     f"the model's chat template drops all or part of the {message.role} text in "
                     f"message {index + 1}; move it to another message"
                 )
-        return text
+        return prompt
 
     def _write(
         self, chat: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
     ) -> str:
+        """Convert a chat to the dicts that templates take, and render it without any checks."""
         variables = (
             {**options, "tools": [as_function(tool) for tool in tools]} if tools else options
         )
         calls: dict[str, dict[str, Any]] = {}
         numbers = count()
-        written = []
+        message_dicts = []
         for message in chat:
-            form = self._message_dict(message, calls)
+            message_dict = self._message_dict(message, calls)
             for call in message.calls:
                 calls[call.id] = self._call_dict(call, next(numbers))
-                form.setdefault("tool_calls", []).append(calls[call.id])
-            written.append(form)
+                message_dict.setdefault("tool_calls", []).append(calls[call.id])
+            message_dicts.append(message_dict)
         if marks := [mark for message in chat for mark in MARK.findall(message.content)]:
-            return render_images(self._render, self.placeholder, marks, written, variables)
-        return self._render(written, **{"add_generation_prompt": True, **variables})
+            return render_images(self._render, self.placeholder, marks, message_dicts, variables)
+        return self._render(message_dicts, **{"add_generation_prompt": True, **variables})
 
     def _message_dict(
         self, message: Message, calls: Mapping[str, dict[str, Any]]
@@ -293,19 +308,19 @@ class ChatTemplate:
         role = self._developer_role if message.role == "developer" else message.role
         in_parts = role in self._roles_in_parts or MARK.search(message.content)
         content = as_parts(message.content) if in_parts else message.content
-        form: dict[str, Any] = {"role": role, "content": content}
+        fields: dict[str, Any] = {"role": role, "content": content}
         if message.reasoning or (self._needs_reasoning and role == "assistant"):
-            form["reasoning_content"] = form["reasoning"] = message.reasoning
+            fields["reasoning_content"] = fields["reasoning"] = message.reasoning
             if not (message.calls and message.content):
                 # This is gpt-oss's field. It refuses thinking, content and calls in one message.
-                form["thinking"] = message.reasoning
+                fields["thinking"] = message.reasoning
         if message.calls and not message.content and self._style.has_null_content:
-            form["content"] = None
+            fields["content"] = None
         if message.role == "tool":
             call = calls.get(message.tool_call_id)
-            form["tool_call_id"] = call["id"] if call else self._adapt_id(message.tool_call_id)
-            form["name"] = call["function"]["name"] if call else message.name
-        return form
+            fields["tool_call_id"] = call["id"] if call else self._adapt_id(message.tool_call_id)
+            fields["name"] = call["function"]["name"] if call else message.name
+        return fields
 
     def _call_dict(self, call: ToolCall, number: int) -> dict[str, Any]:
         arguments: Any = call.arguments
@@ -345,6 +360,7 @@ def _sentinel_chat(roles: Sequence[Any]) -> list[Message]:
 
 
 def _with_sentinels(index: int, message: Message) -> Message:
+    """Return message number `index` with sentinels in place of its texts and calls."""
     calls = tuple(
         ToolCall(
             call.id, _sentinel(index, f"name{number}of"), json.dumps({_sentinel(index, "key"): "x"})
@@ -361,7 +377,7 @@ def _with_sentinels(index: int, message: Message) -> Message:
 def _expected_texts(message: Message) -> list[str]:
     """Return the texts that a message of sentinels must leave in the prompt."""
     called = [part for call in message.calls for part in (call.name, *json.loads(call.arguments))]
-    return [*MARK.split(message.content)[::2], *called]
+    return [*MARK.split(message.content)[::2], *called]  # Even pieces are text; odd ones, marks.
 
 
 def _find_message(message: Message, text: str, begin: int, replaced: re.Pattern[str]) -> int:
@@ -369,7 +385,7 @@ def _find_message(message: Message, text: str, begin: int, replaced: re.Pattern[
     if message.role == "assistant":
         # Templates correctly leave out its reasoning from earlier turns.
         return begin
-    for content in MARK.split(message.content)[::2]:
+    for content in MARK.split(message.content)[::2]:  # the texts between the images
         for part in replaced.split(content):
             begin = _find_text(part.strip(), text, begin)
             if begin < 0:

@@ -1,4 +1,9 @@
-"""Scales images for the vision encoder of a GGUF model, and says which tokens stand for them."""
+"""Scales images for the vision encoder of a GGUF model, and says which tokens stand for them.
+
+The encoder is in the model's mmproj file, which `Projector` describes. Its `sizes` are the (width,
+height) to which an image is scaled in turn, so the last is the final size. Its `text` is what
+stands for an image of that size in a prompt.
+"""
 
 import zlib
 from collections.abc import Callable
@@ -22,7 +27,7 @@ class GgufImageProcessor:
         self._projector = Projector(directory)
         self._encode = encode
         text = self._projector.kind.token
-        self._token, *others = encode(text)
+        self._token, *others = encode(text)  # the id that image embeddings replace
         if others:
             raise ModelError(f"the model has no token {text}; is the mmproj file another model's?")
 
@@ -42,6 +47,7 @@ class GgufImageProcessor:
             token=self._token,
             token_text=projector.kind.token,
             count=len(self._span(text)),
+            # Only M-RoPE needs the grid of tokens. One token covers `side` x `side` pixels.
             rows=height // projector.side if projector.mrope else 0,
             columns=width // projector.side if projector.mrope else 0,
             bidirectional=projector.bidirectional,

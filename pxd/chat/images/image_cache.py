@@ -3,6 +3,9 @@
 Agents send all their screenshots again in every turn, which then costs only their hashing.
 
 A cache belongs to one `TokenizerProcess`, and so to one set of the processor's settings.
+
+A *layout* says which tokens stand for an image in a prompt. A *tenant* is the API key that a
+request came with.
 """
 
 import hashlib
@@ -47,6 +50,7 @@ class ImageLayoutCache:
         """`read` runs a tenant's job, and raises `UnusableImage` or `DecoderStopped`."""
         self._read = read
         # By tenant, so that none can tell from the time which images others have sent.
+        # An LRU cache from (tenant, digest) to the layout, or to the reason for a refusal.
         self._known: OrderedDict[tuple[str, bytes], ImageLayout | str] = OrderedDict()
         self._tenant_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
@@ -87,6 +91,7 @@ class ImageLayoutCache:
         return layouts
 
     async def _estimate(self, digest: bytes, file: bytes, tenant: str) -> int:
+        """Return an image's tokens without decoding it; 0 for an image that will be refused."""
         if (known := self._known.get((tenant, digest))) is not None:
             return 0 if isinstance(known, str) else known.count
         try:
@@ -101,6 +106,7 @@ class ImageLayoutCache:
         key = tenant, digest
         if key not in self._known:
             # The choices of a request come at the same time, with the same images.
+            # With the lock, one of them decodes an image, and the others find it cached.
             async with self._tenant_locks[tenant]:
                 try:
                     if key not in self._known:
@@ -110,7 +116,7 @@ class ImageLayoutCache:
                 except UnusableImage as error:
                     self._known[key] = str(error)
                 except DecoderStopped as error:
-                    return str(error)
+                    return str(error)  # Not cached: the next attempt may succeed.
         self._known.move_to_end(key)
         if len(self._known) > MAX_KEPT:
             self._known.popitem(last=False)
@@ -118,6 +124,7 @@ class ImageLayoutCache:
 
 
 def _check_limits(images: Sequence[MessageImage]) -> None:
+    """Raise `ImagesRefused` for files that are too large, and the oldest beyond `MAX_IMAGES`."""
     reasons = {}
     for index, image in enumerate(images):
         if index < len(images) - MAX_IMAGES:

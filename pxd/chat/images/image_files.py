@@ -35,7 +35,8 @@ _FORMATS = (
 _SCALE_DOWN = f"more than {MAX_PIXELS // 10**6} megapixels; scale it down"
 _PNG_CHANNELS = {0: 1, 2: 3, 3: 1, 4: 2, 6: 4}
 """The number of channels for each PNG color type."""
-_JPEG_SEGMENT = re.compile(rb"\xff([\xc0-\xcf\xda-\xfe])(..)", re.DOTALL)
+# The start of a segment: its kind, and its length, which counts from the end of the kind.
+_JPEG_SEGMENT = re.compile(rb"\xff(?P<kind>[\xc0-\xcf\xda-\xfe])(?P<length>..)", re.DOTALL)
 _START_OF_SCAN = b"\xda"
 _END_OF_IMAGE = b"\xff\xd9"
 _LAST_BLOCKS = 4
@@ -113,6 +114,7 @@ def _check_size(width: int, height: int) -> None:
 
 def _check_png_complete(png: bytes, width: int, height: int) -> None:
     """Raise `EOFError` if a PNG lacks rows. Pillow would silently leave them black."""
+    # These are fields of the IHDR chunk, which always comes first.
     bit_depth = png[24]
     color_type = png[25]
     # Each row begins with a byte for its filter.
@@ -125,7 +127,7 @@ def _check_png_complete(png: bytes, width: int, height: int) -> None:
         if kind == b"IEND":
             raise EOFError("rows are missing")
         if kind == b"IDAT":
-            data_start = offset + 8
+            data_start = offset + 8  # after the chunk's length and type
             missing_bytes -= len(
                 inflater.decompress(png[data_start : data_start + size], missing_bytes)
             )
@@ -140,12 +142,13 @@ def _check_jpeg_complete(jpeg: bytes) -> None:
     """
     # Skip whole segments, since a thumbnail in one has markers of its own.
     marker = _JPEG_SEGMENT.search(jpeg)
-    while marker and marker[1] != _START_OF_SCAN:
-        segment_end = marker.end(1) + int.from_bytes(marker[2])
+    while marker and marker["kind"] != _START_OF_SCAN:
+        segment_end = marker.end("kind") + int.from_bytes(marker["length"])
         marker = _JPEG_SEGMENT.search(jpeg, segment_end)
     end = jpeg.find(_END_OF_IMAGE, marker.end()) if marker else -1
     if end < 0:
         return  # Decoding will fail.
+    # About 1 kB of arbitrary data, without 0xFF, which would begin a marker.
     longer = jpeg[:end].rstrip(b"\xff") + bytes(range(255)) * 4 + _END_OF_IMAGE
     if np.count_nonzero(_block_means(jpeg) != _block_means(longer)) > _LAST_BLOCKS:
         raise EOFError("its lower part is missing")
@@ -154,7 +157,7 @@ def _check_jpeg_complete(jpeg: bytes) -> None:
 def _block_means(jpeg: bytes) -> np.ndarray:
     """Return the brightness of each block of 8 x 8 pixels, which is fast to decode."""
     image = Image.open(io.BytesIO(jpeg), formats=_FORMATS)
-    image.draft("L", (1, 1))
+    image.draft("L", (1, 1))  # Ask for the smallest scale, which is 1/8.
     return np.asarray(image.convert("L"))
 
 
@@ -173,10 +176,12 @@ def _scale_color_key(image: Image.Image) -> None:
         if raw_mode == "RGB;16B":
             image.info["transparency"] = tuple(value >> 8 for value in key)
         elif raw_mode in ("L;2", "L;4"):
+            # Gray of 2 or 4 bits: 85 is 255 / 3, and 17 is 255 / 15.
             image.info["transparency"] = key * (85 if raw_mode == "L;2" else 17)
 
 
 def _flatten_on_white(image: Image.Image) -> Image.Image:
+    """Convert an image to 8-bit RGB, with white behind any transparency."""
     if image.mode == "I;16":
         # `convert` would clip the values instead of scaling them.
         gray16 = np.asarray(image)

@@ -1,6 +1,10 @@
 """Keeps track of images while a chat is text: each is one character, its mark.
 
 Marks are lone surrogates. No client's text has those, since it reaches a worker as UTF-8.
+
+The n-th image of a chat has the n-th mark, so messages can be merged and moved as plain strings. A
+chat template writes the same *placeholder*, such as `<image>`, for every image; `render_images`
+turns those back into marks.
 """
 
 import re
@@ -13,7 +17,7 @@ from msgspec.structs import replace
 from pxd.chat.conversation import Message
 from pxd.models.errors import ModelError
 
-MARK = re.compile("([\ud800-\udbff])")
+MARK = re.compile("([\ud800-\udbff])")  # The group makes `split` keep the marks.
 _FIRST_MARK = 0xD800
 _ESCAPED_PLACEHOLDER = "q7typed7placeholder7q"
 """Stands for a placeholder in a client's text while a template runs. No filter changes it."""

@@ -2,6 +2,9 @@
 
 The model's type chooses the classes, and they get their settings as values: `from_pretrained` needs
 torchvision for videos, and would load whatever else the model's files name.
+
+The processor gives the vision encoder's input arrays, and the tokens that stand for the image in a
+prompt. Their *span* reaches from the first image token to the last, and a *layout* describes it.
 """
 
 import inspect
@@ -68,7 +71,8 @@ class ModelImageProcessor:
 
     def lay_out(self, file: bytes) -> ImageLayout:
         """Return an image's layout. This decodes the whole file, to find any damage early."""
-        return self._process(file, _ONLY_SHAPES)[0]
+        layout, _, _ = self._process(file, _ONLY_SHAPES)
+        return layout
 
     def preprocess(self, file: bytes) -> ImageInputs:
         """Return the tokens of an image's span, and the vision encoder's input arrays."""
@@ -111,7 +115,7 @@ class ModelImageProcessor:
         has_gaps = len(positions) < len(tokens)
         if not tokens or (must_be_contiguous and has_gaps):
             raise ModelError("the model's processor does not match its config.json; pull it again")
-        # Pixels are still single bytes if they were not rescaled.
+        # Count at least 4 bytes a value: `lay_out` leaves pixels as uint8, `preprocess` does not.
         if sum(max(array.itemsize, 4) * array.size for array in arrays.values()) > MAX_ARRAY_BYTES:
             raise ModelError(
                 f"the model's processor makes {len(tokens)} tokens of this image, too many for "
@@ -119,6 +123,7 @@ class ModelImageProcessor:
             )
         rows = columns = 0
         if vision.mrope:
+            # The grid is (time, height, width) in patches, of which each token merges a square.
             _, rows, columns = arrays["image_grid_thw"][0] // processor.image_processor.merge_size
         layout = ImageLayout(
             placeholder=processor.image_token,
@@ -160,6 +165,7 @@ class ModelImageProcessor:
 def _limit_area(qwen: Any) -> None:
     """Have Qwen's processor scale images down to the size for which plans reserve memory."""
     pixels = MAX_IMAGE_TOKENS * (qwen.patch_size * qwen.merge_size) ** 2
+    # Despite their names, these are the min and max area in pixels.
     qwen.size.shortest_edge = min(qwen.size.shortest_edge, pixels)
     qwen.size.longest_edge = min(qwen.size.longest_edge, pixels)
 
@@ -186,6 +192,7 @@ def _classes(architecture: str) -> tuple[Any, Any]:
 
 def _import_class(name: Any, prefix: str) -> Any:
     """Import a class from its own module: the package has only a dummy of some without PyTorch."""
+    # Derive the package from the class: "Qwen2VLImageProcessorPil" is in "qwen2_vl".
     model = re.sub(r"(Image)?Processor(Pil)?$", "", name)
     model = re.sub(r"(?<=\d)_?VL$", "_vl", model).lower()
     return getattr(import_module(f"transformers.models.{model}.{prefix}_{model}"), name)
@@ -202,6 +209,7 @@ def _check_settings(settings: Config, *, has_areas: bool) -> None:
             continue
         if is_area and isinstance(value, dict):
             value = value.get("shortest_edge")
+        # A setting may be a dict, a list or a single number.
         sizes = value.values() if isinstance(value, dict) else np.ravel(np.array(value, object))
         limit = MAX_PIXELS if is_area else MAX_SETTING
         if any(n is not None and not (isinstance(n, int) and 0 < n <= limit) for n in sizes):

@@ -1,4 +1,9 @@
-"""Expands the images in a prompt's text, and finds their spans among its tokens."""
+"""Expands the images in a prompt's text, and finds their spans among its tokens.
+
+In the rendered prompt, each image is one character, its *mark*. The mark is replaced with the
+image's *expansion*: many image tokens, perhaps with separators. After tokenizing, the image's
+*span* reaches from its first image token to its last.
+"""
 
 import zlib
 from collections.abc import Callable, Sequence
@@ -47,16 +52,19 @@ def expand_images(
     pieces = MARK.split(text)
     order = [number_of(mark) for mark in pieces[1::2]]
     if sorted(order) != list(range(len(images))):
+        # Marks are lone surrogates. A JSON escape in a call's arguments can produce a stray one.
         raise ModelError("the arguments of a tool call contain an unpaired surrogate")
-    pieces[1::2] = (zlib.decompress(images[number][1].expansion).decode() for number in order)
+    layouts = [layout for _, layout in images]
+    pieces[1::2] = (zlib.decompress(layouts[number].expansion).decode() for number in order)
     tokens = encode("".join(pieces))
-    _, first_layout = images[0]  # All layouts have the same image token.
+    first_layout = layouts[0]  # All layouts have the same image token.
     positions = [index for index, token in enumerate(tokens) if token == first_layout.token]
     # The texts between the images may have that token too.
     counts = [piece.count(first_layout.token_text) for piece in pieces]
     if sum(counts) != len(positions):
         raise _mismatch()
     spans = []
+    # Go through `positions`: skip those of the text before an image, then take the image's.
     num_seen = 0
     for number, num_in_text, num_in_image in zip(order, counts[::2], counts[1::2], strict=False):
         digest, layout = images[number]

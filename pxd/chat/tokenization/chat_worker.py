@@ -1,8 +1,9 @@
-"""Runs a model's tokenizer and chat template: the process `python -m
-pxd.chat.tokenization.chat_worker FD`.
+"""The child process that runs a model's tokenizer and chat template, which are untrusted.
 
-It loads the tokenizer, and is a fork server from then on, for exactly as long as the daemon holds
-the other end of the socket FD. Each of its workers answers each job with one reply, in order.
+The daemon starts it as `python -m pxd.chat.tokenization.chat_worker FD`, and sends `LoadTokenizer`
+over the socket FD. From then on it is a fork server, until the daemon closes that socket: it forks
+workers, which inherit the loaded tokenizer. A worker answers each `Job` with one `JobResult`, in
+order. The structs below are those messages.
 """
 
 import logging
@@ -105,8 +106,8 @@ class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
 
     constraint: Constraint | None
     calls: ToolConstraint | None
-    thinks: bool
-    chat: bool
+    thinks: bool  # The prompt ends inside the reasoning.
+    chat: bool  # False for a plain text completion.
 
 
 class Validate(msgspec.Struct, frozen=True, tag="validate"):
@@ -193,6 +194,7 @@ reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobR
 def _error_reply(error: Exception) -> JobResult:
     if isinstance(error, PromptTooLong):
         return TooLong(error.tokens)
+    # Replace lone surrogates, which cannot be sent as UTF-8.
     reason = str(error)[:REASON_CHARACTERS].encode(errors="replace").decode()
     if isinstance(error, ModelError):
         return JobRefused(reason, isinstance(error, OptionRefused))
@@ -206,14 +208,14 @@ class TokenizerWorker:
     def __init__(self, load: LoadTokenizer) -> None:
         limit_time(LOAD_S)
         if not load.run_code:
-            confine(model_paths(Path(load.path)))
+            confine(model_paths(Path(load.path)))  # Enter the sandbox.
         self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
         self._path = Path(load.path)
         if "vision_config" in ModelConfig.read(self._path).raw or (self._path / MMPROJ).exists():
-            # Import the processor once for all workers. Each image will get its own refusal.
+            # Import the processor once for all workers. If that fails, each job reports it.
             with suppress(Exception):
                 _ = self._image_processor
-        # Compile the template once for all workers. Each chat will get its own refusal.
+        # Compile the template once for all workers. If it is broken, each job reports that.
         limit_time(CHAT_S)
         _ = self.tokenizer.vocabulary
 
@@ -221,7 +223,7 @@ class TokenizerWorker:
         frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
         while True:
             job, _ = frames.receive()
-            kill_after(job.seconds + 2)
+            kill_after(job.seconds + 2)  # a fallback, 2 s after the daemon's own limit
             try:
                 reply = self._execute(job.command)
             except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
@@ -241,6 +243,7 @@ class TokenizerWorker:
 
     @cached_property
     def _table(self) -> LLTokenizer:
+        """The small token table on which new grammars are tested."""
         return trial_table(self.tokenizer.vocabulary)
 
     def _execute(self, command: Command) -> JobResult:
@@ -308,7 +311,7 @@ def main(descriptor: int) -> None:
     exit_with_parent(connection)
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)
     with suppress(EOFError, ConnectionError):
-        if not frames.wait(0):
+        if not frames.wait(0):  # No model has been named yet.
             _import_tokenizers()
         load, _ = frames.receive()
         try:

@@ -26,6 +26,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     Attributes:
         pieces: The bytes that each token id adds to a text, or None for an unused id.
         drops_space: Whether a leading space is removed from the output.
+        markers: The texts around the model's reasoning; None if it does not reason.
         eos: The ids that end the output.
         stops: The strings that end the output of a chat.
         control: The ids that never stand for text, such as those around messages.
@@ -54,7 +55,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     end_of_reasoning: tuple[int, ...] = ()
     """The ids of the marker that ends reasoning."""
     wrap_up: tuple[int, ...] = ()
-    """The ids of `WRAP_UP`, which may precede that marker."""
+    """The ids of a sentence that may precede that marker when reasoning is cut short."""
 
     @property
     def message_ends(self) -> tuple[int, ...]:
@@ -91,7 +92,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     def with_think_tags(self) -> "Vocabulary":
         """Return a copy that recognizes `<think>` if the model has no reasoning markers.
 
-        Grammars do not allow for that: any model could leave its schema that way.
+        Use it only for parsing. In a grammar, `<think>` would let any model escape its schema.
         """
         return msgspec.structs.replace(self, markers=self.markers or THINK)
 
@@ -113,14 +114,15 @@ class Detokenizer:
     @property
     def is_in_character(self) -> bool:
         """Whether the ids so far end with an unfinished character."""
-        return bool(self._decoder.getstate()[0])
+        pending_bytes, _ = self._decoder.getstate()
+        return bool(pending_bytes)
 
     def add(self, ids: Sequence[int]) -> str:
         """Return the text that is now certain; empty while a character is unfinished."""
         data = b"".join(map(self._piece, ids))
         if data and self._drops_space:
             data = data.removeprefix(b" ")
-            self._drops_space = False
+            self._drops_space = False  # only at the start of the output
         return self._decoder.decode(data)
 
     def finish(self) -> str:

@@ -1,6 +1,11 @@
 """Builds the tokenizer of a GGUF file from its header.
 
 pxd reads the common ones itself, so that nodes without llama.cpp can take requests for them.
+
+Here, `metadata` has the header's `tokenizer.ggml.*` entries without that prefix. Its `model` names
+the algorithm: "gpt2" is byte-level BPE, "llama" SentencePiece, "bert" WordPiece, and "t5" Unigram.
+Its `pre` names the pre-tokenizer, which splits a text into words. A `_build_*` function returns
+None if it cannot match the original exactly; llama.cpp's tokenizer is used then.
 """
 
 from importlib.util import find_spec
@@ -81,25 +86,29 @@ def load_gguf_tokenizer(directory: Path) -> Any:
         from pxd.chat.tokenization.llama_cpp_tokenizer import LlamaCppTokenizer
 
         tokenizer = LlamaCppTokenizer(weight_files(directory)[0], metadata["tokens"], added)
-    # Unlike the constructor, this does not change how texts are cut.
+    # Set `bos_token` and the like. Passing them to the constructor would change how texts are
+    # split.
     for role in settings.keys() & set(tokenizer.SPECIAL_TOKENS_ATTRIBUTES):
         setattr(tokenizer, role, settings[role])
     return tokenizer
 
 
 def _build_tokenizer(
-    architecture: str, metadata: Config, added: dict[int, AddedToken], task: str
+    architecture: str, metadata: Config, added: dict[int, AddedToken], encoder_task: str
 ) -> Any:
-    """Build a fast tokenizer. Return None if it might split texts unlike the model's own."""
+    """Build a fast tokenizer. Return None if it might split texts unlike the model's own.
+
+    `encoder_task` is empty for a model that generates text.
+    """
     kind = metadata.get("model")
     tokens = metadata["tokens"]
     if kind == "gpt2":
         tokenizer = _build_byte_level(metadata)
     elif kind in ("llama", "gemma4"):
         tokenizer = _build_sentence_piece(architecture, metadata)
-    elif kind == "bert" and task:
+    elif kind == "bert" and encoder_task:
         tokenizer = _build_word_piece(metadata)
-    elif kind == "t5" and task:
+    elif kind == "t5" and encoder_task:
         tokenizer = _build_unigram(metadata)
     else:
         return None
@@ -109,7 +118,7 @@ def _build_tokenizer(
     if tokenizer.get_vocab_size() != len(tokens):
         return None
     inputs = ["input_ids", "attention_mask"]
-    if task and kind not in ("llama", "gemma4"):
+    if encoder_task and kind not in ("llama", "gemma4"):
         tokenizer.post_processor = _pair_post_processor(metadata)
         inputs.append("token_type_ids")
     else:
@@ -123,7 +132,7 @@ def _text_post_processor(metadata: Config) -> TemplateProcessing:
     """Return the step that adds BOS and EOS to a text, if the model wants them."""
     adds_bos_by_default = metadata["model"] == "llama" or metadata.get("pre") in _WHOLE_WORDS
     adds_bos = metadata.get("add_bos_token", adds_bos_by_default) or metadata["model"] == "gemma4"
-    template = ["$A"]
+    template = ["$A"]  # $A stands for the text.
     special_tokens = []
     if adds_bos and "bos_token_id" in metadata:
         template.insert(0, "BOS")
@@ -136,12 +145,13 @@ def _text_post_processor(metadata: Config) -> TemplateProcessing:
 
 def _pair_post_processor(metadata: Config) -> TemplateProcessing:
     """Return the step that puts CLS and SEP around an encoder's text or pair."""
+    # The ids in the original vocabularies of BERT and RoBERTa.
     default_cls, default_sep = (101, 102) if metadata["model"] == "bert" else (0, 2)
     cls_id = metadata.get("cls_token_id", metadata.get("bos_token_id", default_cls))
     sep_id = metadata.get("seperator_token_id", metadata.get("eos_token_id", default_sep))  # sic
     pair = "CLS $A SEP SEP $B SEP"  # RoBERTa's
     if metadata["model"] == "bert" or metadata.get("pre") == "modern-bert":
-        pair = "CLS $A SEP $B:1 SEP:1"
+        pair = "CLS $A SEP $B:1 SEP:1"  # ":1" is the token type.
     return TemplateProcessing("CLS $A SEP", pair, [("CLS", cls_id), ("SEP", sep_id)])
 
 
@@ -161,7 +171,7 @@ def _build_byte_level(metadata: Config) -> Tokenizer | None:
     else:
         return None
     vocabulary = {token: index for index, token in enumerate(metadata["tokens"])}
-    pairs = (merge.partition(" ")[::2] for merge in metadata["merges"])
+    pairs = (merge.partition(" ")[::2] for merge in metadata["merges"])  # "a b" -> ("a", "b")
     # Like llama.cpp, this ignores merges that lead to no token.
     merges = [
         (a, b) for a, b in pairs if a in vocabulary and b in vocabulary and a + b in vocabulary
@@ -199,7 +209,7 @@ def _build_word_piece(metadata: Config) -> Tokenizer:
 
     tokens = list(map(restore_spelling, metadata["tokens"], metadata["token_type"]))
     vocabulary = {token: index for index, token in enumerate(tokens)}
-    unknown = tokens[metadata.get("unknown_token_id", 100)]
+    unknown = tokens[metadata.get("unknown_token_id", 100)]  # BERT's [UNK]
     tokenizer = Tokenizer(models.WordPiece(vocabulary, unk_token=unknown))
     # Older files do not say whether the model tells cases apart.
     lowercase = metadata.get("normalizer.lowercase", "The" not in vocabulary)
@@ -218,6 +228,7 @@ def _build_unigram(metadata: Config) -> Tokenizer | None:
     pieces = list(zip(metadata["tokens"], metadata["scores"], strict=True))
     tokenizer = Tokenizer(models.Unigram(pieces, metadata.get("unknown_token_id", 3)))
     if charsmap := metadata.get("precompiled_charsmap"):
+        # The mask converts signed bytes.
         tokenizer.normalizer = normalizers.Precompiled(bytes(byte & 255 for byte in charsmap))
     tokenizer.pre_tokenizer = Sequence([WhitespaceSplit(), Metaspace()])
     tokenizer.decoder = decoders.Metaspace()

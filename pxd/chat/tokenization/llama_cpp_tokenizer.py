@@ -30,7 +30,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
         self._names = tokens
         self._ids = {name: token for token, name in enumerate(tokens)}
         self.pieces = [self._piece(token) for token in range(len(tokens))]
-        """See `pxd.chat.tokenization.token_pieces.pieces_of`."""
+        """The bytes that each token id adds to a text. `token_pieces.pieces_of` looks for this."""
         # A sample shows which special tokens llama.cpp puts around a text.
         plain = self._encode("a")
         with_special = self._encode("a", add_special=True)
@@ -38,7 +38,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
         self._prefix_ids = with_special[:start]
         self._suffix_ids = with_special[start + len(plain) :]
         self._adds_space = self._text(plain).startswith(" ")
-        super().__init__(added_tokens_decoder=added)
+        super().__init__(added_tokens_decoder=added)  # last, since it calls the methods below
 
     @property
     def vocab_size(self) -> int:
@@ -71,9 +71,10 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
 
     def _encode(self, text: str, *, add_special: bool = False) -> list[int]:
         data = text.encode()
-        capacity = len(data) + 8
+        capacity = len(data) + 8  # a guess: one token per byte, and a few special ones
         while True:
             tokens = (ctypes.c_int32 * capacity)()
+            # The last argument, parse_special, turns the texts of control tokens into their ids.
             count = _llama.llama_tokenize(
                 self._vocab, data, len(data), tokens, len(tokens), add_special, True
             )
@@ -85,6 +86,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
         capacity = 64
         while True:
             piece = ctypes.create_string_buffer(capacity)
+            # The last arguments: strip no spaces, and print control tokens too.
             size = _llama.llama_token_to_piece(self._vocab, token, piece, len(piece), 0, True)
             if size >= 0:
                 return piece.raw[:size]
@@ -92,6 +94,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
 
 
 def _load_vocab_only(file: Path) -> int:
+    """Return a pointer to a `llama_model` without weights. Raises `ModelError`."""
     errors: list[str] = []
 
     def collect_error(level: int, text: bytes, _: object) -> None:
@@ -100,7 +103,7 @@ def _load_vocab_only(file: Path) -> int:
 
     parameters = _llama.llama_model_default_params()
     parameters.vocab_only = True
-    # An executor's process has a callback of its own.
+    # Save the log callback and restore it afterwards: an executor's process has its own.
     previous = _llama.llama_log_callback()
     data = ctypes.c_void_p()
     callback = _llama.llama_log_callback(collect_error)

@@ -1,12 +1,17 @@
-"""Finds the bytes that each token stands for, which may be only part of a character."""
+"""Finds the bytes that each token stands for, which may be only part of a character.
+
+A token's *name* is its spelling in the vocabulary, and its *piece* is the bytes that it adds to a
+text. Decoding a token alone would lose a partial character, so the common spellings are converted
+here, and only the rest goes through the tokenizer's decoder.
+"""
 
 import json
 import re
 from collections.abc import Iterator
 from typing import Any
 
-_BYTE = re.compile(r"<0x([0-9A-F]{2})>")
-_SPACE = "\N{LOWER ONE EIGHTH BLOCK}"
+_BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")
+_SPACE = "\N{LOWER ONE EIGHTH BLOCK}"  # how SentencePiece writes a space
 
 
 def _bytes_of_characters() -> dict[str, int]:
@@ -18,7 +23,7 @@ def _bytes_of_characters() -> dict[str, int]:
     }
 
 
-_BYTES = _bytes_of_characters()
+_BYTE_OF_CHARACTER = _bytes_of_characters()
 
 
 def pieces_of(tokenizer: Any) -> list[bytes | None]:
@@ -31,15 +36,15 @@ def pieces_of(tokenizer: Any) -> list[bytes | None]:
     if getattr(tokenizer, "backend_tokenizer", None) is None:
         # A slow tokenizer does not expose its decoders, so recognize byte-level by its alphabet.
         alphabet = set().union(*(names[token] for token in names.keys() - added))
-        decoders = {"ByteLevel"} if alphabet <= _BYTES.keys() else set()
+        decoders = {"ByteLevel"} if alphabet <= _BYTE_OF_CHARACTER.keys() else set()
     pieces: list[bytes | None] = [None] * (max(names, default=-1) + 1)
     ids_to_decode = []
     for token, name in names.items():
         if token in added:
             pieces[token] = name.encode()
-        elif "ByteLevel" in decoders and all(character in _BYTES for character in name):
-            pieces[token] = bytes(_BYTES[character] for character in name)
-        elif "ByteFallback" in decoders and (match := _BYTE.fullmatch(name)):
+        elif "ByteLevel" in decoders and all(character in _BYTE_OF_CHARACTER for character in name):
+            pieces[token] = bytes(_BYTE_OF_CHARACTER[character] for character in name)
+        elif "ByteFallback" in decoders and (match := _BYTE_TOKEN.fullmatch(name)):
             pieces[token] = bytes([int(match[1], 16)])
         elif _SPACE in name:
             pieces[token] = name.replace(_SPACE, " ").encode()
@@ -74,5 +79,5 @@ def _decoder_types(tokenizer: Any) -> set[str]:
     decoder = getattr(getattr(tokenizer, "backend_tokenizer", None), "decoder", None)
     if decoder is None:
         return set()
-    state = json.loads(decoder.__getstate__())
+    state = json.loads(decoder.__getstate__())  # A `Sequence` shows its members in this JSON.
     return {part["type"] for part in (state, *state.get("decoders", ()))}

@@ -1,4 +1,11 @@
-"""Converts chats to token ids and back to text, with the model's tokenizer and chat template."""
+"""Converts chats to token ids and back to text, with the model's tokenizer and chat template.
+
+A chat is rendered in one of three ways: by the tokenizer's Jinja template, by a Python template
+from mlx-lm, or, if the model has neither, as a *plain* dialogue ("User: …"). A model from Ollama
+may also have a Modelfile, whose messages come before the chat.
+
+`Vocabulary` is the summary of the tokenizer with which the daemon decodes output.
+"""
 
 import inspect
 import logging
@@ -51,11 +58,11 @@ log = logging.getLogger("pxd.models")
 
 _COMPANION_FILES = ("*.json", "*.jinja", "merges.txt")
 
-MAX_TOKENS = 1 << 24
+MAX_TOKENS = 1 << 24  # in effect, no limit
 
 
 def check_tokenizer(path: Path) -> None:
-    """Raises `ModelError` if a model directory has no tokenizer, or only pointers to one.
+    """Raises `ModelError` if a model directory has no tokenizer, or only Git LFS pointers.
 
     For some models, transformers would make up an empty one.
     """
@@ -121,9 +128,10 @@ class ChatTokenizer:
         self._tokenizer = tokenizer
         self._modelfile = modelfile or Modelfile()
         self._is_plain = render is None and not tokenizer.chat_template
-        self._render = plain_template if self._is_plain else render
+        self._render = plain_template if self._is_plain else render  # None for Jinja
         pieces = pieces_of(tokenizer)
         added = tokenizer.added_tokens_decoder
+        # Test whether the tokenizer drops the space at the start of a decoded text.
         [decoded] = decode_each(tokenizer, [[_find_token_with_space(pieces)]])
         vocabulary = Vocabulary(
             pieces=pieces,
@@ -289,6 +297,7 @@ class ChatTokenizer:
         response_prefix = ""
         self._check_options(options)
         if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
+            # The model is to continue this message, so append its text to the rendered prompt.
             *messages, last = messages
             response_prefix = last.content
             if MARK.search(response_prefix):
@@ -323,15 +332,18 @@ class ChatTokenizer:
         if text.rstrip().endswith(markers.begin):
             # This template opens the reasoning whatever the options say.
             return text + markers.end + (markers.after or "\n\n")
+        # End with the marker that opens content, if the model has one, exactly once.
         return text.removesuffix(markers.plain) + markers.plain
 
     def encode_text(self, text: str, max_tokens: int = MAX_TOKENS) -> list[int]:
         """Tokenize a raw prompt, with BOS if the model uses it. Raises `PromptTooLong`."""
         ids = self._encode(text, max_tokens, special=True)
-        end = self._tokenizer.eos_token_id
+        eos_id = self._tokenizer.eos_token_id
         # Some tokenizers append an end-of-text token.
-        appended = len(ids) > 1 and ids[-1] == end and not text.endswith(self._tokenizer.eos_token)
-        return ids[:-1] if appended else ids
+        has_added_eos = (
+            len(ids) > 1 and ids[-1] == eos_id and not text.endswith(self._tokenizer.eos_token)
+        )
+        return ids[:-1] if has_added_eos else ids
 
     def encode_infill(self, prefix: str, suffix: str, max_tokens: int = MAX_TOKENS) -> list[int]:
         """Tokenize the prompt for the text between `prefix` and `suffix`. Raises
@@ -349,15 +361,15 @@ class ChatTokenizer:
 
     def _encode(self, text: str, max_tokens: int, *, special: bool = False) -> list[int]:
         """Encode a long text's beginning first, so that one far too long is not read whole."""
-        end = CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS)
+        num_chars = CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS)
         while True:
-            ids = list(self._tokenizer.encode(text[:end], add_special_tokens=special))
-            if end >= len(text):
+            ids = list(self._tokenizer.encode(text[:num_chars], add_special_tokens=special))
+            if num_chars >= len(text):
                 break
             # Only tokens near the cut differ from those of the whole text.
             if len(ids) - CUT_MARGIN_TOKENS > max_tokens:
                 raise PromptTooLong(len(ids) - CUT_MARGIN_TOKENS)
-            end *= 4
+            num_chars *= 4
         if len(ids) > max_tokens:
             raise PromptTooLong(len(ids))
         return ids
@@ -377,9 +389,11 @@ class ChatTokenizer:
         render = partial(self._tokenizer.apply_chat_template, tokenize=False, chat_template=source)
         accept_llama_cpp_templates()
         text = source or self._tokenizer.chat_template
+        # A tokenizer may have several templates by name. Their source is only searched for words.
         return self._learn(render, "".join(text.values()) if isinstance(text, dict) else text)
 
     def _learn(self, render: Render, source: str) -> ChatTemplate:
+        """Wrap `render` in a `ChatTemplate`, which tests it to learn what it supports."""
         base = self.base_vocabulary
         eos = [base.piece(token).decode(errors="replace") for token in base.eos]
         return ChatTemplate(
@@ -391,6 +405,7 @@ class ChatTokenizer:
         )
 
     def _check_options(self, options: Mapping[str, Any]) -> None:
+        """Raise `OptionRefused` for a template variable that a request may not set."""
         # These include `chat_template`: clients must not choose which template runs here.
         reserved = {*inspect.signature(self._tokenizer.apply_chat_template).parameters, "messages"}
         for name in options:

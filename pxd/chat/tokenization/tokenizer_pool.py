@@ -3,6 +3,11 @@
 A tenant has one queue for each kind of job, so a short chat waits neither for other tenants nor for
 long chats, grammars and images. A queue that uses more than its share of a processor runs at the
 lowest priority.
+
+A *tenant* is the API key that a request came with. The *fork server* is the process that has loaded
+the tokenizer, and each *worker* is a fork of it. A queue runs one job at a time, in one worker.
+While a job runs, the daemon polls the worker's CPU time and memory, and kills it if it exceeds a
+limit. The next job then gets a new worker.
 """
 
 import math
@@ -26,7 +31,7 @@ Fork = Callable[[socket.socket], Awaitable[psutil.Process]]
 CPU_SHARE = 0.05
 """The share of one CPU that a queue may use at normal priority, beyond a burst of `CPU_BURST_S`."""
 CPU_BURST_S = 1.0
-LOWEST_PRIORITY = 19
+LOWEST_PRIORITY = 19  # a nice value
 BYTES_PER_S = 16 << 20
 """The throughput limit for a queue's jobs, which the event loop has to copy. One request may have
 many choices."""
@@ -56,7 +61,7 @@ class _Worker:
     def __init__(self, stream: trio.SocketStream, process: psutil.Process) -> None:
         self.stream = stream
         self.process = process
-        self.is_demoted = False
+        self.is_demoted = False  # whether it runs at `LOWEST_PRIORITY`
         self.seconds = 0.0
         """The worker's total CPU time at the last measurement."""
         self.initial_rss = process.memory_info().rss
@@ -75,6 +80,7 @@ class _Queue:
     """Runs one job at a time, in a worker that it keeps for the next."""
 
     def __init__(self, kind: Kind) -> None:
+        # Held for a whole job. The tasks that wait for this lock are the queue.
         self.lock = trio.Lock()
         self.used_at = trio.current_time()
         burst = IMAGE_BURST if kind == "image" else 1
@@ -84,6 +90,7 @@ class _Queue:
         self._worker: _Worker | None = None
 
     def close(self) -> None:
+        """Kill the worker, if there is one. The queue can still be used."""
         worker = self._worker
         self._worker = None
         if worker is not None:
@@ -93,7 +100,8 @@ class _Queue:
             worker.stream.socket.close()
 
     async def run(self, fork: Fork, job: Job, memory: int) -> JobResult:
-        await trio.sleep_until(self._byte_budget.ready_at(0))
+        """Run a job, for which the worker may grow by `memory` bytes. Hold `lock` for this."""
+        await trio.sleep_until(self._byte_budget.ready_at(0))  # until earlier jobs are paid for
         # Encode only now, so that waiting jobs hold no copies.
         frame = encode(job, 0, LIMITS)
         reply = None
@@ -111,6 +119,7 @@ class _Queue:
         return reply
 
     async def _ensure_worker(self, fork: Fork) -> _Worker:
+        """Return the worker. Replace it if it has died, or is demoted with half its burst back."""
         if worker := self._worker:
             # Only a new process gets the normal priority back.
             now = trio.current_time()
@@ -126,7 +135,7 @@ class _Queue:
         self._worker = _Worker(stream, process)
         return self._worker
 
-    def _measure(self, worker: _Worker) -> int:
+    def _charge_usage(self, worker: _Worker) -> int:
         """Charge the worker's CPU time, and demote it if over budget. Return its RSS growth."""
         now = trio.current_time()
         cpu_times = worker.process.cpu_times()
@@ -140,27 +149,27 @@ class _Queue:
         return int(worker.process.memory_info().rss - worker.initial_rss)
 
     async def _run_with_limits(
-        self, worker: _Worker, frame: bytes, seconds: float, memory: int
+        self, worker: _Worker, frame: bytes, max_cpu_s: float, max_growth_bytes: int
     ) -> JobResult:
-        """Send a job, and await the reply within `seconds` of CPU and `memory` bytes of growth."""
-        exceeded = ""
+        """Send a job, and await its reply. Raises `LimitExceeded` or `WorkerEnded`."""
+        exceeded_limit = ""  # names the limit, once `watch` finds one exceeded
         reply = None
-        cpu_deadline = worker.seconds + seconds
+        cpu_deadline = worker.seconds + max_cpu_s
 
         async def watch() -> None:
-            nonlocal exceeded
+            nonlocal exceeded_limit
             with suppress(psutil.Error):
                 # Count polls instead of using the clock: a laptop's sleep is not the job's time.
                 for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
                     await trio.sleep(POLL_S)
-                    if self._measure(worker) > memory:
-                        exceeded = f"{memory >> 20} MiB of memory"
+                    if self._charge_usage(worker) > max_growth_bytes:
+                        exceeded_limit = f"{max_growth_bytes >> 20} MiB of memory"
                         break
                     if worker.seconds > cpu_deadline:
-                        exceeded = f"{seconds:.0f} s of CPU time"
+                        exceeded_limit = f"{max_cpu_s:.0f} s of CPU time"
                         break
                 else:
-                    exceeded = f"{TIMEOUT_S:.0f} s"
+                    exceeded_limit = f"{TIMEOUT_S:.0f} s"
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -170,8 +179,8 @@ class _Queue:
                 reply, _ = await read_frame(worker.read_exactly, reply_decoder, LIMITS)
             nursery.cancel_scope.cancel()
         if reply is None:
-            raise LimitExceeded(exceeded) if exceeded else WorkerEnded()
-        if self._measure(worker) > MAX_KEPT:
+            raise LimitExceeded(exceeded_limit) if exceeded_limit else WorkerEnded()
+        if self._charge_usage(worker) > MAX_KEPT:
             self.close()
         return reply
 
@@ -191,6 +200,8 @@ class TokenizerPool:
         Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.
         """
         queue = self._queues.setdefault((tenant, kind), _Queue(kind))
+        # The lock comes first, so that a queue holds at most one of the shared slots. Short jobs
+        # need no slot.
         async with queue.lock, self._slots.get(kind, nullcontext()):
             return await queue.run(self._fork, job, memory)
 

@@ -3,6 +3,11 @@
 Both are untrusted, like the chats and grammars of clients: any of them can compute for ever, or
 take all memory. One process loads the tokenizer and forks the workers of `tokenizer_pool`. A worker
 that exceeds its limits is killed, and only the job it was working on fails.
+
+This is the daemon's side. The public methods turn a call into a job for the pool. When the pool
+needs a new worker, `_fork` sends a `_ForkRequest` to the task `run`, which alone talks to that
+first process, the *fork server*. If a request finds the server dead, `run` starts another one and
+retries the request once.
 """
 
 import logging
@@ -67,6 +72,7 @@ from pxd.wire import ImageSpan, WireError, encode, read_frame
 
 log = logging.getLogger("pxd.models")
 
+# Limits of one job: memory in bytes, and CPU time in seconds.
 MEMORY = 2 << 30
 GRAMMAR_S = 3.0
 GRAMMAR_MEMORY = 512 << 20
@@ -135,7 +141,7 @@ class TokenizerProcess:
         self._send_forks, self._forks = trio.open_memory_channel[_ForkRequest](0)
         self._pool = TokenizerPool(self._fork)
         self._layouts = ImageLayoutCache(self._read_image)
-        self._scope = trio.CancelScope()
+        self._scope = trio.CancelScope()  # of `run`; cancelled by `stop`
 
     async def encode(
         self,
@@ -187,8 +193,9 @@ class TokenizerProcess:
         except (LimitExceeded, WorkerEnded) as error:
             if self._scope.cancel_called:
                 raise self._stopped_error() from error
-            what = f"took more than {error}" if str(error) else "crashed the decoder"
-            raise DecoderStopped(f"the image {what}; scale it down, or save it again") from error
+            # `LimitExceeded` names the limit, and `WorkerEnded` has no message.
+            cause = f"took more than {error}" if str(error) else "crashed the decoder"
+            raise DecoderStopped(f"the image {cause}; scale it down, or save it again") from error
         if isinstance(reply, JobRefused):
             raise UnusableImage(reply.reason)
         return reply
@@ -225,6 +232,7 @@ class TokenizerProcess:
         return reply.tokens
 
     async def _encode(self, command: Encode | EncodeInput | EncodeInfill, tenant: str) -> JobResult:
+        """Run a tokenizing job, whose size in bytes decides its queue and its time limit."""
         try:
             size = len(encode(command, 0, LIMITS))
         except (OverflowError, RecursionError, WireError) as error:
@@ -286,21 +294,23 @@ class TokenizerProcess:
         return reply
 
     def _limit_error(self, limit: str) -> TokenizerStopped:
+        """Return the error for an exceeded `limit`, or for a crash if `limit` is empty."""
         if limit:
             return TokenizerStopped(f"{self._description} took more than {limit} and were stopped")
         return TokenizerStopped(f"the process of {self._description} ended")
 
     async def _fork(self, connection: socket.socket) -> psutil.Process:
-        fork = _ForkRequest(connection)
+        """Have `run` fork a worker that reads from `connection`. Raises `ModelError`."""
+        request = _ForkRequest(connection)
         try:
-            await self._send_forks.send(fork)
+            await self._send_forks.send(request)
         except trio.BrokenResourceError:
             raise self._stopped_error() from None
-        await fork.done.wait()
-        if isinstance(fork.outcome, ModelError):
-            raise fork.outcome
-        assert fork.outcome is not None
-        return fork.outcome
+        await request.done.wait()
+        if isinstance(request.outcome, ModelError):
+            raise request.outcome
+        assert request.outcome is not None
+        return request.outcome
 
     def stop(self) -> None:
         self._scope.cancel()
@@ -312,23 +322,24 @@ class TokenizerProcess:
         self, *, task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
-        fork = None
+        pending_request = None
         with self._scope, self._forks:
             try:
-                fork = await self._serve(None, task_status)
+                # Only this first start may raise. Later failures go to the waiting request.
+                pending_request = await self._serve(None, task_status)
                 while True:
-                    # Do not start a process again before the next chat.
-                    if fork is None:
-                        fork = await self._forks.receive()
-                    first = fork
+                    # After a failed restart, wait until somebody needs a worker again.
+                    if pending_request is None:
+                        pending_request = await self._forks.receive()
+                    first_request = pending_request
                     try:
-                        fork = await self._serve(first)
+                        pending_request = await self._serve(first_request)
                     except ModelError as error:
-                        first.end(error)
-                        fork = None
+                        first_request.end(error)
+                        pending_request = None
             finally:
-                if fork is not None and not fork.done.is_set():
-                    fork.end(self._stopped_error())
+                if pending_request is not None and not pending_request.done.is_set():
+                    pending_request.end(self._stopped_error())
 
     async def _serve(
         self,
@@ -347,18 +358,19 @@ class TokenizerProcess:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
                 nursery.start_soon(self._pool.close_idle)
-                fork = first or await self._forks.receive()
+                request = first or await self._forks.receive()
                 try:
-                    while await _request_worker(fork, child):
-                        fork = await self._forks.receive()
+                    while await _request_worker(request, child):
+                        request = await self._forks.receive()
                 except BaseException:
-                    if not fork.done.is_set():
-                        fork.end(self._stopped_error())
+                    if not request.done.is_set():
+                        request.end(self._stopped_error())
                     raise
                 nursery.cancel_scope.cancel()
-        if fork is first:
+        # A new server has died on its very first request, so do not retry that again.
+        if request is first:
             raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
-        return fork
+        return request
 
     @asynccontextmanager
     async def _process(self) -> AsyncIterator[ChildProcess]:
@@ -411,20 +423,24 @@ class TokenizerProcess:
         raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
 
 
-async def _request_worker(fork: _ForkRequest, server: ChildProcess) -> bool:
-    """Ask the server to fork a worker. Return False if the server has died or hangs."""
-    if fork.connection.fileno() < 0:
+async def _request_worker(request: _ForkRequest, server: ChildProcess) -> bool:
+    """Ask the server to fork a worker. Return False if the server has died or hangs.
+
+    On True, the request needs no more attention. On False, it is still open.
+    """
+    if request.connection.fileno() < 0:
         # Its caller has gone.
         return True
     with trio.move_on_after(TIMEOUT_S), suppress(EOFError, OSError):
-        socket.send_fds(server.socket, [b"f"], [fork.connection.fileno()])
+        # A descriptor can only be sent along with at least one byte.
+        socket.send_fds(server.socket, [b"f"], [request.connection.fileno()])
         [pid] = PID.unpack(await server.read_exactly(PID.size))
-        fork.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
+        request.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
         with suppress(psutil.Error):
             # The server is not trusted to say which process may be killed.
             worker = psutil.Process(pid)
             if worker.ppid() == server.pid:
-                fork.outcome = worker
-        fork.done.set()
+                request.outcome = worker
+        request.done.set()
         return True
     return False

@@ -1,6 +1,9 @@
 """Keeps a tokenizer's settings from naming files.
 
 transformers passes each setting to the tokenizer's class, and many classes open a string as a path.
+
+A model from a stranger could use that to read any file of this machine. So before loading, known
+harmless paths are unset, and any other setting that looks like a path makes pxd refuse the model.
 """
 
 import os
@@ -20,8 +23,10 @@ _STALE_PATH_KEYS = {
     "special_tokens_map_file", "tokenizer_file", "vocab_file",
 }  # fmt: skip
 """Old releases of transformers saved the paths on the makers' machine under these names."""
+# Settings whose value is opened as a path, and those whose value is only a token's text.
 _PATH_KEY = re.compile(r"(^|_)(vocab|merges|files?|path|dir|spm|dic|option|init_inputs)$")
 _TOKEN_KEY = re.compile(r"_tokens?(_decoder)?$")
+# `RagTokenizer` and `AutoTokenizer` load further tokenizers.
 _TOKENIZER_CLASS = re.compile(r"(?!Rag|Auto)\w*(Tokenizer|Backend)")
 
 
@@ -44,7 +49,7 @@ def safe_options(directory: Path) -> dict[str, None]:
     _check_class(directory / "config.json", config)
     _check_class(directory / "tokenizer_config.json", settings)
     keys_to_unset = settings.keys() & (_STALE_PATH_KEYS - {"name_or_path"})
-    return dict.fromkeys(keys_to_unset)
+    return dict.fromkeys(keys_to_unset)  # None overrides the stored path.
 
 
 def _read_if_present(path: Path) -> Config:
@@ -65,6 +70,7 @@ def _walk_strings(settings: Config) -> Iterator[tuple[tuple[str, ...], str]]:
 
 
 def _is_path(keys: tuple[str, ...], text: str) -> bool:
+    """Whether the setting at the nested `keys` may be opened as a file."""
     if any(map(_PATH_KEY.search, keys)):
         return True
     # For settings that later releases of transformers may add.
@@ -73,6 +79,8 @@ def _is_path(keys: tuple[str, ...], text: str) -> bool:
 
 
 class _Model(msgspec.Struct):
+    """The `model` of tokenizer.json. `Raw` leaves its large values undecoded."""
+
     vocab: msgspec.Raw = msgspec.Raw()
     merges: msgspec.Raw = msgspec.Raw()
 
@@ -90,7 +98,7 @@ def _check_vocabulary(path: Path) -> None:
     except (*DECODE_ERRORS, OSError) as error:
         raise ModelError(f"{path} cannot be loaded; pull it again: {error}") from error
     for key, value in msgspec.structs.asdict(model).items():
-        if bytes(memoryview(value)[:1]) == b'"':
+        if bytes(memoryview(value)[:1]) == b'"':  # Raw JSON that begins with a quote is a string.
             raise names_file(path, f"model.{key}")
 
 

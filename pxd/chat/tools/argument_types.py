@@ -5,6 +5,9 @@ value, and takes a bounded number of steps.
 
 References and unions are expanded into *alternatives*. An alternative is a tuple of subschemas, its
 *parts*. A value matches the schema if it matches all parts of any one alternative.
+
+For example, `<parameter=limit>5</parameter>` gives the number 5 if the schema says "integer", and
+the text "5" if it says "string".
 """
 
 import json
@@ -23,10 +26,11 @@ Elements = list[tuple[str, "str | Elements"]]
 
 _MAX_STEPS = 20_000
 """The work budget for one tool call. Once it is spent, the rest of the schema is ignored."""
-_PATTERN_STEPS = 200
+_PATTERN_STEPS = 200  # charged for each regular expression that is tried
+_ITEMS_PER_STEP = 50  # Scanning this many list items or characters costs one step.
 _PATTERN_TIMEOUT_S = 0.005
-_TIMEOUT_STEPS = 4000
-_MAX_PATTERN = 256
+_TIMEOUT_STEPS = 4000  # charged in addition if it times out
+_MAX_PATTERN = 256  # characters
 _COSTLY_PATTERN = regex.compile(r"[)}]\{|\{\d{3}|\(\?[^:]")
 """Patterns to skip. Compiling unrolls repeats and has no timeout, and flags could hide a repeat."""
 
@@ -59,6 +63,7 @@ def typed_arguments(
     best: dict[str, Any] = dict(texts)
     min_errors = None
     # In a union of objects, one argument may decide the types of the others.
+    # So convert them for each alternative, and keep the result with the fewest errors.
     for parts in walker.alternatives([schema]):
         values = {}
         num_errors = 0
@@ -91,12 +96,13 @@ def typed_elements(elements: Elements, schema: Schema, item_key: str) -> dict[st
         }
 
     def convert(content: str | Elements, choices: list[Schema]) -> Any:
+        """Convert an element's text or children to a value that one of `choices` allows."""
         schemas = [{"anyOf": choices}] if choices else []
         if isinstance(content, str):
             value, fits = walker.convert(content, schemas)
             if fits or content.strip():
                 return value
-            content = []
+            content = []  # A blank that may not be a string is an empty array or object.
         alternatives = list(walker.alternatives(schemas))
         arrays = [parts for parts in alternatives if _all_allow(parts, [])]
         objects = [parts for parts in alternatives if _all_allow(parts, {})]
@@ -133,7 +139,7 @@ def resolve(root: Schema, reference: Any) -> Any:
         if isinstance(part, list) and step.isdecimal() and int(step) < len(part):
             part = part[int(step)]
         elif isinstance(part, dict):
-            part = part.get(step.replace("~1", "/").replace("~0", "~"))
+            part = part.get(step.replace("~1", "/").replace("~0", "~"))  # JSON Pointer's escapes
         else:
             return None
     return part if reference == "#" or reference.startswith("#/") else None
@@ -159,14 +165,14 @@ class _SchemaWalker:
         self.steps_left -= 1 + len(schemas)
         if not schemas or self.steps_left <= 0:
             self.steps_left -= sum(map(_step_cost, taken))
-            yield taken if self.steps_left > 0 else ()
+            yield taken if self.steps_left > 0 else ()  # No parts allow any value.
             return
         first, *rest = schemas
         if isinstance(first, tuple):
             for choice in first:
                 if self.steps_left > 0:
                     yield from self.alternatives([choice, *rest], taken)
-        elif first is False:
+        elif first is False:  # This schema allows nothing.
             return
         elif not isinstance(first, dict) or any(first is part for part in taken):
             yield from self.alternatives(rest, taken)
@@ -200,7 +206,13 @@ class _SchemaWalker:
         return schemas
 
     def convert(self, text: str, schemas: Sequence[Any]) -> tuple[Any, bool]:
-        """Return the value of `text`, and whether `schemas` allow it."""
+        """Return the value of `text`, and whether `schemas` allow it.
+
+        The first of these that applies wins:
+        - the text itself, if it is allowed and either preferred or listed in an `enum` or `const`;
+        - the value that it parses to, if that is allowed;
+        - the text itself, allowed or not.
+        """
         alternatives = list(self.alternatives(schemas))
         allowing_text = [parts for parts in alternatives if _all_allow(parts, text)]
         if allowing_text and self._prefers_text:
@@ -229,7 +241,7 @@ def _step_cost(part: Schema) -> int:
     values = (
         part.get(key) for key in ("$ref", "allOf", "anyOf", "enum", "oneOf", "required", "type")
     )
-    return sum(len(value) for value in values if isinstance(value, list | str)) // 50
+    return sum(len(value) for value in values if isinstance(value, list | str)) // _ITEMS_PER_STEP
 
 
 def _matches(pattern: str, key: str) -> bool:
@@ -244,6 +256,7 @@ def _matches(pattern: str, key: str) -> bool:
 def _all_allow(parts: Sequence[Schema], value: Any, *, bounded: bool = True) -> bool:
     """Whether all `parts` allow the type and value, and with `bounded` also its magnitude."""
     for part in parts:
+        # A missing `type` or `enum` defaults to one that the value satisfies.
         types = _as_list(part.get("type") or list(_TYPES[type(value)]))
         values = [part["const"]] if "const" in part else _as_list(part.get("enum", [value]))
         if value is None and part.get("nullable"):
@@ -276,7 +289,7 @@ def _parse_candidates(word: str, *, python: bool) -> list[Any]:
     except (ValueError, RecursionError):
         return []
     if isinstance(value, float) and value.is_integer():
-        return [value, int(value)]
+        return [value, int(value)]  # 2.0 may stand for an integer.
     return [] if isinstance(value, str) else [value]
 
 

@@ -2,6 +2,16 @@
 
 llguidance enforces schemas only on JSON. For the other notations, these rules enforce keys, types,
 enums, lengths, patterns and the bounds of numbers. Calls of strict tools are validated as well.
+
+The *notation* is how a model writes the body of a call:
+- object: `{"name": "f", "arguments": {"key": "value"}}`
+- json: `{"key": "value"}`
+- quoted: `{key:<q>value<q>}`, with a special quote token
+- python: `f(key="value")`
+- tags: `<parameter=key>value</parameter>`
+
+A *marker* is fixed text of the format, and may have placeholders such as `{key}`. An *expression*
+is a piece of grammar in llguidance's Lark dialect, where `""` matches the empty text.
 """
 
 import json
@@ -51,14 +61,14 @@ class CallGrammar:
     ) -> None:
         """`json_rule` returns the expression for JSON that matches a schema."""
         self._rules = rules
-        self._form = form
+        self._tool_format = form
         self._root = schema
         self._json_rule = json_rule
         self._rule_names: dict[str, str] = {}
 
     def body(self, name: str) -> str:
         """Return the expression for a call's body, given the expression for the tool's `name`."""
-        form = self._form
+        form = self._tool_format
         if form.notation == "json":
             return self._json_rule(self._root)
         if form.notation == "object":
@@ -68,7 +78,7 @@ class CallGrammar:
             return self._value(self._root)
         objects = list(self._alternatives(self._root))
         if form.notation == "python":
-            lists = (self._members(part, self._keyword, '"," " "?') for part in objects)
+            lists = (self._members(part, self._keyword_argument, '"," " "?') for part in objects)
             return f'{name} "(" {self._rules.choice(lists)} ")"'
         # Some templates print an empty line in a call without arguments.
         return self._rules.choice(map(self._children, objects)) + ' "\\n"?'
@@ -98,20 +108,25 @@ class CallGrammar:
         This writes two parametric rules that refer to each other: `one_more` matches a member, and
         `rest` either ends or goes on after a separator. Required keys have the lowest bits.
 
+        Their parameter is a bit set of the keys that were written. In llguidance's syntax,
+        `rule::x` passes x, `_` is the current value, and `%if` puts a condition on an alternative.
+        Keys beyond `_TRACKED_KEYS`, and those not in the schema, have no bit and may repeat.
+
         Args:
             member: Returns a member's expression, given its key's expression and value's schema.
         """
+        # A required key without a schema of its own gets True, which allows any value.
         required = dict.fromkeys(schema.get("required", ()), True)
         properties = required | schema.get("properties", {})
+        # Stricter than JSON Schema: if properties are listed, others are off by default.
         additional = schema.get("additionalProperties", "properties" not in schema)
         if patterns := schema.get("patternProperties"):
             additional = {"anyOf": list(patterns.values())}
-        # The parameter of both rules has a bit for each key that was written.
         one_more = self._rules.new_name()
         rest = self._rules.new_name()
         options = []
         for bit, (key, value) in enumerate(properties.items()):
-            if not any(self._alternatives(value)):
+            if not any(self._alternatives(value)):  # No value is allowed for this key.
                 continue
             state = f"set_bit({bit}) %if bit_clear({bit})" if bit < _TRACKED_KEYS else "_"
             options.append(f"{member(quoted(key), value)} {rest}::{state}")
@@ -150,8 +165,8 @@ class CallGrammar:
         if "const" in schema:
             constants = [schema["const"]]
         if constants:
-            texts = [self._form.write_value(value) for value in constants]
-            if self._form.notation != "quoted":
+            texts = [self._tool_format.write_value(value) for value in constants]
+            if self._tool_format.notation != "quoted":
                 texts += map(repr, constants)
             return self._rules.choice(map(self._rules.literal, texts))
         if '"$ref"' in json.dumps(schema):
@@ -164,7 +179,7 @@ class CallGrammar:
         """Match a string without escapes, and the marker that ends it."""
         if "const" in schema:
             return self._rules.literal(schema["const"] + end)
-        terms = []
+        terms = []  # regular expressions that the string must all match
         if schema.keys() & {"minLength", "maxLength"}:
             terms.append(f"/(?s:.){{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}/")
         for pattern in (schema.get("pattern"), _FORMATS.get(schema.get("format", ""))):
@@ -172,12 +187,13 @@ class CallGrammar:
                 terms.append(terminal)
         if not terms:
             return self._rules.up_to(end.lstrip() or end)
+        # And it must not contain its end marker.
         terms.append(f"~/(?s:.*){escaped(end.strip() or end)}(?s:.*)/")
         return self._rules.up_to(end, " & ".join(terms))
 
     def _children(self, schema: Schema) -> str:
         """Match the elements of an object or an array, in the `tags` notation."""
-        tags = self._form.tags
+        tags = self._tool_format.tags
         separator = self._rules.literal(tags.separator)
 
         def write() -> str:
@@ -190,8 +206,10 @@ class CallGrammar:
 
     def _element(self, key: str, schema: Any) -> str:
         """Match one value with its opening and closing tags."""
-        tags = self._form.tags
+        tags = self._tool_format.tags
+        # `key` is an expression: `_ANY_KEY`, or a quoted name that can go into the closing tag.
         end = tags.end if key == _ANY_KEY else tags.end.replace("{key}", json.loads(key))
+        # The value ends at the tag's fixed beginning, before any placeholder.
         literal_end = PLACEHOLDER.split(end)[0]
         options = []
         for part in self._alternatives(schema):
@@ -206,16 +224,17 @@ class CallGrammar:
             options.append(f"{begin} {value} {rest}")
         return self._rules.choice(options)
 
-    def _keyword(self, key: str, schema: Any) -> str:
+    def _keyword_argument(self, key: str, schema: Any) -> str:
         return f'{key} "=" {self._value(schema)}'
 
-    def _entry(self, key: str, schema: Any) -> str:
-        if self._form.notation == "python":
+    def _dict_entry(self, key: str, schema: Any) -> str:
+        if self._tool_format.notation == "python":
             key = self._rules.choice(f"{quoted(mark)} {key} {quoted(mark)}" for mark in "'\"")
         return f'{key} ":" " "? {self._value(schema)}'
 
     def _value(self, schema: Any) -> str:
         """Match a value in the `python` or `quoted` notation."""
+        # This must stay lazy: the rule needs its name before a recursive schema is expanded.
         options = map(self._typed_value, self._alternatives(schema))
         return self._recursive_rule(schema, lambda: self._rules.choice(options))
 
@@ -224,10 +243,10 @@ class CallGrammar:
         if "const" in schema:
             return self._json(schema)
         if schema["type"] == "object":
-            return f'"{{" {self._members(schema, self._entry, comma)} "}}"'
+            return f'"{{" {self._members(schema, self._dict_entry, comma)} "}}"'
         if schema["type"] == "array":
             return f'"[" {self._repeat(schema, self._value(_item_schema(schema)), comma)} "]"'
-        if schema["type"] == "string" and (quote := self._form.quote):
+        if schema["type"] == "string" and (quote := self._tool_format.quote):
             return f"{self._rules.literal(quote)} {self._text(schema, quote)}"
         if schema["type"] == "string" and not schema.keys() & _STRING_KEYWORDS:
             return self._rules.choice([self._json(schema), _SINGLE_QUOTED])
@@ -235,6 +254,7 @@ class CallGrammar:
 
 
 def _item_schema(array: Schema) -> Any:
+    """Return one schema for all items of an array. A tuple's positions are not enforced."""
     items = array.get("prefixItems") or array.get("items", True)
     return {"anyOf": items} if isinstance(items, list) else items
 
@@ -244,5 +264,7 @@ def _search_pattern(pattern: str) -> str:
     before = "" if pattern.startswith("^") else "(?s:.*)"
     inner, num_anchors = re.subn(r"(?<!\\)\$$", "", pattern.removeprefix("^"))
     after = "" if num_anchors else "(?s:.*)"
+    # "dw" limits \d and \w to ASCII, as in JSON Schema.
     terminal = f"/{before}({regex_to_lark(inner, 'dw')}){after}/"
+    # The validator returns an error message, or "".
     return "" if LLMatcher.validate_grammar(f"start: {terminal}") else terminal

@@ -2,6 +2,14 @@
 
 This runs in the daemon, so its time must grow only with the length of the text. Markers come from
 an untrusted template: they are escaped, and what may vary in them never backtracks.
+
+A *marker* is fixed text of the format, such as `<tool_call>`, perhaps with placeholders such as
+`{name}`. A call is an *opening* (all markers before its arguments), a *body*, and closing markers.
+A *section* is all calls of a message, and a *lead* is what a model writes before it.
+`ToolCallParser` searches the output for the openings, and then calls `CallReader.read`.
+
+An opening may have the groups `name`, `id`, and `body` (the start of the body). The quantifiers
+`*+`, `++` and `?+` are possessive, which is what prevents backtracking.
 """
 
 import json
@@ -24,6 +32,7 @@ from pxd.chat.tools.tool_formats import (
 )
 
 _SPACE = r"\s*+"
+# The pattern for each placeholder of a marker.
 _VARIABLES = {
     "{name}": r'(?P<name>[^\s<>"\[\]{}()]{1,256}+)',
     "{id}": r'(?P<id>[^\s<>"\[\]{}]{1,64}+)',
@@ -33,6 +42,7 @@ _VARIABLES = {
     # Kimi's ids, which it sometimes shortens.
     "functions.{name}:{number}": r"(?P<id>(?:functions\.)?+(?P<name>[^\s:<]{1,256}+)(?::\d++)?+)",
 }
+# Splits a marker into placeholders, tags, words and single characters.
 _PIECE = regex.compile("|".join([*map(regex.escape, _VARIABLES), TAG.pattern, r"\w+|\S"]))
 
 # gpt-oss puts a header's parts in any order. A message without a function as recipient is text.
@@ -49,6 +59,7 @@ _LLAMA_CALL = r"<\|python_(?:tag|start)\|>\s*+(?P<body>[\w{\[])"
 _MISTRAL_NAME = rf"{_VARIABLES['{name}']}(?:\[CALL_ID\]{_VARIABLES['{id}']})?(?:\[ARGS\])?"
 _MISTRAL_CALL = rf"\[TOOL_CALLS\]\s*+(?:{_MISTRAL_NAME})?+\s*+(?P<body>[{{\[])"
 
+# How a body begins in each notation. The `tags` notation has no fixed start.
 _BODY_STARTS = {"object": r"[{\[]", "json": r"\{", "quoted": r"\{", "python": r"\[|\w[\w.:/-]*+\("}
 
 
@@ -60,6 +71,7 @@ def _pattern(marker: str) -> str:
         pattern = _VARIABLES.get(piece) or regex.escape(piece)
         if piece in _VARIABLES and regex.match(r"[^\w.-]", following):
             # A name ends where the rest of the marker begins.
+            # So add that character to those that the placeholder's class excludes.
             pattern = pattern.replace("[^", "[^" + regex.escape(following[0]))
         patterns.append(pattern)
     return _SPACE.join(patterns)
@@ -67,8 +79,8 @@ def _pattern(marker: str) -> str:
 
 def _closing_pattern(marker: str) -> str:
     """Return a pattern for a marker that may stop after any of its tags."""
-    cuts = {len(marker), *(tag.end() for tag in TAG_GROUP.finditer(marker))}
-    return any_of(_pattern(marker[:cut]) for cut in sorted(cuts, reverse=True))
+    lengths = {len(marker), *(tag.end() for tag in TAG_GROUP.finditer(marker))}
+    return any_of(_pattern(marker[:length]) for length in sorted(lengths, reverse=True))
 
 
 def any_of(patterns: Iterable[str]) -> str:
@@ -91,7 +103,7 @@ class CallReader:
     """
 
     def __init__(self, form: ToolCallFormat) -> None:
-        self._form = form
+        self._tool_format = form
         opening = form.opening.strip()
         section_end = form.section_end.strip()
         call_end = form.call_end.strip()
@@ -106,18 +118,22 @@ class CallReader:
         self.openings: list[str] = []
         self.first_openings: list[str] = []
         for lead in (form.lead_at_start, form.lead_after_text, form.lead_after_reasoning, ""):
+            # An opening without a marker, such as bare JSON, counts only before any text.
             patterns = self.openings if first_marker(lead + opening) else self.first_openings
             patterns.append(_pattern(lead + opening) + self._body_start)
         self.next_opening = _pattern(form.separator + form.call_begin) + self._body_start
 
+        # Some models also enclose their ordinary text in markers, which clients must not see.
         text_begin = any_of(map(_pattern, form.text_begins))
         self.markup = [_closing_pattern(form.text_end) + rf"{_SPACE}\Z"] if form.text_end else []
         self.first_markup = [_pattern(marker) + _gap_after(marker) for marker in form.text_begins]
         self.markup_after_call = [_closing_pattern(section_end)]
         if form.text_begins and TAG.search(form.lead_after_text + form.separator):
+            # A further text may begin in the middle of the output.
             borders = map(_pattern, (form.lead_after_text, form.separator, form.text_end))
             self.markup.append(any_of(borders) + _SPACE + text_begin)
 
+        # Only a tag is distinctive enough to wait for; a bracket could be part of the body.
         end_marker = next(filter(TAG.search, (call_end, section_end)), "")
         self.end = regex.compile(_pattern(end_marker)) if end_marker else None
         self._call_end = regex.compile(_SPACE + _closing_pattern(call_end))
@@ -127,7 +143,7 @@ class CallReader:
 
     def _allow_model_quirks(self, opening: str) -> None:
         """Add patterns for what real models write, though no template shows it."""
-        form = self._form
+        form = self._tool_format
         if "<|channel|>" in opening and "to=functions." in opening:
             self.openings = [_HARMONY_CALL]
             self.markup = [_HARMONY_TEXT, _HARMONY_END]
@@ -176,14 +192,18 @@ class CallReader:
         groups = opening.groupdict()
         name = groups.get("name")
         start = opening.start("body") if groups.get("body") else opening.end()
-        repeats_name = self._form.notation == "object" and "{name}" in self._form.opening
+        repeats_name = (
+            self._tool_format.notation == "object" and "{name}" in self._tool_format.opening
+        )
         if name and not repeats_name:
+            # The opening has named the tool, so the body is only the arguments.
             arguments, end = self._read_arguments(text, start, schemas.get(name, {}))
             calls = [_make_call(name, arguments, groups.get("id"))]
         elif _JSON_START.match(text, start):
+            # The body is a JSON object with name and arguments (an envelope), or a list of them.
             value, end = _decode_json(text, start)
             envelopes = value if isinstance(value, list) else [value]
-            while self._form.call_end and _JSON_START.match(text, end):
+            while self._tool_format.call_end and _JSON_START.match(text, end):
                 # Some models put several calls between one pair of markers.
                 value, end = _decode_json(text, end)
                 envelopes.append(value)
@@ -201,10 +221,10 @@ class CallReader:
         return calls, closing.end() if closing else end
 
     def _read_arguments(self, text: str, start: int, schema: Schema) -> tuple[Any, int]:
-        if self._form.notation == "tags":
+        if self._tool_format.notation == "tags":
             return self._tags.read(text, start, schema)
-        if self._form.notation == "quoted":
-            return _read_quoted(text, start, self._form.quote)
+        if self._tool_format.notation == "quoted":
+            return _read_quoted(text, start, self._tool_format.quote)
         return _decode_json(text, start)
 
     def _unwrap(self, envelope: Any, call_id: str | None) -> ToolCall:
@@ -212,8 +232,8 @@ class CallReader:
         if not isinstance(envelope, dict):
             raise ValueError("not a call")
         # The key under which the format has each placeholder.
-        keys = {value: key for key, value in _MEMBER.findall(self._form.envelope)}
-        if keys.get("{arguments}") == "{name}":
+        keys = {value: key for key, value in _MEMBER.findall(self._tool_format.envelope)}
+        if keys.get("{arguments}") == "{name}":  # as in {"search": {"query": "x"}}
             [(name, arguments)] = envelope.items()
             return _make_call(name, arguments)
         argument_keys = (keys.get("{arguments}"), "arguments", "parameters", "args")
@@ -244,9 +264,12 @@ class _TagReader:
         begin = _pattern(tags.begin)
         next_begin = rf"{_SPACE}(?:{_pattern(tags.separator)})?+{_SPACE}{begin}"
         last = _SPACE + (_closing_pattern(call_end) if call_end else r"\Z")
+        # `_begin` opens the next argument, `_last` follows the last one, `_parent_end` closes an
+        # element with children, and `_end` closes a plain value.
         self._begin = regex.compile(rf"{next_begin}(?:{_gap_after(tags.begin)})?")
         self._last = regex.compile(last)
-        gap = regex.escape(tags.end.removesuffix(tags.end.lstrip()))
+        gap = regex.escape(tags.end.removesuffix(tags.end.lstrip()))  # white space before the tag
+        # The closing tag's key gets a group of its own, to be compared with the opening tag's.
         end = _pattern(tags.end).replace("?P<key>", "?P<closed>") or gap
         self._parent_end = regex.compile(_SPACE + end)
         # A value may contain its own closing tag, so what follows decides.
@@ -281,6 +304,7 @@ class _TagReader:
         return elements, position
 
     def _read_value(self, text: str, begin: regex.Match[str]) -> tuple[str | Elements, int]:
+        """Return the text or the children after the tag `begin`, and where the element ends."""
         start = begin.end()
         if self._tags.item_key and self._begin.match(text, start):
             children, position = self._read_elements(text, start, {})
@@ -289,7 +313,7 @@ class _TagReader:
             raise ValueError("an element is not closed")
         is_cdata = self._tags.has_cdata and text.startswith("<![CDATA[", start)
         for end in self._end.finditer(text, start):
-            if end.groupdict().get("closed") not in (None, begin["key"]):
+            if end.groupdict().get("closed") not in (None, begin["key"]):  # another key's tag
                 continue
             if not is_cdata:
                 return text[start : end.start()], end.end()
@@ -301,6 +325,8 @@ class _TagReader:
 def _read_quoted(text: str, start: int, quote: str) -> tuple[Any, int]:
     """Read JSON whose keys are bare, and whose strings stand unescaped between two `quote`s."""
     mark = regex.escape(quote)
+    # Translate to real JSON, token by token. A token is a quoted string (`text`), something that is
+    # JSON already (`json`), or a bare key or constant (`word`).
     token = regex.compile(
         rf'\s*+(?:{mark}(?P<text>.*?){mark}|(?P<json>"(?:[^"\\]|\\.)*+"|[{{}}\[\],:])'
         rf"|(?!{mark})(?P<word>[^{{}}\[\],:<]++))",
@@ -338,10 +364,12 @@ def _reject_constant(constant: str) -> Any:
 
 _JSON = json.JSONDecoder(strict=False, parse_constant=_reject_constant)
 _JSON_START = regex.compile(r"\[?\s*+\{")
+# Finds (key, placeholder) in a format's envelope, such as ("name", "{name}").
 _MEMBER = regex.compile(rf'"([^"]+)"\s*:\s*"?{PLACEHOLDER.pattern}')
 
 
 def _decode_json(text: str, start: int = 0) -> tuple[Any, int]:
+    """Return the JSON value at `start`, and where it ends. Raises `Unfinished` or `ValueError`."""
     try:
         return _JSON.raw_decode(text, regex.match(_SPACE, text, pos=start).end())
     except json.JSONDecodeError as error:

@@ -18,16 +18,19 @@ class Unfinished(ValueError):
     """The text ends within an argument, so an end marker there is part of that argument."""
 
 
+# White space and comments. `++` and `*+` never backtrack, which keeps the time linear.
 _SPACE = r"(?:\s++|#[^\n]*+)*+"
 _NEXT = regex.compile(rf"{_SPACE}(.?)")
 _NAME = regex.compile(rf"{_SPACE}(\w[\w.:/-]*+)\s*+\(")
 _KEY = regex.compile(rf"{_SPACE}([\w$@.\[\]-]++)\s*+=")
 _WORD = regex.compile(rf"{_SPACE}([\w.+-]++)")
 _QUOTE = regex.compile(rf"""{_SPACE}([rRuU]?)('''|\"\"\"|'|")""")
+# For each kind of quote: a string's content, and then its closing quote.
 _STRINGS = {
     quote: regex.compile(rf"((?:[^\\{quote[0]}]++|\\.|(?!{quote}).)*+){quote}", regex.DOTALL)
     for quote in ("'''", '"""', "'", '"')
 }
+# The escapes that Python knows. Any other backslash stays as it is.
 _ESCAPE = regex.compile(
     r"""\\(?:[\n\\'"abfnrtv]|[0-3]?[0-7]{1,2}|x\p{AHex}{2}|u\p{AHex}{4}|U\p{AHex}{8}"""
     r"|N\{[A-Za-z0-9 -]++\})"
@@ -60,7 +63,7 @@ class PythonReader:
         if self._skip("{"):
             entries = self._read_items("}", self._read_entry)
             if entries and all(len(entry) == 1 for entry in entries):
-                return [value for [value] in entries]
+                return [value for [value] in entries]  # a set
             if any(isinstance(key, list | dict) for key, *_ in entries):
                 raise ValueError("not a key")
             return dict(entries)
@@ -70,7 +73,7 @@ class PythonReader:
         if word in _CONSTANTS:
             return _CONSTANTS[word]
         try:
-            return int(word, 0)
+            return int(word, 0)  # Base 0 also takes 0x, 0o and 0b.
         except ValueError:
             return float(word)
 
@@ -83,7 +86,7 @@ class PythonReader:
             return []
         first = self.value()
         if self._skip(")"):
-            return first
+            return first  # only parentheses, and not a tuple
         if not self._skip(","):
             raise ValueError("a comma is missing")
         return [first, *self._read_items(")", self.value)]
@@ -94,6 +97,7 @@ class PythonReader:
         return [key, self.value()] if self._skip(":") else [key]
 
     def _read_string(self) -> str:
+        """Read a string. Adjacent literals are joined, as in Python."""
         parts = []
         while opened := _QUOTE.match(self._text, self.position):
             prefix, quote = opened.groups()
@@ -104,6 +108,7 @@ class PythonReader:
             is_raw = prefix in ("r", "R")
             parts.append(match[1] if is_raw else _ESCAPE.sub(_unescape, match[1]))
         # Templates that print values as JSON teach models to write surrogate pairs.
+        # The round trip through UTF-16 joins each pair into one character.
         return "".join(parts).encode("utf-16", "surrogatepass").decode("utf-16")
 
     def _read_items(self, end: str, read: Callable[[], T]) -> list[T]:

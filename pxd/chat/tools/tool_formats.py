@@ -2,6 +2,9 @@
 
 `learn_format` derives the description from the chat template. `call_reader` makes a parser of it,
 and `call_grammar` a grammar.
+
+A *marker* is fixed text around a call or its parts, such as `<tool_call>`. It may have placeholders
+such as `{name}`, and is "" if the format has nothing in that place.
 """
 
 import json
@@ -36,6 +39,7 @@ class ArgumentTags(msgspec.Struct, frozen=True):
     item_key: Marker = ""
     """The key of an array's items, if arrays and objects are nested tags instead of JSON."""
     has_cdata: bool = False
+    """Whether a value may be wrapped in XML's `<![CDATA[…]]>`."""
 
     def begin_for(self, json_type: str) -> str:
         return self.begin.replace("{type}", dict(self.type_names).get(json_type, json_type))
@@ -69,8 +73,10 @@ class ToolCallFormat(msgspec.Struct, frozen=True):
     other_call_begins: Annotated[tuple[Marker, ...], msgspec.Meta(max_length=1)] = ()
     """What the template prints for `call_begin`, if the model prefers something else."""
     sorts_keys: bool = False
+    """Whether the template prints arguments in alphabetical order."""
     is_parallel: bool = True
     """Whether a message can have several calls."""
+    # The lead comes before `section_begin`, and depends on what precedes the calls.
     lead_at_start: Marker = ""
     lead_after_text: Marker = ""
     lead_after_reasoning: Marker = ""
@@ -91,7 +97,7 @@ class ToolCallFormat(msgspec.Struct, frozen=True):
     def trigger(self) -> str:
         """The marker that begins calls after a text; empty if calls can only begin the output."""
         marker = first_marker(self.lead_after_text + self.opening)
-        return "" if marker == "[" else marker
+        return "" if marker == "[" else marker  # A bare bracket is common in ordinary text.
 
     @property
     def outer_markers(self) -> tuple[str, str]:
@@ -146,7 +152,7 @@ class ToolCallFormat(msgspec.Struct, frozen=True):
     def write_value(self, value: Any) -> str:
         """Write the value of one argument."""
         if isinstance(value, str) and self.notation in ("quoted", "tags"):
-            return self.quote + value + self.quote
+            return self.quote + value + self.quote  # `quote` is empty for tags.
         if self.notation == "quoted" and isinstance(value, list):
             return "[" + ",".join(map(self.write_value, value)) + "]"
         if self.notation == "quoted" and isinstance(value, dict):

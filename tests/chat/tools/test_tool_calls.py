@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.chat.tools.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser
+from pxd.chat.tools.tool_calls import MAX_CALL_LENGTH, MAX_FALSE_ENDS, ToolCallParser
 from pxd.serving.requests.generation import ToolCall
 from tests.chat.made_up_templates import TEMPLATES, format_of
 from tests.chat.tools.parsed_output import TOOLS, divide
@@ -214,7 +214,7 @@ def test_a_broken_call_does_not_spoil_the_next() -> None:
 
 def test_too_much_is_text_and_so_is_all_after_it() -> None:
     call = '<tool_call>{"name": "get_time"}</tool_call>'
-    for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_EOS_TOKENS + 1)):
+    for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_FALSE_ENDS + 1)):
         text = '<tool_call>{"name": "' + begun
         assert divide("qwen3-hermes", [text, call]) == (text + call, [])
 
