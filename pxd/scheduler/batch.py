@@ -1,4 +1,12 @@
-"""Builds the steps that a head sends down its pipeline."""
+"""Builds the steps that a head sends down its pipeline.
+
+The head is the first stage's node, which schedules for all stages. A step is one batch. It has a
+row, a run of consecutive tokens, for each request that it serves. It also carries the bookkeeping
+that stages need: new requests, their blocks, and the requests to free. All of that travels in the
+frame's header, whose size is limited.
+
+`announce` and `add_row` also update the `Sequence`, to record what has been sent.
+"""
 
 from array import array
 from collections.abc import Iterable
@@ -62,7 +70,7 @@ class PlannedStep:
     max_tokens: int = MAX_CONTEXT  # its budget, which a row that cannot be divided may exceed
     new_request_bytes: int = 0
     num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
-    num_vectors: int = 0
+    num_vectors: int = 0  # embeddings that the step's reply will carry
 
     def accepts(self, sequence: Sequence) -> bool:
         """Whether the headers can hold the sequence's `NewRequest` and embedding, if it has any."""
@@ -119,6 +127,7 @@ class PlannedStep:
 
     def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
         """Return the message for the first stage, and its payload: the token ids as int32."""
+        # Later stages get only hidden states, but the last needs ids to verify or make drafts.
         needs_ids = self.mtp_tokens is not None or any(row.num_samples > 1 for row in self.rows)
         step = Step(
             pipeline=pipeline,
@@ -158,6 +167,8 @@ def _max_bytes(new_request: NewRequest) -> int:
         history.prompt,
         history.output,
     )
+    # In msgpack, a 32-bit integer takes up to 5 bytes, a (token, bias) pair 15, and an image span
+    # about 56.
     int_bytes = 5 * sum(map(len, int_lists))
     struct_bytes = 15 * len(sampling.logit_bias) + 56 * len(new_request.images)
     return int_bytes + struct_bytes + len(sampling.grammar)

@@ -66,6 +66,7 @@ class BlockHashes:
 
 
 BLOCK_TOKENS = 64
+"""The token positions in one KV block."""
 
 MAX_STATE_WINDOW = 1024
 """The largest sliding window that is kept as state. Each request takes all of its state at once,
@@ -97,9 +98,10 @@ class BlockPool:
         """Blocks beyond the capacity that are still held after `resize`."""
         self.blanked: set[int] = set()
         """Blank blocks that once had content. The caller removes those it reports to the stages."""
-        # A heap of the blank blocks below `_next`. The others are blank unless held or idle.
+        # Blank blocks are listed lazily. Those below `_frontier` are in the heap `_blank`. From
+        # `_frontier` on, every block is blank unless it is held or idle.
         self._blank: list[int] = []
-        self._next = first
+        self._frontier = first
         # Free but cached, in the order of eviction.
         self._idle: OrderedDict[int, None] = OrderedDict()
         self._by_hash: dict[BlockHash, int] = {}
@@ -108,6 +110,7 @@ class BlockPool:
     @property
     def free(self) -> int:
         """The number of blocks without references."""
+        # Excess blocks have references, but take none of the capacity.
         return self.capacity - len(self._ref_counts) + len(self.excess)
 
     @property
@@ -149,17 +152,18 @@ class BlockPool:
         return blocks
 
     def _take_blank(self) -> int:
+        """Remove the lowest blank block from the blank ones, and return it."""
         if self._blank:
             return heapq.heappop(self._blank)
-        while self._next in self._ref_counts or self._next in self._idle:
-            self._next += 1
-        self._next += 1
-        return self._next - 1
+        while self._frontier in self._ref_counts or self._frontier in self._idle:
+            self._frontier += 1
+        self._frontier += 1
+        return self._frontier - 1
 
     def _make_blank(self, block: int) -> None:
         self.excess.discard(block)
         self.blanked.add(block)
-        if block < self._next:
+        if block < self._frontier:
             heapq.heappush(self._blank, block)
 
     def resize(
@@ -174,7 +178,7 @@ class BlockPool:
             oldest = next(iter(self._idle))
             self.evict(self._hash_of[oldest])
         self.capacity = capacity
-        self._next = min(self._next, capacity)
+        self._frontier = min(self._frontier, capacity)
         self._blank = sorted(block for block in self._blank if block < capacity)
 
         taken = [*self._ref_counts, *self._idle]
@@ -184,6 +188,7 @@ class BlockPool:
         moves = {block: self._take_blank() for block in movable[:num_moves]}
         self._renumber(moves)
 
+        # What could not move is uncached. Held blocks stay as excess until they are dropped.
         self.excess = {block for block in self._ref_counts if block >= capacity}
         for block in [block for block in self._hash_of if block >= capacity]:
             self._idle.pop(block, None)

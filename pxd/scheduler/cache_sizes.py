@@ -2,6 +2,10 @@
 
 Live state lies outside the pool of blocks, on every executor. Checkpoints of it take free blocks,
 except on llama.cpp, which divides the memory beyond its context by itself.
+
+"State" is what recurrent and sliding-window layers keep for a request. Unlike KV, it does not grow
+with the tokens. A checkpoint is a saved copy of it. `kv_bytes` is the budget for blocks and live
+state together: a fifth is for state, or more if a single state needs more.
 """
 
 from typing import NamedTuple
@@ -34,6 +38,7 @@ class CacheSizes(NamedTuple):
         paged_bytes = blocks_for(tokens) * self.block_bytes
         if not self.state_bytes:
             return paged_bytes
+        # A quarter of the blocks' bytes is a fifth of the total.
         return paged_bytes + max(self.state_bytes, paged_bytes // 4)
 
     def tokens_for(self, kv_bytes: int) -> int:

@@ -71,6 +71,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return cls(**combined)
 
 
+# By field, the function that combines the stages' values: the last item of its `Annotated`.
 _RULES = {
     name: hint.__metadata__[-1]
     for name, hint in get_type_hints(Capabilities, include_extras=True).items()

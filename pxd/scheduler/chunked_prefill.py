@@ -1,4 +1,15 @@
-"""Divides what is left of a step's budget among the prompts in prefill."""
+"""Divides what is left of a step's budget among the prompts in prefill.
+
+A long prompt is prefilled in chunks, one per step, so that it does not stall other requests. A step
+has two budgets:
+- Tokens limit its memory.
+- Work limits its time. A prompt's first token costs one unit of work, and later tokens cost more
+  (`work_at`), since they attend to more context.
+
+Of each `Sequence`, this module reads `num_sent` (the position at which its next chunk starts),
+`prompt_left` (the tokens that are ready to run) and `max_chunk` (those of them that come before its
+next state checkpoint, where a chunk must end). It changes no sequence.
+"""
 
 import math
 from collections.abc import Sequence as Items
@@ -8,52 +19,68 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import Sequence
 from pxd.wire import bidirectional_around
 
+OLDEST_SHARE = 0.5
+"""The share of both budgets that the oldest prompt may take before any other."""
+LLAMA_CPP_BATCH_TOKENS = 512
+
 
 def prefill_chunks(
-    prompts: Items[Sequence], work: float, tokens: int, max_chunk: int
+    prompts: Items[Sequence], work_left: float, tokens_left: int, max_per_prompt: int
 ) -> list[tuple[Sequence, int]]:
-    """Return how many tokens of each prompt to run, within a budget of `work` and of `tokens`.
+    """Return (prompt, number of tokens) for each prompt that gets a chunk in this step.
 
-    There is always enough work for one block. The shortest prompts go first, but half of the budget
-    is kept for the oldest, so that new ones never starve it.
+    The shortest prompts go first, but the oldest gets its share before them, so that new prompts
+    never starve it. No prompt gets more than `max_per_prompt` tokens.
 
-    No chunk ends among image tokens that attend to each other. To finish them, one chunk may exceed
-    the `work`, and if it is the first, also the `tokens`.
+    Bidirectional images are the exception to all limits. Their tokens attend to each other, so no
+    chunk may end among them. To finish such an image, a chunk may exceed `work_left` and
+    `max_per_prompt`. The step's first chunk may also exceed `tokens_left`.
     """
     if not prompts:
         return []
-    work = max(work, BLOCK_TOKENS * max(work_at(sequence.num_sent) for sequence in prompts))
-    counts: dict[Sequence, int] = {}
+    # Always allow one block of any prompt, so that prefill makes progress.
+    work_left = max(
+        work_left, BLOCK_TOKENS * max(work_at(sequence.num_sent) for sequence in prompts)
+    )
+    chunk_sizes: dict[Sequence, int] = {}
     oldest = min(prompts, key=lambda sequence: sequence.admission_order)
     shortest_first = sorted(prompts, key=lambda sequence: sequence.prompt_left)
     # Each turn may take a share of the remaining budget. The oldest prompt gets two turns.
-    turns = [(oldest, 0.5)] + [(sequence, 1.0) for sequence in shortest_first]
+    turns = [(oldest, OLDEST_SHARE)] + [(sequence, 1.0) for sequence in shortest_first]
     for sequence, share in turns:
-        num_planned = counts.get(sequence, 0)
+        num_planned = chunk_sizes.get(sequence, 0)
         work_per_token = work_at(sequence.num_sent)
-        num_wanted = min(sequence.max_chunk, max_chunk) - num_planned
-        count = int(min(num_wanted, math.ceil(tokens * share), work * share / work_per_token))
+        num_wanted = min(sequence.max_chunk, max_per_prompt) - num_planned
+        max_by_tokens = math.ceil(tokens_left * share)
+        max_by_work = work_left * share / work_per_token
+        count = int(min(num_wanted, max_by_tokens, max_by_work))
         if count <= 0:
             continue
         start = sequence.num_sent + num_planned
         if image := bidirectional_around(sequence.images, start + count):
-            # Run to the end of the image, or stop before it.
-            image_fits = not counts or image.end - start <= tokens
-            end = image.end if image.start <= start and image_fits else image.start
-            count = end - start
+            # The chunk would end inside this image. Either finish the image, or stop before it.
+            is_first_chunk = not chunk_sizes
+            has_reached_image = image.start <= start
+            image_fits = is_first_chunk or image.end - start <= tokens_left
+            end = image.end if has_reached_image and image_fits else image.start
+            count = end - start  # not positive if the prompt has to wait for a later step
         if count > 0:
-            counts[sequence] = num_planned + count
-            work -= count * work_per_token
-            tokens -= count
-    return list(counts.items())
+            chunk_sizes[sequence] = num_planned + count
+            work_left -= count * work_per_token
+            tokens_left -= count
+    return list(chunk_sizes.items())
 
 
-def aligned(sequence: Sequence, count: int) -> int:
-    """Round down a chunk that has a step to itself, unless it is the last. Kernels work in tiles,
-    and llama.cpp in batches of 512: a few tokens more would cost another."""
+def align_chunk(sequence: Sequence, count: int) -> int:
+    """Round down a chunk of `count` tokens that has a step to itself, and return its new size.
+
+    Kernels work in tiles, and llama.cpp in batches. A few tokens beyond a multiple of their size
+    would cost a whole extra tile or batch.
+    """
+    # Rounding could end the chunk inside an image, or split a remainder that fits in one step.
     if sequence.images or count == sequence.max_chunk:
         return count
-    for multiple in (512, BLOCK_TOKENS):
+    for multiple in (LLAMA_CPP_BATCH_TOKENS, BLOCK_TOKENS):
         if count >= multiple:
             count -= count % multiple
             break
@@ -61,7 +88,11 @@ def aligned(sequence: Sequence, count: int) -> int:
 
 
 def without_short_rest(count: int, total: int) -> int:
-    """Shorten a chunk of `count` tokens if it would leave less than a block of `total`. On a CPU,
-    llama.cpp's attention takes several times as long for each token of such a batch."""
-    is_short = 0 < total - count < BLOCK_TOKENS and count >= 2 * BLOCK_TOKENS
-    return count - BLOCK_TOKENS if is_short else count
+    """Return the size for a chunk of up to `count` of the `total` remaining tokens.
+
+    If less than a block would remain, the chunk leaves one more block to the next chunk. On a CPU,
+    llama.cpp's attention takes several times as long per token in so small a batch.
+    """
+    is_rest_short = 0 < total - count < BLOCK_TOKENS
+    can_spare_block = count >= 2 * BLOCK_TOKENS
+    return count - BLOCK_TOKENS if is_rest_short and can_spare_block else count

@@ -23,5 +23,6 @@ class Deadlines:
 
     def due(self, now: float) -> list[int]:
         """The numbers of the requests whose deadline has passed."""
+        # Infinity sorts after every request number, so a deadline of exactly `now` is due.
         count = bisect_right(self._entries, (now, math.inf))
         return [number for _, number in self._entries[:count]]

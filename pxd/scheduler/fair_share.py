@@ -18,7 +18,11 @@ def for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
     """
     sequences = list(running)
     num_running = Counter(seq.request.source for seq in sequences)
-    newcomers = [seq for seq in sequences if num_running[seq.request.source] == 1 and _is_new(seq)]
+    newcomers = [
+        seq
+        for seq in sequences
+        if num_running[seq.request.source] == 1 and _is_near_first_token(seq)
+    ]
     if newcomers:
         return newcomers
     num_decodes: Counter[str] = Counter()
@@ -42,15 +46,16 @@ class PromptCredit:
     """
 
     def __init__(self) -> None:
-        self._debts: dict[str, float] = {}
+        self._debts: dict[str, float] = {}  # by source, in the unit of `batch.work_of`
 
     def debtors(self, running: Iterable[Sequence]) -> Container[str]:
-        """The sources whose prompts have to wait. Debts that delay nobody are forgiven."""
+        """Forgive the debts that delay nobody, and return the sources whose prompts must wait."""
         decoding = {
             seq.request.source
             for seq in running
             if (seq.awaiting_token or seq.can_decode) and not seq.unscored
         }
+        # Keep a debt only while some other source decodes.
         self._debts = {source: debt for source, debt in self._debts.items() if decoding - {source}}
         return self._debts
 
@@ -63,7 +68,7 @@ class PromptCredit:
         self._debts = {source: debt for source, debt in debts.items() if debt > 0}
 
 
-def _is_new(sequence: Sequence) -> bool:
+def _is_near_first_token(sequence: Sequence) -> bool:
     """Whether a sequence is ready to run, and at most two short steps from its first token."""
     has_output = len(sequence.tokens) > len(sequence.request.tokens)
     if has_output or sequence.unscored or not sequence.blocks:

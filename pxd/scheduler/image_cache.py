@@ -3,6 +3,14 @@
 Images are encoded one at a time, beside the steps, and only a little ahead of their requests'
 prefill. Encodings stay until they are evicted, least recently used first, because a prefix hit may
 end inside an image. Modeled on vLLM's `EncoderCacheManager`.
+
+An encoding is the vision encoder's output for one image. The first stage stores it; this module
+tracks only its key and size. An encoding is *reachable* if a request's prefill can get to it
+without waiting for another image.
+
+Turns are fair at three levels, called *parties*: the source (tenant), its client, and the request.
+A party draws a rising ticket number when it begins to wait, and loses the ticket when it is served.
+The lowest tickets go first.
 """
 
 import hashlib
@@ -52,8 +60,8 @@ def keyed_spans(request: EngineRequest) -> tuple[ImageSpan, ...]:
 class ImageCache:
     """Keeps up to `capacity` bytes of encodings, and the newest one on top.
 
-    Encodings that a request can reach without a further one are never evicted. Its prefill frees
-    them, so waiting for memory always ends.
+    Reachable encodings are never evicted. Prefill soon passes them, which makes them evictable, so
+    waiting for memory always ends.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -71,7 +79,7 @@ class ImageCache:
         `sequences` are those that have images left, and wait for nothing else.
         """
         reachable: dict[bytes, None] = {}  # an ordered set of keys
-        wanted: dict[Sequence, ImageSpan] = {}
+        wanted: dict[Sequence, ImageSpan] = {}  # the next image to encode for each
         for sequence in sequences:
             keys = [span.digest for span in sequence.images_left]
             ready = list(takewhile(lambda key: key in self.sizes, keys))
@@ -87,6 +95,7 @@ class ImageCache:
             return None
         first = min(wanted, key=self._tickets_of)
         needed_later = {span.digest for sequence in sequences for span in sequence.images_left}
+        # Evict those that nobody needs first, then those needed later; each kind oldest first.
         self._evict(sorted(self.sizes, key=lambda key: (key in reachable, key in needed_later)))
         span = wanted[first]
         self._job = ImageJob(

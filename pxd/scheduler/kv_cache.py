@@ -8,6 +8,21 @@ are blocks with hashes of their own, so they are evicted and offloaded like KV. 
 same pool, or from a second one if the stages keep checkpoints on their hosts.
 
 Unless named otherwise, positions and lengths in this module count blocks, not tokens.
+
+Terms:
+- State: what recurrent or sliding-window layers keep per request. `Capabilities.state_blocks` is 0
+  for a model without any. A checkpoint is a copy of the state at one position. With
+  `whole_checkpoints`, it also contains all KV before that position.
+- Matched blocks: the cached blocks of a prompt's prefix. Hits are those that it really uses. With
+  state, the hits end at the last checkpoint.
+- Hold, drop: add or remove a reference to a block. A block without references is free. It is also
+  blank if it caches nothing, so that allocating it evicts nothing.
+- Store, load: copy a block to or from a slot on disk (offloading).
+- Save, restore: copy a request's state to or from a checkpoint.
+- Announce: tell the stages of a sequence and its blocks.
+
+For each step, the scheduler calls `begin_step`, `allocate` for new sequences, `start_loads`,
+`announce` and `add_checkpoints` for each row, and `end_step`.
 """
 
 from collections import Counter, defaultdict
@@ -74,7 +89,7 @@ class KVCacheManager:
         self.unsent_moves: dict[int, int] = {}
         """{new block: old block} for the moves that the stages have not been sent yet."""
         # Whether an allocation has failed in this step.
-        self._exhausted = False
+        self._lacks_blocks = False
         # Whether this step may offload, and the blocks that it must offload to make room.
         self._may_store = False
         self._victims: list[BlockHash] = []
@@ -93,12 +108,14 @@ class KVCacheManager:
 
     def resize(self, num_blocks: int, running: Collection[Sequence]) -> None:
         """Change the capacity. Blocks beyond it move to blank blocks, while there are any."""
+        # Blocks that a copy reads or fills, now or soon, must keep their numbers.
         fixed = self.offload.held_blocks()
         for sequence in running:
             if sequence.must_load_checkpoint:
                 fixed.update(sequence.restore_from)
         moves = self.pool.resize(num_blocks, fixed, MAX_MOVES - len(self.unsent_moves))
         for source, target in moves.items():
+            # If a block moves twice before the stages are told, they make one move.
             self.unsent_moves[target] = self.unsent_moves.pop(source, source)
         for sequence in running:
             sequence.hits = tuple(moves.get(block, block) for block in sequence.hits)
@@ -130,6 +147,7 @@ class KVCacheManager:
         if self._capabilities.state_blocks:
             start, checkpoint = self._find_checkpoint(sequence, len(matched))
             if start and not checkpoint:
+                # The checkpoint is only on disk, so it needs blocks to be loaded into.
                 num_to_load = self._checkpoint_size(start)
         hits = [] if self._capabilities.whole_checkpoints else matched[:start]
 
@@ -140,7 +158,7 @@ class KVCacheManager:
         in_place = set(hits).difference(copied)
         num_fresh = blocks_for(sequence.num_known) - len(in_place)
         if not self._hold_if_room(hits, checkpoint, num_fresh, num_to_load, watermark):
-            self._exhausted = True
+            self._lacks_blocks = True
             return False
 
         fresh = pool.allocate(num_fresh)
@@ -180,21 +198,26 @@ class KVCacheManager:
         allocated = Counter({self.pool: num_fresh}) + Counter({self.checkpoint_pool: num_to_load})
         needed = allocated + Counter({self.pool: watermark})
         for pool, blocks in cached:
+            # A cached block without references counts as free, until it is held below.
             needed[pool] += sum(1 for block in blocks if pool.ref_count(block) == 0)
         if any(count > pool.free for pool, count in needed.items()):
             return False
         for pool, blocks in cached:
             for block in blocks:
                 pool.hold(block)
-        if not any(self._must_store_first(pool, count) for pool, count in allocated.items()):
+        # This comes after holding the hits, so that they do not count as about to be evicted.
+        if not any(self._queue_stores_for(pool, count) for pool, count in allocated.items()):
             return True
         for pool, blocks in cached:
             pool.drop(blocks)
         return False
 
-    def _must_store_first(self, pool: BlockPool, count: int) -> bool:
-        """Whether allocating `count` blocks would evict some that are worth offloading. `end_step`
-        then stores them."""
+    def _queue_stores_for(self, pool: BlockPool, count: int) -> bool:
+        """Queue for storing the valuable blocks that allocating `count` blocks would evict.
+
+        Returns True if there are any. The allocation must then wait until `end_step` has stored
+        them.
+        """
         if not self._may_store or count <= pool.blank:
             return False
         if self._capabilities.whole_checkpoints:
@@ -214,6 +237,7 @@ class KVCacheManager:
     def _checkpoint_hashes(
         self, sequence: Sequence, position: int, count: int = 0
     ) -> list[BlockHash]:
+        """Hash the first `count` blocks of the checkpoint at `position`; all if `count` is 0."""
         prefix = sequence.hashes.at(sequence.tokens, position - 1)
         return checkpoint_hashes(prefix, self._checkpoint_size(position), count)
 
@@ -238,6 +262,7 @@ class KVCacheManager:
 
     def _checkpoint_in(self, pool: BlockPool, sequence: Sequence, position: int) -> list[int]:
         """The blocks or slots of a sequence's checkpoint; empty unless all are there."""
+        # Most positions have no checkpoint, so try the first block before hashing all.
         if not pool.find(self._checkpoint_hashes(sequence, position, count=1)):
             return []
         blocks = pool.find(self._checkpoint_hashes(sequence, position))
@@ -260,11 +285,12 @@ class KVCacheManager:
             blocks = self._checkpoint_in(self.checkpoint_pool, sequence, system_end)
             self.checkpoint_pool.touch(blocks)
 
-    def awaits_prefix(self, sequence: Sequence) -> bool:
-        """Whether a new sequence should wait because another one is computing its prefix.
+    def claim_or_await_prefix(self, sequence: Sequence) -> bool:
+        """Claim a new sequence's uncached blocks, so that others do not compute them too.
 
-        This has side effects. If more of its prefix has been cached since `allocate`, the sequence
-        is allocated again. It also claims the missing blocks that no other sequence is computing.
+        Returns True if the sequence must wait, because another has claimed its next block. If more
+        of its prefix has been cached since `allocate`, the sequence is first allocated again.
+        Should that fail, it waits without blocks until a later call succeeds.
         """
         if sequence.announced or sequence.loading:
             return False
@@ -282,7 +308,7 @@ class KVCacheManager:
 
     def knows_start(self, sequence: Sequence) -> bool:
         """Whether a sequence will compute all that follows `num_sent`: it loads no blocks, and
-        `awaits_prefix` has found none to wait for."""
+        `claim_or_await_prefix` has found none to wait for."""
         if sequence.loading:
             return False
         if sequence.announced:
@@ -293,11 +319,11 @@ class KVCacheManager:
         return not missing or self._computing.get(missing[0]) is sequence
 
     def append_slot(self, sequence: Sequence) -> bool:
-        """Make sure that a sequence has a slot for its next token; False if no block is free."""
+        """Make room in a sequence's blocks for its next token; False if no block is free."""
         if sequence.num_sent < len(sequence.blocks) * BLOCK_TOKENS:
             return True
         if not self.pool.free:
-            self._exhausted |= self.offload.copying
+            self._lacks_blocks |= self.offload.copying
             return False
         sequence.blocks += self.pool.allocate(1)
         return True
@@ -310,8 +336,10 @@ class KVCacheManager:
         sequence.pinned = []
 
     def awaits_checkpoint_room(self, sequence: Sequence, count: int) -> bool:
-        """Whether a row of `count` tokens ends at a host checkpoint, and has to wait until
-        offloading has made room for that."""
+        """Whether a row of `count` tokens must wait for room for the host checkpoint at its end.
+
+        This also queues the stores that will make that room.
+        """
         pool = self.checkpoint_pool
         if pool is self.pool or not sequence.save_at:
             return False
@@ -320,9 +348,10 @@ class KVCacheManager:
         if sequence.num_sent + count < position * BLOCK_TOKENS or size <= pool.blank:
             return False
         num_replaced = sum(map(self._checkpoint_size, self._replaced_by(sequence, position)))
+        # Host blocks have the highest numbers, so this asks whether a copy holds any of them.
         is_copying = max(self.offload.held_blocks(), default=0) >= pool.first
-        must_wait = is_copying or self._must_store_first(pool, size - num_replaced)
-        self._exhausted |= must_wait
+        must_wait = is_copying or self._queue_stores_for(pool, size - num_replaced)
+        self._lacks_blocks |= must_wait
         return must_wait
 
     def add_checkpoints(self, sequence: Sequence, step: PlannedStep) -> None:
@@ -364,6 +393,7 @@ class KVCacheManager:
         saved.sort(key=lambda earlier: earlier == system_end)  # The system prompt's goes last.
         size = self._checkpoint_size(position)
         num_owned = size + sum(map(self._checkpoint_size, saved))
+        # Free no more than is missing, and no more than the sequence has beyond half the pool.
         excess = min(size - pool.blank, num_owned - pool.capacity // 2)
         replaced = []
         while saved and excess > 0:
@@ -421,6 +451,7 @@ class KVCacheManager:
         if not limit:
             return
         hashes = self._branches[position]
+        # Forget, in place, the branches that have been evicted since.
         hashes -= {cached for cached in hashes if self.pool.block_of(cached) is None}
         hashes.add(block_hash)
         for _ in range(len(hashes) - limit):
@@ -475,6 +506,7 @@ class KVCacheManager:
             if any(self._checkpoint_in(pool, sequence, position) for pool in pools)
         ]
         system_end = first_message_end(sequence.tokens, sequence.request.message_ends)
+        # List each checkpoint worth keeping, after the KV blocks that lead up to it.
         needed: list[BlockHash] = []
         start = 0
         for position in saved:
@@ -487,22 +519,24 @@ class KVCacheManager:
             start = position
         self.offload.used(needed, length)
 
-    def _blocks_in(self, nbytes: int) -> int:
+    def _blocks_per_copy(self, nbytes: int) -> int:
+        """Return how many blocks a copy of about `nbytes` may have; at least one."""
         return min(max(1, nbytes // (self._capabilities.slot_bytes or 1)), MAX_STEP_BLOCKS)
 
     def begin_step(self, step: PlannedStep, running: Collection[Sequence], stores: Stores) -> None:
         """Offload blocks that will be evicted next. Call it before allocating any."""
         num_padding = self._padding(running)
         may_store = stores != "nothing"
+        # Make blocks blank for padding, but stop at one that should be stored first.
         for _, block_hash in self.pool.next_evicted(num_padding):
             if may_store and self.offload.stores_before_eviction(block_hash):
                 break
             self.pool.evict(block_hash)
         if may_store:
             step_blocks = blocks_for(self._config.step_tokens)
-            limit = min(step_blocks, self._blocks_in(MAX_COPY_BYTES))
+            limit = min(step_blocks, self._blocks_per_copy(MAX_COPY_BYTES))
             step.store = self.offload.store(limit, step_blocks + num_padding)
-        self._exhausted = False
+        self._lacks_blocks = False
         self._may_store = may_store and not self.offload.restoring
         self._victims = []
 
@@ -533,7 +567,7 @@ class KVCacheManager:
 
         Returns the sequences that can no longer reach their checkpoint, which must be preempted.
         """
-        budget = self._blocks_in(MAX_COPY_BYTES) - self.offload.num_loading()
+        budget = self._blocks_per_copy(MAX_COPY_BYTES) - self.offload.num_loading()
         parts = []
         stranded = []
         for sequence in list(self._to_load.values()):
@@ -573,14 +607,16 @@ class KVCacheManager:
         """Add to a step the stores that requests wait for, and lost copies. If the pipeline is
         `idle`, offload blocks ahead of time."""
         if self._victims and not step.store:
-            step.store = self.offload.store_victims(self._victims, self._blocks_in(MAX_COPY_BYTES))
-        if step.rows or self._exhausted:
+            step.store = self.offload.store_victims(
+                self._victims, self._blocks_per_copy(MAX_COPY_BYTES)
+            )
+        if step.rows or self._lacks_blocks:
             # Avoid resending lost copies in a step of their own: a stage in trouble would fail it
             # again at once.
             step.store = step.store or self.offload.resend("store")
             step.load = step.load or self.offload.resend("load")
         if idle and step.is_empty:
-            step.store = self.offload.store_ahead(self._blocks_in(IDLE_STORE_BYTES))
+            step.store = self.offload.store_ahead(self._blocks_per_copy(IDLE_STORE_BYTES))
 
     def step_lost(self, step: PlannedStep) -> list[int]:
         """Handle a step that a stage may have missed; returns the requests waiting for its load."""
@@ -600,6 +636,7 @@ class KVCacheManager:
             if not intact:
                 broken.append(sequence)
                 continue
+            # A part is either the whole checkpoint, or a run of KV blocks.
             if list(part.blocks) == sequence.restore_from:
                 sequence.must_load_checkpoint = False
             else:

@@ -7,6 +7,13 @@ held until then. Modeled on vLLM's simple CPU offload scheduler.
 The blocks of ended requests are stored while the pipeline is idle, the latest request's first. A
 busy one stores only blocks that are about to be evicted, and only if they belong to a long
 conversation or, as with vLLM's `store_threshold`, if several requests have used them.
+
+A *slot* is the place of one block on disk. Slots are managed by a `BlockPool` too, so
+`slots.block_of` returns a slot. A *store* copies blocks to slots, and a *load* copies them back.
+Methods only plan a copy: the caller sends the returned `BlockCopy` with a step.
+
+A block's hash moves from `_unstored` (after `used`) to `_storing` (in flight) to `slots` (after
+`done`), where `find` sees it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,6 +27,9 @@ from pxd.wire import BlockCopy
 
 LONG_CONVERSATION_BLOCKS = 32
 """A conversation of this many blocks takes far longer to compute again than to store."""
+
+_UNNUMBERED = 0
+"""A placeholder for a copy's event number, which `_send` assigns."""
 
 
 class LoadPart(msgspec.Struct, frozen=True):
@@ -47,6 +57,7 @@ class _Event:
 
     @property
     def is_store(self) -> bool:
+        # Only stores carry hashes.
         return bool(self.copy.hashes)
 
 
@@ -71,13 +82,13 @@ class OffloadManager:
         self._initial_slots: dict[int, Mapping[int, BlockHash]] = {}
         # The blocks that were used since the last idle time, in the order of eviction from slots.
         self._recent: dict[BlockHash, None] = {}
-        # Those of them that wait for a slot, and whether even a busy pipeline stores them.
+        # The recent blocks that have no slot yet. True means that even a busy pipeline stores one.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
         self.num_written = 0
         """How many blocks were given a slot. The caller resets this once it has counted them."""
         self._events: dict[int, _Event] = {}
-        self._lost: list[_Event] = []
+        self._lost: list[_Event] = []  # copies that wait for `resend`
         self._next_event = 0
 
     @property
@@ -125,6 +136,7 @@ class OffloadManager:
         """
         hashes = hashes[: self.slots.capacity]
         self.touch(hashes)
+        # Move each to the end of `_recent`. A prefix's first block comes last, to stay longest.
         for block_hash in reversed(hashes):
             self._recent.pop(block_hash, None)
             self._recent[block_hash] = None
@@ -181,6 +193,7 @@ class OffloadManager:
             return None
         if copy := self._store([*reversed(self._unstored)], limit, leaving=False):
             return copy
+        # Nothing more can be stored, so go on to refresh.
         self._unstored.clear()
         chosen: list[tuple[int, int, BlockHash]] = []
         while self._recent and len(chosen) < limit:
@@ -191,10 +204,13 @@ class OffloadManager:
             if block is not None and slot is not None:
                 self.slots.hold(slot)
                 chosen.append((block, slot, block_hash))
-        # Slots are dropped from the last to the first.
+        # A copy's last slot is evicted first, so the oldest must come last.
         return self._send_store(chosen[::-1], is_refresh=True)
 
     def _store(self, hashes: Iterable[BlockHash], limit: int, *, leaving: bool) -> BlockCopy | None:
+        """Give slots to up to `limit` of `hashes`, and start their store. Each hash that is
+        considered is removed from `_unstored`.
+        """
         if self.restoring:
             return None
         chosen: list[tuple[int, int, BlockHash]] = []
@@ -222,7 +238,9 @@ class OffloadManager:
         for block in blocks:
             self._pool_of(block).hold(block)
         self._storing.update(hashes)
-        return self._send(_Event(BlockCopy(0, blocks, slots, hashes, is_refresh), leaving=leaving))
+        return self._send(
+            _Event(BlockCopy(_UNNUMBERED, blocks, slots, hashes, is_refresh), leaving=leaving)
+        )
 
     def load(self, parts: Sequence[LoadPart]) -> BlockCopy:
         """Fill held blocks from slots that `find` has returned."""
@@ -232,7 +250,7 @@ class OffloadManager:
             self._pool_of(block).hold(block)
         for slot in slots:
             self.slots.hold(slot)
-        return self._send(_Event(BlockCopy(0, blocks, slots), parts))
+        return self._send(_Event(BlockCopy(_UNNUMBERED, blocks, slots), parts))
 
     def held_blocks(self) -> set[int]:
         """The blocks that unfinished copies read or fill."""

@@ -2,6 +2,9 @@
 
 Sources (tenants) get max-min fair shares: one that holds more gives way to one that holds less. It
 always keeps its first sequence, since computing a long prompt again costs more than the wait.
+
+A preempted sequence loses its blocks, and is computed again later. Only an idle one, with no rows
+in flight, can be preempted. A slot is a place among the running sequences.
 """
 
 from collections import defaultdict
@@ -12,7 +15,7 @@ from pxd.scheduler.requests import Sequence
 
 
 def rank(sequence: Sequence) -> tuple[int, int]:
-    """Return the sort key for preemption: the highest rank goes first.
+    """Return the sort key for preemption: the highest rank is preempted first.
 
     Every preemption lowers a sequence's rank, so that urgent requests cannot starve it.
     """
@@ -28,8 +31,10 @@ def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence 
     sources = _by_source(running)
     largest = max(sources.values(), key=_count_blocks)
     if len(sources) > 1 and len(largest) > 1:
+        # The source with the most blocks gives way, except for its first sequence.
         candidates = largest[1:]
     else:
+        # Only the sequence itself, or a less urgent one, gives way.
         candidates = [seq for seq in running if rank(seq) >= rank(sequence)]
     return max((seq for seq in candidates if seq.is_idle), key=rank, default=None)
 
@@ -67,6 +72,7 @@ def victims_for_admission(
                 candidates += [(share, seq) for seq in sequences[1:] if seq.is_idle]
         if not candidates:
             return []
+        # Take the least urgent sequence of the source with the largest share.
         _, victim = max(candidates, key=lambda pair: (pair[0], rank(pair[1])))
         sources[victim.request.source].remove(victim)
         chosen.append(victim)

@@ -3,6 +3,9 @@
 Prompt lookup (Saxena 2023): if the last few tokens occurred before, what followed them then is
 likely to follow again. The longer the match, the likelier that is, so long matches get long drafts,
 as in SuffixDecoding (https://arxiv.org/abs/2411.04975).
+
+A *match* is an earlier occurrence of the last tokens. A *copy* is a match of at least `MIN_COPY`
+tokens: the model is probably quoting, as when it edits a file.
 """
 
 import sys
@@ -38,7 +41,7 @@ class PromptLookup:
         self._text = ""
         self._match_length = 0  # 0 if there is no match
         self._match_end = 0  # the index after the match, where the draft tokens begin
-        self._copy_end = 0  # where the last match of at least `MIN_COPY` tokens ended
+        self._copy_end = 0  # where the last match of at least `MIN_COPY` tokens ended; 0 if none
         self._rates = [AcceptanceRate(rate) for rate in INITIAL_RATES]
 
     def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
@@ -49,8 +52,8 @@ class PromptLookup:
             self._copy_end = 0
             self._search()
         else:
-            for token in new_chars:
-                self._append(token)
+            for char in new_chars:
+                self._append(char)
         if not self._match_length:
             return []
         # A draft that reaches the end wraps around: repeating text is expected to go on repeating.
@@ -62,14 +65,17 @@ class PromptLookup:
         return [self._rate(self._match_length + index).value for index in range(count)]
 
     def _rate(self, length: int) -> AcceptanceRate:
+        """Return the rate for a match of `length` tokens. There is one for each power of two."""
         return self._rates[min(length, MAX_MATCH).bit_length() - 1]
 
-    def _append(self, token: str) -> None:
-        self._text += token
-        was_predicted = self._match_length > 0 and self._text[self._match_end] == token
+    def _append(self, char: str) -> None:
+        """Add one token's character, learn whether it was predicted, and update the match."""
+        self._text += char
+        was_predicted = self._match_length > 0 and self._text[self._match_end] == char
         if self._match_length:
             self._rate(self._match_length).add(was_predicted)
         if was_predicted and self._match_length >= MIN_COPY:
+            # The copy goes on, so no search is needed.
             self._match_length += 1
             self._match_end += 1
             return
@@ -80,7 +86,7 @@ class PromptLookup:
     def _search(self) -> None:
         """Find the longest match: the one after the last copy, or else the latest."""
         text = self._text
-        end = len(self._text) - 1
+        end = len(self._text) - 1  # so that the last tokens do not match themselves
         self._match_length = 0
         for length in range(MIN_MATCH, min(MAX_MATCH, end) + 1):
             # A longer match cannot end after a shorter one, so this is one pass over the text.
@@ -91,6 +97,7 @@ class PromptLookup:
             end = start + length
             self._match_end = end
         if self._copy_end:
+            # Prefer an equally long match just after the interrupted copy.
             length = max(self._match_length, 1)
             end = min(self._copy_end + MAX_SKIP, len(text) - 1)
             start = text.find(text[-length:], max(self._copy_end - length, 0), end)

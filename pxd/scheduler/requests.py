@@ -1,4 +1,12 @@
-"""Defines requests and their results, as the scheduler sees them."""
+"""Defines requests and their results, as the scheduler sees them.
+
+An `EngineRequest` never changes. Its `Sequence` tracks the progress: tokens are first *sent* with a
+step, and are *computed* once that step has come back from the last stage. Prefill covers all tokens
+but the last. Feeding the last one is a decode, which samples the next.
+
+A `Score` task asks for the logprobs of its prompt. Its sequence starts with only the first token,
+and the others are appended as if they were sampled.
+"""
 
 import math
 from collections.abc import Container
@@ -85,7 +93,8 @@ class Sequence:
     pinned: list[int] = field(default_factory=list)  # hits to copy from, held until it is announced
     num_matched: int = 0  # blocks of its prefix that were cached; with state, not all are hits
 
-    # Only if the model has state. Positions are counted in blocks.
+    # Only if the model has recurrent or sliding-window state, of which a checkpoint is a saved
+    # copy. Positions are counted in blocks, and 0 means that there is no checkpoint.
     restore_at: int = 0  # the position of the checkpoint to start from, until its first row
     restored_at: int = 0  # the same position, while that row is in flight
     restore_from: list[int] = field(default_factory=list)  # its blocks, held until that row is done
@@ -130,6 +139,7 @@ class Sequence:
     def unscored(self) -> tuple[int, ...]:
         """The prompt tokens that a `Score` task has yet to score; they follow `tokens`."""
         task = self.request.task
+        # `task.tokens` leaves out the prompt's first token, which has no logprob.
         return task.tokens[len(self.tokens) - 1 :] if isinstance(task, Score) else ()
 
     @property
@@ -198,5 +208,6 @@ def history_of(sampling: SamplingParams, tokens: list[int], prompt: int) -> Hist
     if sampling.penalty_window:
         first = max(len(tokens) - sampling.penalty_window, 0)
     else:
+        # Without a window, only the repetition penalty looks at the prompt.
         first = 0 if sampling.repetition_penalty != 1 else prompt
     return History(prompt=tuple(tokens[first:prompt]), output=tuple(tokens[prompt:]))

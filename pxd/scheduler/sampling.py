@@ -79,6 +79,7 @@ class TokenCounts:
             self.counts = np.append(self.counts, 1)
         if self._recent is not None:
             if len(self._recent) == self._recent.maxlen:
+                # The oldest token leaves the window.
                 self.counts[self.tokens == self._recent[0]] -= 1
                 in_window = self.counts > 0
                 self.tokens = self.tokens[in_window]
@@ -133,6 +134,7 @@ class Pooler:
         if self._pooled is None:
             raise ConstraintError("this model's last engine cannot compute embeddings")
         power = 0.5 if self._pooling == "mean_sqrt_len_tokens" else 1.0
+        # Only means have weights. The other poolings are divided by 1.
         vector = (self._pooled / (self._weights**power or 1.0)).astype("<f4")
         if not np.isfinite(vector).all():
             raise ConstraintError("the model's hidden states are not finite")
@@ -165,7 +167,7 @@ class SamplingState:
         self.params = params
         self.mask = mask
         self.is_greedy = params.temperature < MIN_TEMPERATURE
-        self.top_k = params.top_k if params.top_k < vocab_size else 0
+        self.top_k = params.top_k if params.top_k < vocab_size else 0  # 0 turns it off
         bias: Counter[int] = Counter()
         for token, value in params.logit_bias:
             if token < vocab_size:
@@ -181,6 +183,7 @@ class SamplingState:
 
     def prompt_token(self, position: int) -> int | None:
         """The token at `position` of a prompt that is being scored; None if it must be sampled."""
+        # `_scored` begins at position 1: the first token has no logprob.
         return self._scored[position - 1] if 0 < position <= len(self._scored) else None
 
     def is_argmax(self, position: int) -> bool:
@@ -220,6 +223,7 @@ def gumbel_noise(seed: int, position: int, vocab_size: int) -> Floats:
     """Return standard Gumbel noise for each token id, float64 ``(vocab,)``."""
     first, second, third = HASH_MULTIPLIERS
     key = noise_key(seed, position) % (1 << 32)
+    # Hash each token id with the key. The device and host samplers must get the same bits.
     bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32) * first + key
     bits = (bits ^ (bits >> 16)) * second
     bits = (bits ^ (bits >> 13)) * third

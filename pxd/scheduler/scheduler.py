@@ -6,6 +6,15 @@ Each step takes an even share of the running requests' decodes and fills up with
 A request is admitted once its prompt fits in the KV cache. When blocks run out, the lowest-ranked
 request is preempted and recomputed later. A prefill pauses at an image until the image is encoded.
 The scheduler is a state machine without I/O or a clock.
+
+Terms:
+- A step is one batch. It is in flight from `schedule` until it is back from the last stage.
+- A row is one request's run of tokens in a step.
+- A sequence is a request with its progress. It is announced once the stages have been told of it,
+  and a release tells them to free it.
+- A session is the life of one scheduler, as the stages see it.
+- A source is a tenant. Sources get fair shares.
+- A snapshot is a copy of a request's recurrent state, kept to roll back draft tokens.
 """
 
 import math
@@ -18,7 +27,7 @@ import msgspec
 from pxd.scheduler import fair_share, preemption
 from pxd.scheduler.batch import PlannedStep, work_of
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
-from pxd.scheduler.chunked_prefill import aligned, prefill_chunks
+from pxd.scheduler.chunked_prefill import align_chunk, prefill_chunks
 from pxd.scheduler.deadlines import Deadlines
 from pxd.scheduler.image_cache import ImageCache, ImageJob, keyed_spans
 from pxd.scheduler.kv_cache import KVCacheManager
@@ -72,7 +81,7 @@ class Scheduler:
         self._force_step = False  # whether to send the next step even if it is empty
         # Sent with every step. After `resize`, the limits drop only once the requests are in them.
         self._cache_limits = CacheLimits(self.kv_cache.pool.capacity, config.max_running)
-        self._resized = False
+        self._resized = False  # whether `_preempt_excess` has work left
         self._num_steps = self._num_admitted = 0
 
     @property
@@ -137,12 +146,12 @@ class Scheduler:
         self._waiting.push(sequence)
         self._deadlines.add(request)
 
-    def cancel(self, number: int) -> bool:
+    def cancel(self, request_id: int) -> bool:
         """Drop a request in any state; returns False if it has already ended."""
-        if number in self._running:
-            self._finish(self._running[number])
+        if request_id in self._running:
+            self._finish(self._running[request_id])
             return True
-        sequence = self._waiting.remove(number)
+        sequence = self._waiting.remove(request_id)
         if sequence is not None:
             self._forget(sequence)
         return sequence is not None
@@ -150,8 +159,8 @@ class Scheduler:
     def expire(self, now: float) -> list[int]:
         """End the requests whose deadline has passed; returns their numbers."""
         expired = self._deadlines.due(now)
-        for number in expired:
-            self.cancel(number)
+        for request_id in expired:
+            self.cancel(request_id)
         return expired
 
     def resize(self, kv_tokens: int, max_requests: int) -> list[int]:
@@ -181,7 +190,7 @@ class Scheduler:
                 ended.append(sequence.number)
         return ended
 
-    def _vacate(self) -> bool:
+    def _preempt_excess(self) -> bool:
         """Preempt what exceeds the capacity after `resize`, and then let the stages know. Returns
         False if steps in flight have to come back first."""
         ranked = sorted(self._running.values(), key=preemption.rank)
@@ -211,15 +220,18 @@ class Scheduler:
         if len(self._in_flight) >= max_in_flight or (self._draining and self._in_flight):
             return None
         self._draining = False
+        # Finish a resize before other work: first move blocks, then preempt what did not fit.
         if self.kv_cache.unsent_moves:
             return self._send(self._move_blocks())
-        if self._resized and not self._vacate():
+        if self._resized and not self._preempt_excess():
             return None
         step = PlannedStep(self._num_steps, cache_limits=self._cache_limits)
         step.max_tokens = self.pressure.max_tokens
         self.kv_cache.begin_step(step, self._running.values(), limits.stores)
         # The stages answer a session's first step with the blocks that they have offloaded.
-        if not (self._force_step and self.kv_cache.offload.restoring):
+        # That step admits nothing, since a request could not find its prefix among them yet.
+        asks_for_offloaded = self._force_step and self.kv_cache.offload.restoring
+        if not asks_for_offloaded:
             self._admit()
         for sequence in self.kv_cache.start_loads(step):
             self._preempt(sequence)
@@ -238,17 +250,17 @@ class Scheduler:
         ready = [seq for seq in with_images if self.kv_cache.knows_start(seq)]
         return self.image_cache.next_job(ready)
 
-    def prefilled(self, number: int) -> int:
+    def prefilled(self, request_id: int) -> int:
         """How many tokens of a request's prompt are computed or cached: at least 1 once it runs,
         and 0 again once all are."""
-        sequence = self._running.get(number)
+        sequence = self._running.get(request_id)
         if sequence is None or sequence.num_computed >= len(sequence.request.tokens):
             return 0
         return max(1, sequence.num_computed)
 
-    def awaited_image(self, number: int) -> int:
+    def awaited_image(self, request_id: int) -> int:
         """Return which of its images a request is waiting for, counted from 1; 0 if none."""
-        sequence = self._running.get(number)
+        sequence = self._running.get(request_id)
         if sequence is None or sequence.loading or sequence.prefill_left:
             return 0
         span = sequence.missing_image
@@ -259,15 +271,15 @@ class Scheduler:
 
         No step follows until it is back, because a stage that missed it would use the wrong blocks.
         """
-        sources = self.kv_cache.unsent_moves
+        source_by_target = self.kv_cache.unsent_moves
         self.kv_cache.unsent_moves = {}
         self._draining = True
-        moves = tuple((source, target) for target, source in sources.items())
+        moves = tuple((source, target) for target, source in source_by_target.items())
         return PlannedStep(self._num_steps, cache_limits=self._cache_limits, moves=moves)
 
-    def survives_loss_of(self, number: int) -> bool:
+    def survives_loss_of(self, step_id: int) -> bool:
         """Whether the session can go on, with `step_failed`, if a stage has missed this step."""
-        return number not in self._in_flight or not self._in_flight[number].moves
+        return step_id not in self._in_flight or not self._in_flight[step_id].moves
 
     def _send(self, step: PlannedStep) -> PlannedStep:
         self._force_step = False
@@ -283,9 +295,9 @@ class Scheduler:
         self._in_flight[step.number] = step
         return step
 
-    def step_done(self, number: int, sampled: Iterable[SampledToken]) -> list[Generated]:
+    def step_done(self, step_id: int, sampled: Iterable[SampledToken]) -> list[Generated]:
         """Accept a step's tokens, and return the results. Ignores unexpected steps and tokens."""
-        step = self._in_flight.pop(number, None)
+        step = self._in_flight.pop(step_id, None)
         if step is None:
             return []
         by_request: dict[int, list[SampledToken]] = {}
@@ -294,6 +306,7 @@ class Scheduler:
         results = []
         for row in step.rows:
             sequence = self._running.get(row.request)
+            # Skip the rows of requests that have ended or restarted since the step was sent.
             if sequence is None or row.position != sequence.num_computed:
                 continue
             result = None
@@ -307,22 +320,23 @@ class Scheduler:
                 results.append(result)
                 if result.finish is not None or result.failure:
                     self._finish(sequence)
-        self._stale_steps.discard(number)
+        self._stale_steps.discard(step_id)
+        # Steps may grow again only once all requests that ran out of memory have ended.
         self._restarted = {n for n in self._restarted if n in self._running or n in self._waiting}
         if not self._restarted:
             self.pressure.ease()
         return results
 
     def step_failed(
-        self, number: int, also: Iterable[int] = (), *, out_of_memory: bool = False
+        self, step_id: int, also: Iterable[int] = (), *, out_of_memory: bool = False
     ) -> list[int]:
-        """End the requests of step `number`, which a stage did not run, and those in `also`.
+        """End the requests of step `step_id`, which a stage did not run, and those in `also`.
 
         If the stage was `out_of_memory`, they return to the queue instead and restart in smaller
         steps, as long as steps can get smaller. Returns the requests that have ended.
         """
         lost = list(also)
-        step = self._in_flight.pop(number, None)
+        step = self._in_flight.pop(step_id, None)
         if step is not None:
             lost += [row.request for row in step.rows]
             lost += self.kv_cache.step_lost(step)
@@ -333,11 +347,12 @@ class Scheduler:
             lost += [n for n in step.releases if n in self._running and self._running[n].announced]
         sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
         num_tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
-        can_restart = number in self._stale_steps
+        # A stale step fails because of an earlier one, so it does not shrink the limits again.
+        can_restart = step_id in self._stale_steps
         if not can_restart and out_of_memory and num_tokens:
             can_restart = self.pressure.shrink(num_tokens, len(self._running))
         if can_restart:
-            self._restart(number, sequences)
+            self._restart(step_id, sequences)
             return []
         for sequence in sequences:
             self.kv_cache.invalidate(sequence)
@@ -374,10 +389,10 @@ class Scheduler:
 
     def _allocate(self, sequence: Sequence) -> bool:
         # Leave a block for each running request, or admitting this one would soon preempt another.
-        return self._free_states > 0 and self.kv_cache.allocate(sequence, len(self._running))
+        return self._num_free_places > 0 and self.kv_cache.allocate(sequence, len(self._running))
 
     @property
-    def _free_states(self) -> int:
+    def _num_free_places(self) -> int:
         """How many more requests may run. A snapshot for draft tokens takes as much as one."""
         num_free = self.pressure.max_running - len(self._running)
         if self.config.capabilities.state_blocks:
@@ -408,6 +423,7 @@ class Scheduler:
             # However many requests decode, prompts get their part of each step.
             token_budget -= token_budget // 2
         num_decoding = sum(1 for seq in sequences if seq.awaiting_token or seq.can_decode)
+        # Spread the decodes evenly over the steps in flight, so that every stage has work.
         max_decodes = min(math.ceil(num_decoding / max_in_flight), token_budget)
         # Logits for one token are left for prompts that are scored.
         max_decodes = min(max_decodes, self.config.step_samples - 1)
@@ -431,7 +447,7 @@ class Scheduler:
         debtors = self._credit.debtors(sequences)
         eligible = []
         for sequence in sequences:
-            if self.kv_cache.awaits_prefix(sequence):
+            if self.kv_cache.claim_or_await_prefix(sequence):
                 continue
             if sequence.prompt_left and sequence.request.source in debtors:
                 continue
@@ -444,6 +460,7 @@ class Scheduler:
             return []
         pool = self.kv_cache.pool
         free_slots = len(sequence.blocks) * BLOCK_TOKENS - len(sequence.tokens)
+        # If blocks are scarce, draft tokens may only fill the sequence's last block.
         if self._waiting or pool.free < len(self._running):
             budget = min(budget, free_slots)
         draft_tokens = self._speculator.propose(sequence, min(budget, MAX_DRAFT_TOKENS), limits)
@@ -470,7 +487,7 @@ class Scheduler:
         """Whether the stages can snapshot a sequence's state without blocking a waiting request."""
         if not self.config.capabilities.state_blocks:
             return True
-        num_free = self._free_states
+        num_free = self._num_free_places
         if sequence.has_snapshot:
             num_free += 1  # The new snapshot replaces the old one.
         num_reserved = 1 if self._waiting else 0
@@ -478,16 +495,18 @@ class Scheduler:
 
     def _can_decode(self, sequence: Sequence, step: PlannedStep) -> bool:
         ready = sequence.can_decode and not sequence.unscored and step.accepts(sequence)
+        # An earlier sequence's `_grow` may have preempted this one.
         return ready and sequence.number in self._running
 
     def _add_prefills(
         self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
     ) -> None:
+        """Fill the rest of a step with chunks of prompts, and charge their sources for them."""
         prompts = [
             seq
             for seq in sequences
             if seq.number in self._running
-            and not self.kv_cache.awaits_prefix(seq)
+            and not self.kv_cache.claim_or_await_prefix(seq)
             and seq.prompt_left > 0
         ]
         work = limits.work_budget - work_of(step.rows)
@@ -513,14 +532,15 @@ class Scheduler:
     def _lone_chunk(self, sequence: Sequence, count: int) -> int:
         """Return the size of a chunk that runs alone. It may include the prompt's last token."""
         end = sequence.num_sent + count
+        ends_at_checkpoint = end % BLOCK_TOKENS == 0 and end // BLOCK_TOKENS in sequence.save_at
         includes_last_token = (
             self.config.capabilities.samples_with_prefill
             and end == len(sequence.tokens) - 1
             and isinstance(sequence.request.task, Generate)
-            and end / BLOCK_TOKENS not in sequence.save_at
+            and not ends_at_checkpoint
             and count < self.pressure.max_tokens
         )
-        return count + 1 if includes_last_token else aligned(sequence, count)
+        return count + 1 if includes_last_token else align_chunk(sequence, count)
 
     def _add_row(
         self, step: PlannedStep, sequence: Sequence, count: int, draft_tokens: Items[int] = ()
@@ -553,18 +573,22 @@ class Scheduler:
         sequence.reset()
         self._waiting.put_back(sequence)
 
-    def _restart(self, failed: int, sequences: Items[Sequence]) -> None:
-        """Requeue sequences, and send nothing until all steps after `failed` have come back: a
-        stage no longer knows these requests, and must not see them announced again before that."""
-        self._stale_steps.discard(failed)
+    def _restart(self, failed_step_id: int, sequences: Items[Sequence]) -> None:
+        """Requeue sequences, and send nothing until all later steps have come back.
+
+        A stage no longer knows these requests, and must not see them announced again before that.
+        """
+        self._stale_steps.discard(failed_step_id)
         self._draining = True
-        numbers = {sequence.number for sequence in sequences}
+        request_ids = {sequence.number for sequence in sequences}
         for sequence in sequences:
             self.kv_cache.invalidate(sequence)
             self._preempt(sequence)
-        self._restarted |= numbers
+        self._restarted |= request_ids
         for step in self._in_flight.values():
-            if step.number > failed and any(row.request in numbers for row in step.rows):
+            if step.number > failed_step_id and any(
+                row.request in request_ids for row in step.rows
+            ):
                 self._stale_steps.add(step.number)
 
     def _finish(self, sequence: Sequence) -> None:

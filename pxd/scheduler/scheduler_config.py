@@ -13,7 +13,8 @@ from pxd.wire import MAX_SAMPLES
 MAX_STEP_TOKENS = 4096
 
 Stores = Literal["nothing", "evicted", "all"]
-"""Which blocks KV offloading may write now."""
+"""Which blocks KV offloading may write now: none, those about to be evicted, or also all others
+while the pipeline is idle."""
 
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):

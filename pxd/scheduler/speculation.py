@@ -5,6 +5,10 @@ The model samples at every draft position in one step. A sample depends only on 
 position and the tokens before it, which are right if all earlier draft tokens were. So draft tokens
 are verified by equality, and the output is that of as many plain decode steps, unless rounding
 decides.
+
+The MTP (multi-token prediction) head is an extra layer of the model. Its drafts arrive with one
+step's result, and the next step verifies them. Costs are times relative to a plain decode step, so
+1.0 per token means no gain.
 """
 
 from collections.abc import Callable, Iterable
@@ -69,7 +73,8 @@ class Speculator:
         """Set `step.mtp_tokens`, how many tokens the MTP head drafts, for a step with one row."""
         [row] = step.rows
         policy = limits.speculation
-        # The MTP head's context holds only the end of a long prompt, and the output.
+        # The MTP head's context holds only the end of a long prompt. A quarter of it is left for
+        # the output. Returning early leaves `mtp_tokens` None, so the head does not see the row.
         is_far_back = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
         if is_far_back or not isinstance(sequence.request.task, Generate):
             return
@@ -80,6 +85,7 @@ class Speculator:
             beats_lookup = policy.allows(row.request) and cost < self._lookup_cost
             if not beats_lookup:
                 count = 0
+        # With 0, the head still reads the row, so that it can draft later.
         step.mtp_tokens = count
 
     def _rate_mtp(self, drafted: Items[int], output: Items[SampledToken]) -> None:
@@ -125,10 +131,12 @@ class Speculator:
                 break
             num_accepted += 1
         else:
-            # Samples are missing, so the last token must be fed again.
+            # The samples ran out early. The last accepted draft token has no sample after it, so
+            # it is rolled back and fed again.
             num_accepted = max(num_accepted - 1, 0)
         num_rejected = len(draft_tokens) - num_accepted
         if sequence.awaiting_token:
+            # No sample had the expected position.
             return None, num_rejected
         self._rate_mtp(sequence.mtp_tokens, output)
         drafts = output[-1].drafts if output else None

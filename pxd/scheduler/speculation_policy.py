@@ -5,6 +5,10 @@ be wrong, so there is also a balance of the time that speculation has really sav
 plain decode steps. While that is negative, nothing speculates unless a large gain is expected.
 
 Costs are counted in plain steps, so they hold when the context or the machine's speed changes.
+
+A plain step is a decode without draft tokens. The balance is in plain steps too: a step that yields
+3 tokens in the time of 1.2 plain steps adds 1.8. The MTP (multi-token prediction) head is a layer
+of the model that makes draft tokens, which takes time of its own.
 """
 
 import math
@@ -86,7 +90,7 @@ class SpeculationPolicy:
         self._usual_plain_s = 0.0  # a plain step's time when the costs were last forgotten
         self._yields: deque[int] = deque(maxlen=256)  # output tokens of recent steps
         self._speculative_steps = 0  # since a plain step was last timed
-        self._tokens = 0  # since the costs were last forgotten
+        self._tokens_since_forgetting = 0  # since the costs were last forgotten
         self._follows_plain = True
         self._balance = RESERVE
 
@@ -130,11 +134,13 @@ class SpeculationPolicy:
 
         The estimate for an unmeasured size is on the low side, so that the size gets tried.
         """
+        # One timing is not enough: the first may be a cold run.
         sizes = [size for size, costs in self._verify_costs.items() if len(costs) > 1]
         if not sizes:
             return UNMEASURED_COST * count
         size = min(sizes, key=lambda size: abs(math.log(size / count)))
         ratio = count / size
+        # Scale down in proportion, but scale up less than in proportion.
         return median_low(self._verify_costs[size]) * min(ratio, math.pow(ratio, 0.75))
 
     def step_done(
@@ -152,7 +158,9 @@ class SpeculationPolicy:
         plain_s = median_low(self._plain_times or [0.0])
         mtp_tokens, mtp_s = mtp
         seconds = max(seconds - mtp_s, 0.0)
-        if not plain_s or (not draft_tokens and self._follows_plain):
+        is_untimed = not plain_s
+        is_purely_plain = not draft_tokens and self._follows_plain
+        if is_untimed or is_purely_plain:
             self._plain_times.append(seconds)
             self._speculative_steps = 0
             self._forget_stale_costs()
@@ -171,8 +179,9 @@ class SpeculationPolicy:
                 # With only one timing left, `allows` demands another plain step.
                 self._plain_times = deque([plain_s], self._plain_times.maxlen)
         self._follows_plain = not draft_tokens
+        # Add the allowance up to `RESERVE`, without lowering a balance that is above it.
         self._balance = max(self._balance, min(self._balance + ALLOWANCE * tokens, RESERVE))
-        self._tokens += tokens
+        self._tokens_since_forgetting += tokens
         self._yields.append(tokens)
 
     def _forget_stale_costs(self) -> None:
@@ -180,10 +189,10 @@ class SpeculationPolicy:
         is_alike = (
             self._usual_plain_s / FORGET_RATIO <= plain_s <= self._usual_plain_s * FORGET_RATIO
         )
-        is_stale = not is_alike or self._tokens >= FORGET_TOKENS
+        is_stale = not is_alike or self._tokens_since_forgetting >= FORGET_TOKENS
         if is_stale and len(self._plain_times) == PLAIN_STEPS:
             self._verify_costs = {}
-            self._tokens = 0
+            self._tokens_since_forgetting = 0
             self._usual_plain_s = plain_s
             self._mtp_costs.clear()
 

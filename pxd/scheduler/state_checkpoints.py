@@ -26,7 +26,11 @@ INTERVAL_STATES = 8
 
 
 def checkpoint_hashes(prefix: BlockHash, state_blocks: int, count: int = 0) -> list[BlockHash]:
-    """The hashes of the blocks of the checkpoint after `prefix`, or of the first `count`."""
+    """Return the hashes of a checkpoint's `state_blocks` blocks.
+
+    `prefix` is the hash of the KV block that ends at the checkpoint. A `count` other than 0 returns
+    only that many hashes.
+    """
     return [
         hashlib.sha256(b"pxd state %d of %d " % (index, state_blocks) + prefix).digest()
         for index in range(count or state_blocks)
@@ -62,7 +66,7 @@ def save_positions(
     last_message = next(islice(message_ends, 1, None), 0) // BLOCK_TOKENS
     interval = max(MIN_INTERVAL, INTERVAL_STATES * state_blocks)
     wanted = {first_message_end(tokens, ends), last_message, matched, *range(0, end, interval)}
-    chosen = [start]
+    chosen = [start]  # only to measure the first gap from; it is not returned
     for position in sorted(wanted):
         if chosen[-1] + MIN_GAP <= position < end:
             chosen.append(position)
@@ -73,6 +77,7 @@ def outside_images(positions: Sequence[int], images: Sequence[ImageSpan], start:
     """Move positions back out of images that a row cannot split. Keeps only those after `start`."""
     moved = []
     for position in positions:
+        # Rounding down to a block may land in the image before, hence the loop.
         while span := bidirectional_around(images, position * BLOCK_TOKENS):
             position = span.start // BLOCK_TOKENS
         moved.append(position)

@@ -10,6 +10,9 @@ the slots that become free,
 So priority matters, but no source can use it to shut out another, and no request starves. Turns
 follow start-time fair queuing (Goyal, Vin, Cheng 1996): whoever has received the least work goes
 first, and nobody is compensated for time spent away.
+
+A source is a tenant, and may have several clients. A *start tag* is the work, in tokens, that a
+source or client has been charged before a request. Lower tags go first.
 """
 
 from bisect import bisect_left, insort
@@ -22,6 +25,9 @@ OLDEST_EVERY = 8
 CHARGED_TOKENS = 4096
 """The max output tokens charged to a request. Many clients set no limit, but few need more."""
 _SLACK = 64
+"""How many outdated tags may pile up before they are pruned."""
+_PREEMPTED_TAG = -1.0
+"""Sorts before all real start tags, which are never negative."""
 
 
 class QueueFull(Exception):
@@ -45,6 +51,7 @@ class _Candidate(NamedTuple):
 
 
 def _work(sequence: Sequence) -> int:
+    """Return the tokens to charge for a request: its prompt and its likely max output."""
     return min(sequence.max_length, len(sequence.request.tokens) + CHARGED_TOKENS)
 
 
@@ -53,7 +60,7 @@ class _Shares:
 
     def __init__(self) -> None:
         self._virtual_time = 0.0
-        self._ends: dict[str, float] = {}
+        self._ends: dict[str, float] = {}  # by name, the tag at which its charged work ends
 
     def start(self, name: str) -> float:
         """Return the start tag of the next request of the source or client `name`."""
@@ -127,7 +134,8 @@ class WaitingQueue:
     def put_back(self, sequence: Sequence) -> None:
         """Requeue a preempted request ahead of all others of its priority."""
         self._num_arrivals += 1
-        key = _Key(sequence.request.priority, -1.0, -self._num_arrivals, sequence.number)
+        # The negated arrival puts the most recently preempted request first.
+        key = _Key(sequence.request.priority, _PREEMPTED_TAG, -self._num_arrivals, sequence.number)
         self._put(sequence, self._preempted, key)
         self._entries.move_to_end(sequence.number, last=False)
 
@@ -143,8 +151,9 @@ class WaitingQueue:
             for queue in self._queues.values()
         ]
         if self._preempted.keys:
-            candidates.append(_Candidate(-1.0, self._preempted.keys[0]))
-        if turn % 2:
+            candidates.append(_Candidate(_PREEMPTED_TAG, self._preempted.keys[0]))
+        ignores_priority = turn % 2 == 1
+        if ignores_priority:
             chosen = min(candidates, key=lambda c: (c.source_tag, c.key.arrival))
         else:
             chosen = min(candidates, key=lambda c: (c.key.priority, c.source_tag, c.key.arrival))
