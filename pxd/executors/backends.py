@@ -1,4 +1,9 @@
-"""Lists the kinds of executor, and imports the chosen one inside its worker process."""
+"""Lists the kinds of executor, and imports the chosen one inside its worker process.
+
+A kind is a tensor library that can run a model's layers: llama.cpp, MLX, SGLang or PyTorch. Each
+has a package with modules of the same names, such as `loader` and `describe`. An encoder is a model
+for embeddings or reranking, which generates no text.
+"""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast

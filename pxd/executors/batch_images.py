@@ -2,6 +2,10 @@
 
 Rotary positions follow M-RoPE (Qwen2-VL, arXiv:2409.12191, section 2.1). DeepStack embeddings are
 those of Qwen3-VL (arXiv:2406.04334).
+
+A batch is made of rows, each a run of consecutive tokens of one request. A *position* counts tokens
+in a request, and an *index* counts them in the batch. An `ImageSpan` gives the positions of one
+image. Its `rows` and `columns` are those of its grid of patches, and are 0 without M-RoPE.
 """
 
 from collections.abc import Mapping, Sequence
@@ -58,17 +62,23 @@ class BatchImages:
             rope[:, row_start : row_start + row.count] = rope_positions(positions, spans)
             ends[row_start : row_start + row.count] = positions
             for span in spans:
-                low = max(span.start, row.position)
-                high = min(span.end, row.position + row.count)
-                if low >= high:
+                overlap_start = max(span.start, row.position)
+                overlap_end = min(span.end, row.position + row.count)
+                if overlap_start >= overlap_end:
                     continue
-                in_batch = range(row_start + low - row.position, row_start + high - row.position)
+                in_batch = range(
+                    row_start + overlap_start - row.position, row_start + overlap_end - row.position
+                )
                 indices += in_batch
                 if span.bidirectional:
                     ends[in_batch.start : in_batch.stop] = span.end - 1
                     looks_ahead = True
                 if encoded is not None:
-                    embeddings.append(encoded[span.digest][:, low - span.start : high - span.start])
+                    embeddings.append(
+                        encoded[span.digest][
+                            :, overlap_start - span.start : overlap_end - span.start
+                        ]
+                    )
             row_start += row.count
         has_grid = any(span.rows for spans in images for span in spans)
         if not (has_grid or looks_ahead or embeddings):
@@ -87,14 +97,15 @@ def rope_positions(positions: NDArray[np.int64], spans: Sequence[ImageSpan]) -> 
     An image with a grid advances the rotary position only by its longer side.
     """
     rope = np.tile(positions, (3, 1))
-    shift = 0
+    shift = 0  # how far earlier images have put rotary positions behind token positions
     for span in spans:
         if not span.rows:
             continue
         low, high = np.searchsorted(positions, (span.start, span.end))
+        # All three axes start at the image's position. Row and column add the place in the grid.
         rope[:, low:high] = span.start - shift
         rope[1:, low:high] += np.divmod(positions[low:high] - span.start, span.columns)
-        saved = span.count - max(span.rows, span.columns)
-        rope[:, high:] -= saved
-        shift += saved
+        positions_saved = span.count - max(span.rows, span.columns)
+        rope[:, high:] -= positions_saved
+        shift += positions_saved
     return rope

@@ -1,6 +1,10 @@
 """The types and errors that the daemon and an executor's worker process share.
 
 The daemon's side of that process is `client/worker_process.py`; `worker/engine.py` runs inside it.
+
+A stage is a range of a model's layers, which one worker runs. A cut, or split, is a layer boundary
+between two stages. The head is the pipeline's scheduler; the MTP (multi-token prediction) head is a
+layer of the model that makes draft tokens.
 """
 
 import sys
@@ -93,7 +97,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Says which layers of which model an executor loads."""
 
     path: str  # a directory in Hugging Face layout
-    start: int
+    start: int  # the stage runs layers [start, end)
     end: int
     fingerprint: str = ""  # whose layout the directory must have, unless empty
     variant: ModelVariant = DEFAULT_VARIANT
@@ -179,9 +183,8 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     why_no_images: Reason = ""  # why the executor runs a vision model as text only
     tools: ToolSupport = ToolSupport()
-    outcomes: dict[
-        str, bytes
-    ] = {}  # of trials that hold for all its variants; see `checks/cached_results.py`
+    # The results of trials that hold for all variants; see `checks/cached_results.py`.
+    outcomes: dict[str, bytes] = {}
 
 
 class TokenWithLogprobs(NamedTuple):
@@ -196,6 +199,7 @@ StepResult = Sampled | Nack | tuple[Step, Buffer] | ExecutorError | ExecutorDied
 """The result of a step: a step to forward, the sampled tokens, or why there is neither."""
 
 SampleResult = int | bytes | TokenWithLogprobs | ConstraintError
+"""A token id, an embedding as bytes, a token with logprobs, or why the request cannot go on."""
 
 
 class TokenWithDrafts(NamedTuple):

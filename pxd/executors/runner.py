@@ -1,6 +1,14 @@
 """What a backend implements: a `ModelRunner` that runs a `ForwardBatch`, and its `KVCache`.
 
 `pxd.executors.worker.engine.Engine` calls both, from one thread, and has checked every step before.
+
+Terms:
+- A stage is a range of a model's layers, and a step is one batch that passes through all stages.
+- The head is the pipeline's scheduler. It is unrelated to `lm_head`, and to the MTP (multi-token
+  prediction) head, a layer that makes draft tokens.
+- A block holds the KV of `BLOCK_TOKENS` positions.
+- State is what recurrent or sliding-window layers keep per request. A checkpoint is a copy of it
+  for the prefix cache, and a snapshot is a copy for rolling back draft tokens.
 """
 
 import math
@@ -297,9 +305,7 @@ class RunnerConfig(NamedTuple):
     needs_heartbeat: bool = False  # see `pxd.executors.worker.heartbeat`
     takes_images: bool = False  # it honors `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
-    step_tokens: int = (
-        0  # given if it keeps to its working memory by itself; see `worker/step_size.py`
-    )
+    step_tokens: int = 0  # the max tokens of a step; if 0, `worker/step_size.py` measures it
     mtp_head: MtpHead | None = None  # only on the last stage, and not in a TP group
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
     """Asks the runner to keep the state after each of the next batch's n draft tokens. If it

@@ -15,6 +15,10 @@ from pxd.executors.protocol import Mismatch
 ResultT = TypeVar("ResultT")
 
 _outcomes: dict[str, bytes] | None = None
+"""Each trial's result as msgpack, by name. None outside `remembering`, where nothing is cached."""
+
+_PASSED = ""
+"""The outcome of a check that found nothing wrong. Any other is the message of its `Mismatch`."""
 
 
 @contextmanager
@@ -45,12 +49,13 @@ def check_once(name: str, check: Callable[[], object]) -> None:
             check()
         except Mismatch as error:
             return str(error)
-        return ""
+        return _PASSED
 
-    if reason := run_once(name, str, mismatch):
-        raise Mismatch(reason)
+    outcome = run_once(name, str, mismatch)
+    if outcome != _PASSED:
+        raise Mismatch(outcome)
 
 
 def has_passed(name: str) -> bool:
     """Whether `check_once` has found nothing wrong."""
-    return _outcomes is not None and _outcomes.get(name) == msgspec.msgpack.encode("")
+    return _outcomes is not None and _outcomes.get(name) == msgspec.msgpack.encode(_PASSED)

@@ -3,6 +3,10 @@
 Most of them need hardware that pxd's tests do not have, so none is used on trust. The outcomes
 are global to the process, which holds one stage. As a path may crash that process, the daemon is
 told beforehand which ones to suspect; see `client/fallbacks.py`.
+
+Such a kernel or mode is a *fast path*. Its outcome is a `FastPath`, whose `reason` says why it is
+not used, and is empty if it is used. The *suspects* are the paths that the daemon leaves out of the
+next load, should this one fail.
 """
 
 import logging
@@ -16,7 +20,7 @@ log = logging.getLogger("pxd.executors")
 
 _outcomes: dict[str, FastPath] = {}
 _left_out: dict[str, FastPath] = {}
-_failed: list[str] = []
+_failed: list[str] = []  # the paths whose validation has raised
 _notify: Callable[[Suspects], None] | None = None
 
 
@@ -49,19 +53,20 @@ def try_fast_path(name: FastPathName, validate: Callable[[], object] | None) -> 
     reason = ""
     try:
         if validate is not None:
-            _suspect(Suspects((name,), by_trial=True))
+            _report_suspects(Suspects((name,), by_trial=True))
             validate()
     except Exception as error:
         log.info("the validation of %s failed", name, exc_info=True)
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
         _failed.append(name)  # It may have left the device unusable.
     record_fast_path(name, reason)
+    # From now on, suspect the paths whose validation failed or, if none did, all that are in use.
     in_use = tuple(path.name for path in _outcomes.values() if not path.reason)
-    _suspect(Suspects(tuple(_failed) or in_use, by_trial=bool(_failed)))
+    _report_suspects(Suspects(tuple(_failed) or in_use, by_trial=bool(_failed)))
     return not reason
 
 
-def _suspect(suspects: Suspects) -> None:
+def _report_suspects(suspects: Suspects) -> None:
     if _notify is not None:
         _notify(suspects)
 
@@ -81,4 +86,4 @@ def fast_paths() -> tuple[FastPath, ...]:
 def forget_fast_paths() -> None:
     _outcomes.clear()
     _failed.clear()
-    _suspect(Suspects())
+    _report_suspects(Suspects())

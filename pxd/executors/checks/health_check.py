@@ -1,6 +1,10 @@
 """Checks that a loaded stage still computes what it did when it was loaded.
 
 The probe, a short fixed step, shows a device that fails or computes wrongly.
+
+Its result at load is the *reference*. If the probe gives no repeatable, finite result, the
+reference is None, and checks only look for errors. A stage that skips its first layers computes
+something else, so there is a reference for each layer that it has begun at.
 """
 
 import logging
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pxd.executors")
 
-MAX_FAULT = 1000
+MAX_FAULT_CHARACTERS = 1000
 # The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
 HIDDEN_TOLERANCE = 0.02
 """The max error of a hidden state, as a share of its norm."""
@@ -45,20 +49,20 @@ class HealthCheck:
         `earlier` is the baseline of an earlier load. Agreeing with it saves a second run.
         """
         self._engine = engine
-        self._damage_reported = 0
+        self._damage_reported = 0  # damaged offloaded blocks that earlier checks have reported
         self.fault = ""
         """What a check has found; empty while none has failed."""
-        self._layer = first_layer
-        self.baseline = self._reference(earlier)
+        self._first_layer = first_layer
+        self.baseline = self._measure_reference(earlier)
         self._references = {first_layer: self.baseline}
 
     def begin_at(self, layer: int) -> None:
         """Note the first layer that the engine runs now. Raises `ExecutorError`."""
-        self._layer = layer
+        self._first_layer = layer
         if layer not in self._references:
-            self._references[layer] = self._reference()
+            self._references[layer] = self._measure_reference()
 
-    def _reference(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
+    def _measure_reference(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
         """Return a reproducible result of the probe; None if results cannot be compared."""
         try:
             first = _probe(self._engine)
@@ -87,15 +91,17 @@ class HealthCheck:
         return Checked(self.fault, self._damage_reported - already_reported)
 
     def _find_fault(self) -> str:
-        reference = self._references[self._layer]
+        """Run the probe, and describe what is wrong. Returns an empty string if nothing is."""
+        reference = self._references[self._first_layer]
         try:
             result = _probe(self._engine)
         except Exception as error:  # noqa: BLE001 - a failing device may raise anything
             code = error.code if isinstance(error, StepRejected) else code_of(error)
-            # Requests can make it run out of memory.
+            # Neither is the device's fault: requests can use up the memory, and without a
+            # reference, the probe may never have been finite.
             if code == "out-of-memory" or (code == "not-finite" and reference is None):
                 return ""
-            return f"a test computation failed: {error}"[:MAX_FAULT]
+            return f"a test computation failed: {error}"[:MAX_FAULT_CHARACTERS]
         return "" if agrees(result, reference) else "a test computation gave a different result"
 
 
@@ -105,6 +111,7 @@ def agrees(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
 
 
 def _is_close(result: ProbeResult, expected: ProbeResult) -> bool:
+    """Compare the top logprobs of a last stage, or the hidden states of any other."""
     if result.logprobs is not None and expected.logprobs is not None:
         top = dict(result.logprobs.top)
         expected_top = dict(expected.logprobs.top)
@@ -128,6 +135,7 @@ def _probe(engine: "Engine | EncoderEngine") -> ProbeResult:
         case (TokenWithLogprobs(token, logprobs),):
             return ProbeResult(token=token, logprobs=logprobs)
         case (Tensor(dtype="bf16"), bytes() | bytearray() | memoryview() as body):
+            # A bfloat16 is the upper half of a float32.
             return ProbeResult((np.frombuffer(body, "<u2").astype("<u4") << 16).tobytes())
         case (Tensor(dtype=dtype), bytes() | bytearray() | memoryview() as body):
             values = np.frombuffer(body, "<f2" if dtype == "f16" else "<f4")

@@ -7,6 +7,7 @@ import numpy as np
 from pxd.wire import MAX_LOGPROBS, DType, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
 PROBE_TOKENS = (5, 17)
+"""Token ids that are low enough for any vocabulary."""
 
 
 def probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:

@@ -3,6 +3,14 @@ are divided into steps.
 
 This knows only `ModelRunner`. A backend's `validation.py` supplies its reference, and says what a
 mismatch costs: a fast path, or the load.
+
+Each check runs up to three short random prompts in two ways, and compares the outputs. A step (one
+batch) is written as a list of `Span`s. For example, `[[Span(0, 0, 5)], [Span(0, 5, 6)]]` prefills
+five tokens of prompt 0, and then decodes one. Nothing is sampled: "decoding" feeds the prompt's own
+next token, so both ways have the same inputs.
+
+Errors are relative: 0.03 means 3%. Where a method takes `forward`, that is the forward pass under
+test; None stands for the runner's own.
 """
 
 import logging
@@ -28,12 +36,16 @@ MAX_ROUNDING = 0.15
 the extra, or any error would pass."""
 
 LENGTHS = (12, 7, 4)
-"""The default lengths of the test prompts."""
+"""The default lengths of the test prompts, in tokens."""
+SHORTEST = 2
+"""The index of the shortest test prompt, which a batch pads the most."""
 BLOCK_TABLES = ((3, 0), (2,), (1,))
 """The blocks of each test prompt. Only the first prompt may be longer than a block."""
 NUM_BLOCKS = 4
 DECODED = 3
 """How many consecutive tokens a test decodes."""
+BATCH_ROUNDING_MARGIN = 3
+"""A padded batch may have this many times the error of a batch without padding."""
 
 Floats = NDArray[np.float32]
 Outputs = Mapping[int, Floats]
@@ -77,6 +89,7 @@ def check_tolerance(
     `rounding` measures the error that rounding alone causes. It is called only if needed.
     """
     log.debug("%s by %.3g", what, error)
+    # Written with `not`, so that NaN fails.
     if not (error <= tolerance or error <= tolerance + min(rounding(), MAX_ROUNDING)):
         how = "values that are not finite" if np.isnan(error) else f"{error:.1%}"
         raise Mismatch(f"{what} by {how}")
@@ -105,7 +118,8 @@ class Validator:
             else:
                 shape = length, runner.input_width(config.hidden_dtype)
                 bits = rng.standard_normal(shape, np.float32).view(np.uint32)
-                self.prompts.append((bits >> 16 << 16).view(np.float32))  # exact in 16 bits, too
+                # Clear the low 16 bits, so that a stage with 16-bit inputs gets the same values.
+                self.prompts.append((bits >> 16 << 16).view(np.float32))
 
     def run(self, steps: Sequence[Sequence[Span]], forward: Forward | None = None) -> Outputs:
         """Run steps that continue each prompt from its start, with `forward` if that is given."""
@@ -113,6 +127,7 @@ class Validator:
         cache = self.runner.kv_cache
         dtype = "i32" if runner.config.first else runner.config.hidden_dtype
         outputs: dict[int, list[Floats]] = {span.prompt: [] for spans in steps for span in spans}
+        # A step without rows, which only opens a request for each prompt and assigns its blocks.
         open_step = Step(
             pipeline="validation",
             session=0,
@@ -125,17 +140,20 @@ class Validator:
         try:
             cache.open(open_step)
             for spans in steps:
+                # Every position counts as a sample, so that a last stage returns all logits.
                 rows = [
-                    Row(prompt, start, end - start, end - start) for prompt, start, end in spans
+                    Row(request=prompt, position=start, count=end - start, num_samples=end - start)
+                    for prompt, start, end in spans
                 ]
                 inputs = np.concatenate([self.prompts[n][start:end] for n, start, end in spans])
                 tables = [cache.block_table(span.prompt) for span in spans]
                 batch = ForwardBatch.build(rows, tables, *encode_inputs(inputs, dtype))
                 output = (forward or runner.forward)(batch)
                 [values] = runner.ops.to_numpy(runner.ops.float32(output.values))
+                # Split the batch's output at the boundaries between its rows.
                 parts = np.split(values, batch.query_start_loc[1:-1])
                 for span, part in zip(spans, parts, strict=True):
-                    cache.commit(*span)
+                    cache.commit(span.prompt, span.start, span.end)
                     outputs[span.prompt].append(part)
         finally:
             cache.discard(outputs)
@@ -159,22 +177,37 @@ class Validator:
                 kept = ~np.isneginf(expected_span).all(axis=0)
                 actual_span = actual_span[:, kept]
                 expected_span = expected_span[:, kept]
+                # A constant added to all logits means nothing, so it does not count as signal.
                 baseline = expected_span.mean(axis=1, keepdims=True)
             elif inputs.shape == expected_span.shape:
+                # The residual stream passes the input through, which would hide the layers' errors.
                 baseline = inputs.astype(np.float32)
             errors.append(distance(actual_span, expected_span, baseline))
         return float(np.max(errors))
 
-    def check_steps(self, whole: Outputs, cuts: Sequence[int], forward: Forward | None) -> None:
-        """Check that batching, chunking at `cuts`, and decoding all reproduce `whole`.
+    def check_steps(
+        self, whole: Outputs, first_chunk_ends: Sequence[int], forward: Forward | None
+    ) -> None:
+        """Check that batching, chunked prefill and decoding all reproduce `whole`.
+
+        All prompts run together: a first chunk up to their `first_chunk_ends`, a second chunk, and
+        `DECODED` single tokens. Then prompt 0 decodes its last `DECODED` tokens alone.
 
         `whole` is the result of `whole_prompts`. Raises `Mismatch`.
         """
-        first_chunks = [Span(n, 0, cut) for n, cut in enumerate(cuts)]
+        first_chunks = [
+            Span(prompt, 0, chunk_end) for prompt, chunk_end in enumerate(first_chunk_ends)
+        ]
         lone_decodes = Span(0, self._lengths[0] - DECODED, self._lengths[0])
-        ends = [lone_decodes.start, *self._lengths[1:]]
-        second_chunks = [Span(n, cuts[n], end - DECODED) for n, end in enumerate(ends)]
-        batched_decodes = [Span(n, end - DECODED, end) for n, end in enumerate(ends)][::-1]
+        batched_ends = [lone_decodes.start, *self._lengths[1:]]
+        second_chunks = [
+            Span(prompt, first_chunk_ends[prompt], end - DECODED)
+            for prompt, end in enumerate(batched_ends)
+        ]
+        # Reversed, so that the rows come in another order than in the steps before.
+        batched_decodes = [
+            Span(prompt, end - DECODED, end) for prompt, end in enumerate(batched_ends)
+        ][::-1]
         outputs = self.run(
             [
                 first_chunks,
@@ -200,28 +233,39 @@ class Validator:
         effect of rounding. Raises `Mismatch`.
         """
 
-        def error(lengths: Sequence[int], forward: Forward | None = None) -> float:
-            """Compare plain decoding with a batch or, if given, with unbatched `forward`."""
-            prefills = [[Span(n, 0, length)] for n, length in enumerate(lengths)]
-            decodes = [Span(n, length, length + 1) for n, length in enumerate(lengths)]
-            after_batch = Span(2, lengths[2] + 1, lengths[2] + 2)
-            plain = [*prefills, *([span] for span in decodes), [after_batch]]
-            outputs = self.run(plain if forward else [*prefills, decodes, [after_batch]], forward)
-            return self.error(outputs, self.run(plain), [*decodes, after_batch])
+        def decode_error(
+            lengths: Sequence[int], forward: Forward | None, *, batched: bool
+        ) -> float:
+            """Prefill `lengths` tokens, decode, and compare with plain, unbatched decoding."""
+            prefills = [[Span(prompt, 0, length)] for prompt, length in enumerate(lengths)]
+            decodes = [Span(prompt, length, length + 1) for prompt, length in enumerate(lengths)]
+            # One more token shows whether the batch has left the KV cache intact.
+            after_batch = Span(SHORTEST, lengths[SHORTEST] + 1, lengths[SHORTEST] + 2)
+            plain_steps = [*prefills, *([span] for span in decodes), [after_batch]]
+            batched_steps = [*prefills, decodes, [after_batch]]
+            outputs = self.run(batched_steps if batched else plain_steps, forward)
+            return self.error(outputs, self.run(plain_steps), [*decodes, after_batch])
 
-        def rounding() -> float:
-            # A batch uses other kernels, even without padding.
-            return error(uneven, nudged) + 3 * error([uneven[2]] * 3)
+        # Leave two tokens of each prompt: one for the batch, and one for after it.
+        uneven_lengths = [length - 2 for length in self._lengths]
 
-        uneven = [length - 2 for length in self._lengths]
+        def measure_rounding() -> float:
+            cache_rounding = decode_error(uneven_lengths, nudged, batched=False)
+            # Equal lengths need no padding, so this error is only that of the batch's kernels.
+            equal_lengths = [uneven_lengths[SHORTEST]] * len(LENGTHS)
+            kernel_rounding = decode_error(equal_lengths, None, batched=True)
+            return cache_rounding + BATCH_ROUNDING_MARGIN * kernel_rounding
+
+        error = decode_error(uneven_lengths, None, batched=True)
         check_tolerance(
-            "a batch differs from single requests", error(uneven), self.tolerance, rounding
+            "a batch differs from single requests", error, self.tolerance, measure_rounding
         )
 
     def check_draft_tokens(self, nudged: Forward) -> None:
         """Check that several tokens in one step give the same outputs as one by one.
 
-        One known model has masks that are right only for whole prompts. Raises `Mismatch`.
+        One known model has masks that are right only for whole prompts. `nudged` is as in
+        `check_batched_decoding`. Raises `Mismatch`.
         """
         draft = Span(0, self._lengths[0] - DECODED, self._lengths[0])
         prefill = [Span(0, 0, draft.start)]

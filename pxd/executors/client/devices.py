@@ -2,6 +2,13 @@
 
 Each executor process sees only its own device, so no executor needs to know of others. llama.cpp is
 measured separately from the executors for safetensors, since its build may support other GPUs.
+
+`measure_devices` starts a short-lived process for each device and format, and merges the two lists
+into one. The result is cached until the hardware, drivers or libraries change.
+
+Throughout, `gpu` is an index among the GPUs that the daemon sees, and None means the CPU. *Named*
+devices are those given with `--devices`: if one is unusable, the start fails. Without that option,
+all devices are tried, and an unusable one only adds a warning to the `problems`.
 """
 
 import logging
@@ -39,6 +46,7 @@ log = logging.getLogger("pxd.executors")
 _VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 """ROCm reads the first of these that is set, CUDA only the last."""
 _VULKAN_VISIBLE = "GGML_VK_VISIBLE_DEVICES"
+MAX_ERROR_CHARACTERS = 300
 FREE_MEMORY_TIMEOUT_S = 30.0
 MIN_INTEGRATED_GAIN = 2.0
 """An integrated GPU takes the CPU's memory, so it must be this many times faster to be used."""
@@ -54,13 +62,13 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
     `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
     than fall back to the CPU.
     """
-    listed = _listed_gpus()
+    allowed = _allowed_gpus()
     if gpu is None:
         visible = ""
-    elif listed is None:
+    elif allowed is None:
         visible = str(gpu)
     else:
-        visible = listed[gpu] if gpu < len(listed) else ""
+        visible = allowed[gpu] if gpu < len(allowed) else ""
     # ROCm treats an empty variable as unset.
     return dict.fromkeys(_VISIBLE, visible or "-1") | {
         _VULKAN_VISIBLE: visible,
@@ -76,10 +84,11 @@ def environment_of(device: Device) -> dict[str, str]:
     return device_environment(device.gpu)
 
 
-def _listed_gpus() -> list[str] | None:
+def _allowed_gpus() -> list[str] | None:
     """Return the GPU numbers or UUIDs that the user has allowed; None if all are allowed."""
     hip, cuda = map(os.environ.get, _VISIBLE)
     non_nvidia = hip or os.environ.get(_VULKAN_VISIBLE)
+    # The variables of ROCm and Vulkan count only if the GPUs' maker is not NVIDIA.
     value = non_nvidia if non_nvidia and hardware.find_gpus()[0] != "NVIDIA" else cuda
     if value is None:
         return None
@@ -91,12 +100,16 @@ def _listed_gpus() -> list[str] | None:
     return entries
 
 
-def _key(settings: Settings) -> str:
+def _are_all_gpus_hidden() -> bool:
+    return _allowed_gpus() == []
+
+
+def _cache_key(settings: Settings) -> str:
     """Return the cache key of a measurement: the hardware, drivers, options and library builds."""
     maker, gpus = hardware.find_gpus()
     driver = f"driver {hardware.nvidia_driver()}, card {hardware.has_nvidia_card()}"
     return (
-        f"{hardware.machine_key()}, {maker} GPUs {gpus}, {driver}, visible {_listed_gpus()}, "
+        f"{hardware.machine_key()}, {maker} GPUs {gpus}, {driver}, visible {_allowed_gpus()}, "
         f"Vulkan {hardware.vulkan_drivers()}, denied {hardware.is_gpu_access_denied()}, "
         f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
     )
@@ -104,7 +117,7 @@ def _key(settings: Settings) -> str:
 
 def stored_devices(settings: Settings) -> tuple[Device, ...]:
     """Return the devices that an earlier start measured; empty if they must be measured."""
-    stored = hardware.load_cached(settings.files.hardware, _key(settings), _Measured)
+    stored = hardware.load_cached(settings.files.hardware, _cache_key(settings), _Measured)
     return stored.devices if stored else ()
 
 
@@ -112,15 +125,15 @@ def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
     """Update the stored speeds from `devices`, matched in order, for later starts."""
     stored = stored_devices(settings)
     pairs = list(zip(stored, devices, strict=False))
-    faster = [replace(old, tflops=new.tflops, bandwidth=new.bandwidth) for old, new in pairs]
+    updated = [replace(old, tflops=new.tflops, bandwidth=new.bandwidth) for old, new in pairs]
     # This start may have done without a GPU that is back by now.
-    if faster and all(old.gpu == new.gpu for old, new in pairs):
-        _store(settings, (*faster, *stored[len(faster) :]))
+    if updated and all(old.gpu == new.gpu for old, new in pairs):
+        _store(settings, (*updated, *stored[len(updated) :]))
 
 
 def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
     try:
-        hardware.store(settings.files.hardware, _key(settings), _Measured(devices))
+        hardware.store(settings.files.hardware, _cache_key(settings), _Measured(devices))
     except OSError as error:
         log.warning("the speed of this machine cannot be saved for the next start: %s", error)
 
@@ -167,6 +180,7 @@ async def with_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
 
     async with trio.open_nursery() as nursery:
         for index, device in enumerate(devices):
+            # A carve-out is memory that is set aside for an integrated GPU.
             if device.runs(gguf=True) and (device.has_own_memory or device.carve_out):
                 nursery.start_soon(ask, index, device)
     return tuple(updated)
@@ -180,18 +194,23 @@ async def _measure_both_formats(
     `named` is `--devices`: GPU numbers and a count of CPU devices. Raises `ExecutorError` and
     `ExecutorDied`.
     """
-    gpus, num_cpus = named or (None, 1)
+    gpus, num_cpus = named or (None, 1)  # By default, use all GPUs and one CPU device.
     gguf_devices, problems = await measure_for_gguf(gpus, with_cpu=num_cpus > 0)
-    missing = set(gpus or ()) - {device.gpu for device in gguf_devices}
+    unusable_for_gguf = set(gpus or ()) - {device.gpu for device in gguf_devices}
     if settings.executor == LLAMA_CPP:
-        if missing or not gguf_devices:
-            why = f"llama.cpp cannot use GPU {min(missing)}" if missing else "llama.cpp is missing"
+        if unusable_for_gguf or not gguf_devices:
+            why = (
+                f"llama.cpp cannot use GPU {min(unusable_for_gguf)}"
+                if unusable_for_gguf
+                else "llama.cpp is missing"
+            )
             raise ExecutorError("; ".join(problems) or f"{why}; {ADD_LLAMA_CPP}")
         first = gguf_devices[0]
         if first.kind == "metal":
             return (first,), problems  # A Mac's CPU has no memory beside the GPU's.
-        if not named and first.kind == "cpu" and _listed_gpus() != [] and expected_maker():
+        if not named and first.kind == "cpu" and not _are_all_gpus_hidden() and expected_maker():
             problems.append(f"llama.cpp cannot use the GPU; {ADD_LLAMA_CPP}. {ACCEPT}")
+        # The CPU is the last device. `--devices` may name it more than once.
         extra_cpus = [gguf_devices[-1]] * (num_cpus - 1)
         return (*gguf_devices, *extra_cpus), problems
 
@@ -204,7 +223,7 @@ async def _measure_both_formats(
         try:
             devices = await _measure_named(settings, gpus, num_cpus)
         except ExecutorError:
-            if missing or not gpus or settings.executor != "auto":
+            if unusable_for_gguf or not gpus or settings.executor != "auto":
                 raise
             # llama.cpp can use all the named GPUs, so they serve GGUF only.
             devices = await _measure_named(settings, (), num_cpus)
@@ -226,6 +245,7 @@ def _find_gguf_only_gpus(
         return []
     cpus = [device for device in (*devices, *gguf_devices) if device.kind == "cpu"]
     cpu_tflops = max((cpu.tflops for cpu in cpus), default=0)
+    # With an explicit `--executor`, no integrated GPU is added unless it is named.
     min_tflops = MIN_INTEGRATED_GAIN * cpu_tflops if settings.executor == "auto" else math.inf
     gpus = [device for device in gguf_devices if device.gpu is not None]
     return [gpu for gpu in gpus if are_named or gpu.has_own_memory or gpu.tflops > min_tflops]
@@ -238,7 +258,7 @@ async def measure_for_gguf(
 
     Returns the devices that work, and a message for each that failed.
     """
-    measured: dict[object, Device] = {}
+    measured: dict[object, Device] = {}  # by a GPU's UUID or index, or else by kind
     problems: list[str] = []
 
     async def measure(gpu: int | None) -> Device | None:
@@ -247,7 +267,9 @@ async def measure_for_gguf(
             device = await measure_device(kind=LLAMA_CPP, environment=environment)
         except (ExecutorError, ExecutorDied) as error:
             what = "the CPU" if gpu is None else f"GPU {gpu}"
-            problems.append(f"llama.cpp fails on {what}: {str(error)[:300]}; {ADD_LLAMA_CPP}")
+            problems.append(
+                f"llama.cpp fails on {what}: {str(error)[:MAX_ERROR_CHARACTERS]}; {ADD_LLAMA_CPP}"
+            )
             return None
         gpu = gpu if device.kind in GPU_KINDS else None
         device = replace(device, gpu=gpu, gguf_overhead=device.overhead)
@@ -258,15 +280,17 @@ async def measure_for_gguf(
 
     if LLAMA_CPP not in installed_kinds():
         return [], []
+    # One of the `MAX_DEVICES` is kept for the CPU.
     candidates = range(MAX_DEVICES - 1) if gpus is None else gpus
     for gpu in candidates:
         device = await measure(gpu)
         if gpus is None and (device is None or device.gpu is None):
-            break
+            break  # The GPU failed, or there is none with this index.
     if with_cpu and "cpu" not in measured:
         await measure(None)
     cpu = measured.pop("cpu", None)
     discrete = [device for device in measured.values() if device.has_own_memory]
+    # Use all discrete GPUs or, without any, one integrated GPU.
     devices = discrete or list(measured.values())[:1]
     if cpu and with_cpu:
         devices.append(cpu)
@@ -276,6 +300,7 @@ async def measure_for_gguf(
 def _with_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
     """Add llama.cpp to the executors of `device`, if one of `gguf_devices` is the same hardware."""
     for other in gguf_devices:
+        # One GPU may have two kinds, such as CUDA and Vulkan. Then compare its memory.
         is_as_large = math.isclose(other.memory, device.memory, rel_tol=0.1)
         is_same_gpu = is_as_large or (other.integrated and device.integrated)
         is_alike = other.kind == device.kind or (device.gpu is not None and is_same_gpu)
@@ -292,11 +317,12 @@ def _with_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
 
 def _describe_lost_gpus(settings: Settings, devices: Sequence[Device]) -> list[str]:
     """Return a warning if the last measurement had more GPUs, and the user has hidden none."""
+    # Pass no cache key, since a lost GPU changes the key.
     stored = hardware.load_cached(settings.files.hardware, None, _Measured)
     stored_before = stored.devices if stored else ()
     before = [device.name for device in stored_before if device.kind in GPU_KINDS]
     now = [device.name for device in devices if device.kind in GPU_KINDS]
-    if len(now) >= len(before) or _listed_gpus() is not None:
+    if len(now) >= len(before) or _allowed_gpus() is not None:
         return []
     gone = ", ".join((Counter(before) - Counter(now)).elements())
     left = ",".join(device_labels(devices))
@@ -313,7 +339,8 @@ async def measure_first(
 
     Also returns a warning if the machine has a GPU that is not used. Raises `ExecutorError`.
     """
-    maker = "" if _listed_gpus() == [] else expected_maker()
+    # `maker` is empty if no GPU is expected to work.
+    maker = "" if _are_all_gpus_hidden() else expected_maker()
     environment = device_environment(0, required=bool(maker))
     failure = ""
     try:
@@ -378,8 +405,8 @@ async def _measure_all(settings: Settings) -> tuple[list[Device], list[str]]:
     problems = [unused] if unused else []
     if first.gpu is None or not first.has_own_memory:
         return devices, problems
-    listed = _listed_gpus()
-    visible = hardware.find_gpus()[1] if listed is None else listed
+    allowed = _allowed_gpus()
+    visible = hardware.find_gpus()[1] if allowed is None else allowed
     num_gpus = min(len(visible), MAX_DEVICES - 1)
     remaining: list[int | None] = list(range(1, num_gpus))
     if KINDS[first.executors[0]].uses_cpu_beside_gpus:
@@ -390,7 +417,7 @@ async def _measure_all(settings: Settings) -> tuple[list[Device], list[str]]:
             device = await _measure(settings, gpu, devices, required=False)
         except (ExecutorError, ExecutorDied) as error:
             what = "the CPU" if gpu is None else f"GPU {gpu}"
-            why = str(error)[:300]
+            why = str(error)[:MAX_ERROR_CHARACTERS]
             problems.append(f"{what} is not used: {why}; with --devices it is not tried again")
             continue
         if gpu is None or device.has_own_memory:

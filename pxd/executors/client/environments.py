@@ -39,6 +39,7 @@ def is_in_this_environment(kind: str) -> bool:
 
 
 def _separate_prefix(kind: str) -> Path | None:
+    """Return the directory of the kind's own environment; None if it uses the daemon's."""
     prefix = Path(f"{sys.prefix}-{kind}")
     return prefix if (prefix / _COMPLETE).exists() and not _version(kind) else None
 
@@ -77,8 +78,10 @@ def python_for(kind: str) -> tuple[str, dict[str, str]]:
             variables["LD_LIBRARY_PATH"] = os.pathsep.join(cuda)
     if prefix is None:
         return sys.executable, variables
-    if not (PACKAGE_ROOT / "pyproject.toml").exists():
-        # The directory around an installed pxd also holds this environment's PyTorch.
+    is_source_checkout = (PACKAGE_ROOT / "pyproject.toml").exists()
+    if not is_source_checkout:
+        # The directory around an installed pxd also holds the daemon's PyTorch, so it must stay
+        # off the worker's path. The worker then imports its own environment's copy of pxd.
         variables["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
         if _version("pxd", prefix) != pxd.__version__:
             raise ExecutorError(

@@ -62,8 +62,8 @@ def software(settings: Settings, devices: Sequence[Device]) -> str:
 
 def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
-    others = device.executors_of(gguf=False)
-    if wanted != "auto" or not others:
+    safetensors_kinds = device.executors_of(gguf=False)
+    if wanted != "auto" or not safetensors_kinds:
         return device
     for name, kind in KINDS.items():
         if not kind.preferred_on:
@@ -71,7 +71,9 @@ def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
         # The variable is SGLang's own, without which it does not run on a CPU.
         anywhere = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
         if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
-            return replace(device, executors=(*device.executors_of(gguf=True), name, *others))
+            return replace(
+                device, executors=(*device.executors_of(gguf=True), name, *safetensors_kinds)
+            )
     return device
 
 
@@ -93,6 +95,7 @@ async def choose_executor(
     elif sys.platform == "darwin" and "mlx" in kinds:
         kinds = ("mlx",)
     else:
+        # llama.cpp is measured separately, and `with_preferred` adds SGLang afterwards.
         kinds = tuple(kind for kind in kinds if kind != LLAMA_CPP and not KINDS[kind].preferred_on)
     return await best_device(kinds, timeout, environment)
 
@@ -116,5 +119,6 @@ async def best_device(
 
 
 def _merit(device: Device) -> tuple[bool, bool, float]:
+    """Return the sort key of a measurement: a GPU first, then image support, then speed."""
     takes_images = not any(map(missing_for_images, device.executors))
     return device.kind != "cpu", takes_images, device.tflops * device.bandwidth

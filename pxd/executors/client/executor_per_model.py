@@ -19,29 +19,30 @@ def combine(by_executor: Mapping[str, ModelDescription | ExecutorError]) -> Mode
     `by_executor` has each one's description or refusal, the preferred executor's first. Raises the
     last one's `ExecutorError` if all refuse the model.
     """
-    answers = dict(by_executor)
-    kinds = list(answers)
-    preferred = answers[kinds[0]]
-    fallback = answers[kinds[-1]]
+    results = dict(by_executor)
+    kinds = list(results)
+    preferred = results[kinds[0]]
+    fallback = results[kinds[-1]]
+    # Use the fallback's result if it is the only executor, or the preferred one has refused.
     combined = fallback
     if preferred is not fallback and isinstance(preferred, ModelDescription):
         if isinstance(fallback, ExecutorError):
             combined = preferred
         elif reason := _find_incompatibility(preferred, fallback):
-            answers[kinds[0]] = ExecutorError(reason)
+            results[kinds[0]] = ExecutorError(reason)
         else:
             combined = with_larger_sizes(fallback, preferred)
     if isinstance(combined, ExecutorError):
         raise combined
     refusals = (
-        ExecutorRefusal(kind, str(answer)[:MAX_REFUSAL])
-        for kind, answer in answers.items()
-        if isinstance(answer, ExecutorError)
+        ExecutorRefusal(kind, str(result)[:MAX_REFUSAL])
+        for kind, result in results.items()
+        if isinstance(result, ExecutorError)
     )
     shardings = (
-        (kind, answer.sharding)
-        for kind, answer in answers.items()
-        if isinstance(answer, ModelDescription)
+        (kind, result.sharding)
+        for kind, result in results.items()
+        if isinstance(result, ModelDescription)
     )
     return replace(combined, refusals=tuple(refusals), shardings=tuple(shardings))
 
@@ -53,6 +54,7 @@ def _find_incompatibility(preferred: ModelDescription, fallback: ModelDescriptio
     """
     if preferred.context < fallback.context:
         return f"it allows only {preferred.context:,} tokens of context"
+    # The width of hidden states matters only if they can travel between stages.
     widths_differ = preferred.hidden_size != fallback.hidden_size
     if preferred.layers != fallback.layers or (preferred.splits and widths_differ):
         return "its stages are incompatible with those of other engines"

@@ -9,6 +9,9 @@ Each fallback is the first of these that is left:
 
 A failed load leads to a fallback at once. A stage that has served must fail twice. A full disk
 leads to none.
+
+A fast path is an optional kernel or mode. A `FastPath` record names something that is not used, and
+says why; here it also describes an executor that was passed over.
 """
 
 import errno
@@ -37,6 +40,7 @@ _DISK_FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 """Python, compilers and native libraries all quote these system messages."""
 
 Outcome = Literal["retry", "fall-back", "exhausted"]
+"""After a failure: load the same way again, load with a new fallback, or no fallback is left."""
 
 
 class Selection(NamedTuple):
@@ -99,6 +103,7 @@ class Fallbacks:
         return tuple(sorted(downgrades)[:MAX_DOWNGRADES])
 
     def _history(self, model: ModelPlan) -> _History:
+        """Return the model's history, or a new one, not yet stored, if its variant has none."""
         history = self._histories.get(model.name)
         if history is None or history.variant != model.variant_id:
             return _History(model.variant_id)
@@ -110,7 +115,7 @@ class Fallbacks:
         left_out = tuple((history.paths | self._disabled).values())
         kinds = device.executors_of(model.spec.cost.gguf)
         if len(kinds) < 2:
-            return Selection("".join(kinds), left_out=left_out)
+            return Selection(kinds[0] if kinds else "", left_out=left_out)
         preferred, other = kinds
         refusals = model.basis.inputs.model.refusals if model.basis else ()
         refused = {refusal.executor: refusal.reason for refusal in refusals}
@@ -131,21 +136,25 @@ class Fallbacks:
         self._histories[model.name] = history
         cause = failure.cause
         detail = failure.detail[:MAX_FAST_PATH_REASON]
-        if cause not in ("trial", "load"):
+        has_served = cause not in ("trial", "load")
+        if has_served:
             previous_failure = history.failed_at
             history.failed_at = now
             if now - previous_failure > WITHIN_S:
                 return "retry"
         if cause == "steps" and self.is_exhausted(model, now):
             return "retry"  # Otherwise one client could keep the stage loading.
+        # 1. Leave out the suspects that this load had not left out already.
         if suspects := [name for name in failure.suspects if name not in selection.code]:
             history.paths |= {name: FastPath(name, detail, cause) for name in suspects}
             return "fall-back"
+        # 2. Use the next executor.
         if selection.has_fallback:
             title = KINDS[selection.executor].title
             history.executor = FastPath(title, detail, cause)
             history.downgrade = f"{title}: {failure.detail}"[:MAX_REFUSAL]
             return "fall-back"
+        # 3. Undo the fallbacks, except for paths that broke their own validation.
         history.paths = {
             name: path for name, path in history.paths.items() if path.cause == "trial"
         }
@@ -158,7 +167,7 @@ class Fallbacks:
         return now - self._history(model).exhausted_at <= WITHIN_S
 
     def loaded(self, model: ModelPlan, selection: Selection) -> None:
-        """Note that a stage is ready."""
+        """Note that a stage is ready. If the preferred executor runs it, end the downgrade."""
         if not selection.has_fallback:
             return
         history = self._history(model)
@@ -169,6 +178,7 @@ class Fallbacks:
         """Forget the models that are now planned with other weights or options."""
         self._planned = {model.name for model in plan.models}
         for model in plan.models:
+            # `_history` returns a new object if the variant has changed.
             if self._history(model) is not self._histories.get(model.name):
                 self._histories.pop(model.name, None)
 

@@ -1,4 +1,10 @@
-"""Keeps an executor process ready for its next use: tensor libraries take seconds to import."""
+"""Keeps an executor process ready for its next use: tensor libraries take seconds to import.
+
+That process is the *spare*, `_ready`. `open` hands it to a stage, and prepares another once the
+stage has ended. `describe` borrows it to find a model's sizes and split points, and then keeps it
+for loading that model. A *kind* is a tensor library, and `device` is an index into the node's
+devices.
+"""
 
 import logging
 import os
@@ -34,6 +40,7 @@ DESCRIBE_TIMEOUT_S = 180.0
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {ADD_LLAMA_CPP}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
 Inodes = list[tuple[int, int]]
+"""The (file system, inode) of each of a model's files."""
 
 
 def _inodes(model: Path) -> Inodes:
@@ -73,8 +80,9 @@ class ReadyExecutors:
         self._num_stages = 0
         self._devices = devices
         self._open_new = open_new
-        self._known = known
-        # The device and the kind of the spare process.
+        self._descriptions_directory = known
+        # The device and the kind of the spare process. A device's last kind is its fallback, which
+        # runs the most models. Without any kind, no spare is kept.
         self._device, kinds = self._describer(gguf=False)
         self._kind = kinds[-1] if kinds else ""
         self._nursery = nursery
@@ -88,7 +96,7 @@ class ReadyExecutors:
         self._refused: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self._proofs: dict[str, dict[str, bytes]] = {}
-        """llama.cpp's proofs of cuts, by the digest of the files. They hold for all variants."""
+        """Where llama.cpp has found that a model can be split, by file digest, for all variants."""
         self.borrow_memory: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
         """Makes room for a process that describes a model beside stages, if memory is limited."""
 
@@ -100,7 +108,7 @@ class ReadyExecutors:
         return 0, ()
 
     @property
-    def _is_crowded(self) -> bool:
+    def _lacks_room_for_spare(self) -> bool:
         return self._limited and self._num_stages > 0
 
     async def keep_ready(self, wanted: bool) -> None:
@@ -116,13 +124,13 @@ class ReadyExecutors:
 
     async def prepare(self) -> None:
         """Have a process import its libraries before anybody needs it."""
-        if not (self._keeps_ready and self._kind) or self._is_crowded:
+        if not (self._keeps_ready and self._kind) or self._lacks_room_for_spare:
             return
         # Whoever uses an executor next gets the same error.
         with suppress(ExecutorDied, ExecutorError):
             executor = await self._take(self._kind, self._device)
             self._keep(executor)
-            await executor.memory()
+            await executor.memory()  # This command makes the worker import its libraries.
 
     def expect_model(self) -> None:
         """Prepare a process in the background, if memory allows it."""
@@ -198,14 +206,15 @@ class ReadyExecutors:
     async def _describe(
         self, kind: str, device: int, path: Path, files_digest: str, variant: ModelVariant
     ) -> ModelDescription:
+        """Describe a model with one kind of executor, or return the description cached on disk."""
         digest = sha256(f"{kind} {variant.identify(files_digest)}".encode()).hexdigest()
-        file = self._known / f"{digest[:32]}.json"
+        cache_file = self._descriptions_directory / f"{digest[:32]}.json"
         key = f"{path}, {releases(kind)}"
-        if description := hardware.load_cached(file, key, ModelDescription):
+        if description := hardware.load_cached(cache_file, key, ModelDescription):
             return description
-        files = await trio.to_thread.run_sync(_inodes, path)
+        inodes = await trio.to_thread.run_sync(_inodes, path)
         proofs = self._proofs.get(files_digest, {}) if kind == LLAMA_CPP else None
-        memory_guard = self.borrow_memory() if self._is_crowded else nullcontext()
+        memory_guard = self.borrow_memory() if self._lacks_room_for_spare else nullcontext()
         async with memory_guard:
             executor = await self._take(kind, device)
             try:
@@ -219,15 +228,15 @@ class ReadyExecutors:
                 raise
             finally:
                 is_reusable = kind == self._kind and not KINDS[kind].for_one_model
-                if description is None or not is_reusable or self._is_crowded:
+                if description is None or not is_reusable or self._lacks_room_for_spare:
                     await executor.aclose()
                 else:
-                    self._keep(executor, files)
+                    self._keep(executor, inodes)
         if description is None:
             raise ExecutorError(f"{path} could not be described in {DESCRIBE_TIMEOUT_S:g} s")
         try:
-            file.parent.mkdir(exist_ok=True)
-            hardware.store(file, key, description)
+            cache_file.parent.mkdir(exist_ok=True)
+            hardware.store(cache_file, key, description)
         except OSError as error:
             log.warning("%s is described again at the next start: %s", path, error)
         return description
@@ -257,6 +266,7 @@ class ReadyExecutors:
         self._nursery.start_soon(self._end_unused, executor)
 
     async def _end_unused(self, executor: WorkerExecutor) -> None:
+        """End the spare process at `_ready_until`, which may move, unless it is taken first."""
         while self._ready is executor and trio.current_time() < self._ready_until:
             await trio.sleep_until(self._ready_until)
         if self._ready is executor:
@@ -266,6 +276,7 @@ class ReadyExecutors:
     async def _run(
         self, kind: str, device: int, *, task_status: "trio.TaskStatus[WorkerExecutor]"
     ) -> None:
+        """Own one process for all its life."""
         async with self._open_new(kind, device) as executor:
             task_status.started(executor)
             await executor.wait_died()

@@ -16,7 +16,7 @@ LOST_GPU = "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
 ACCEPT = "`pxd start --devices cpu` runs without the GPU"
 ADD_LLAMA_CPP = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
-_MAX_REASON = 300
+_MAX_REASON = 300  # characters
 
 
 def is_gpu_required() -> bool:
@@ -49,6 +49,7 @@ def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
         why = "`nvidia-smi` cannot reach it"
         return why, f"restart the machine or install its driver, then {install}"
     release = metadata.version("torch") if is_in_this_environment("torch") else ""
+    # PyTorch is a build for GPUs, and still cannot use this one.
     if release and not release.endswith("+cpu"):
         why = failure[: 2 * _MAX_REASON] or f"PyTorch {release} does not find it"
         return why, f"to get a PyTorch that matches the driver, {install}"

@@ -28,12 +28,13 @@ class StepWatchdog:
         self._min_s = min_s
         self.max_s = max_s
         self._factor = factor
-        self._durations: dict[int, float] = {}
+        self._durations: dict[int, float] = {}  # the longest recent seconds, by bucket
 
     def record(self, positions: int, seconds: float) -> None:
+        """Note that a step of `positions` tokens took `seconds`."""
         if positions > 0:
-            size = positions.bit_length()
-            self._durations[size] = max(seconds, self._durations.get(size, 0.0) * DECAY)
+            bucket = positions.bit_length()
+            self._durations[bucket] = max(seconds, self._durations.get(bucket, 0.0) * DECAY)
 
     def forget(self) -> None:
         self._durations.clear()
@@ -45,10 +46,12 @@ class StepWatchdog:
             return self.max_s
         return min(max(self._factor * expected, self._min_s), self.max_s)
 
-    def _expected(self, size: int) -> float | None:
+    def _expected(self, bucket: int) -> float | None:
         """Estimate a step's max seconds, assuming time grows at most linearly; None if unknown."""
-        smaller = [known for known in self._durations if known <= size]
+        smaller = [known for known in self._durations if known <= bucket]
         if smaller:
             nearest = max(smaller)
-            return self._durations[nearest] * float(1 << (size - nearest))
+            # Each bucket has twice the tokens of the one before.
+            return self._durations[nearest] * float(1 << (bucket - nearest))
+        # Only larger steps are known, if any. The smallest of them is an upper bound.
         return self._durations[min(self._durations)] if self._durations else None

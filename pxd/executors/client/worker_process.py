@@ -6,6 +6,11 @@
 
 The context owns the process and all tasks around it. However it is left, the process is killed and
 reaped.
+
+The worker replies in the order of the commands, so each reply belongs to the oldest call in
+`_pending`. Only images and unsolicited reports come out of order. `_supervise` owns the tasks:
+`_read` hands out replies, `_write` sends what the socket did not take at once, and `_watch` kills a
+hung worker. When `_read` ends, `_reap` fails all calls that still wait.
 """
 
 import logging
@@ -233,11 +238,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         # When the worker started on the oldest pending call, and how long it has been silent since.
         self._started = 0.0
         self._silence = 0.0
-        self._death: str | None = None
+        self._death: str | None = None  # why the process ended; None until it is reaped
         self._died = trio.Event()
         self._closing = False
         self._hang = ""  # why the worker counts as hung; empty if it does not
-        self._was_stopped = False
+        self._was_stopped = False  # whether it was suspended when it was killed as hung
         self.suspects = Suspects()
         """The fast paths to blame if the latest load fails."""
         self.compiling = False
@@ -246,6 +251,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
         )
+        # The queue of `_write`: the unsent rest of each frame.
         self._send_rest, self._rest = trio.open_memory_channel[list[Buffer] | _WithSockets](
             math.inf
         )
@@ -337,7 +343,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
         self._image = call
         self.encoding_until = math.inf
-        del inputs, body
+        del inputs, body  # Do not keep the pixels alive while waiting.
         await call.done.wait()
         if not isinstance(call.reply, ImageEncoded):
             raise ExecutorDied(self._death)
@@ -346,6 +352,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         return call.reply
 
     def _end_image(self, reply: ImageEncoded | None) -> None:
+        """Wake the caller of `encode_image`, if any. `reply` is None if the process has died."""
         if (call := self._image) is not None:
             self._image = None
             self.encoding_until = trio.current_time()
@@ -435,7 +442,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 await self._reap(reason)
 
     async def _read(self) -> str:
-        """Pass on replies until there are no more; returns the reason for the end."""
+        """Pass on replies until they end. Returns a protocol error; empty if the socket closed."""
         try:
             while True:
                 reply, body = await read_frame(self._child.read_exactly, reply_decoder)
@@ -506,6 +513,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 image.waited += poll_s
                 if image.waited >= image.limit:
                     self._hang = f"its vision encoder took more than {image.limit:.0f} s"
+            # A worker that waits for a busy kernel compiler is not hung.
             is_silent = bool(self._pending) and (
                 self.compiling or self._silence >= compiler_after_s
             )
@@ -562,6 +570,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._child.kill()
 
     def _limit_of(self, call: _Call | _StepCall) -> float:
+        """Return the seconds of silence after which `call` counts as hung."""
         if call.positions is None:
             return self._reply_timeout
         # Earlier steps do not tell how long one takes beside the vision encoder.

@@ -3,24 +3,35 @@
 The head allocates blocks, and a block's id is its index in the stage's storage. This module tracks
 which request's table each block is in, and how many positions it holds. See
 `pxd.executors.mlx.cache.block_mirror` for stages that keep each request's KV contiguous.
+
+The head is the pipeline's scheduler. A request's *table* lists its blocks in order. Its *hits* are
+blocks of earlier requests that hold its prefix. Blocks keep their content after their request ends,
+so that they can become hits.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.units import cdiv
 from pxd.wire import NewBlocks, NewRequest
 
-HeldT = TypeVar("HeldT")
+ValueT = TypeVar("ValueT")
 
 
-def move_keys(by_block: dict[int, HeldT], moves: Mapping[int, int]) -> None:
+def move_keys(by_block: dict[int, ValueT], moves: Mapping[int, int]) -> None:
     """Move entries from source to target blocks, all at once. Targets lose their old entries."""
     moved = {moves[block]: by_block.pop(block) for block in moves if block in by_block}
     for target in moves.values():
         by_block.pop(target, None)
     by_block.update(moved)
+
+
+class _Content(NamedTuple):
+    """What a block holds."""
+
+    table_index: int  # the block's place in its sequence
+    num_written: int  # token positions with valid KV
 
 
 class TableError(Exception):
@@ -33,9 +44,8 @@ class BlockTables:
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self._tables: dict[int, list[int]] = {}
-        # By block: its index in the sequence, and the number of positions written.
-        self._held: dict[int, tuple[int, int]] = {}
+        self._tables: dict[int, list[int]] = {}  # by request
+        self._contents: dict[int, _Content] = {}  # by block
 
     @property
     def used(self) -> int:
@@ -49,21 +59,21 @@ class BlockTables:
     def kept(self) -> int:
         """The number of blocks that are in no table but still hold KV."""
         in_use = self.blocks_in_use()
-        with_kv = {block for block, (_, num_written) in self._held.items() if num_written > 0}
+        with_kv = {block for block, (_, num_written) in self._contents.items() if num_written > 0}
         return len(with_kv - in_use)
 
     def clear(self) -> None:
         """Forget all tables and what the blocks hold."""
         self._tables.clear()
-        self._held.clear()
+        self._contents.clear()
 
     def resize(self, capacity: int) -> None:
         """Forget what the blocks beyond the new capacity hold."""
         self.capacity = capacity
-        self.forget([block for block in self._held if block >= capacity])
+        self.forget([block for block in self._contents if block >= capacity])
 
     def move(self, moves: Mapping[int, int]) -> None:
-        move_keys(self._held, moves)
+        move_keys(self._contents, moves)
         for table in self._tables.values():
             table[:] = (moves.get(block, block) for block in table)
 
@@ -72,7 +82,7 @@ class BlockTables:
         return self._tables[request]
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
-        """The request in whose table each block is, and its index there."""
+        """Return (request, index in its table) for each block; (None, 0) if it is in no table."""
         owners: dict[int, tuple[int | None, int]] = {
             block: (request, index)
             for request, table in self._tables.items()
@@ -82,7 +92,7 @@ class BlockTables:
 
     def is_full(self, block: int) -> bool:
         """Whether all of the block's positions are written. It need not be in a table."""
-        _, num_written = self._held.get(block, (0, 0))
+        _, num_written = self._contents.get(block, (0, 0))
         return num_written == BLOCK_TOKENS
 
     def check(
@@ -101,7 +111,7 @@ class BlockTables:
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                if self._held.get(block) != (index, BLOCK_TOKENS):
+                if self._contents.get(block) != _Content(index, BLOCK_TOKENS):
                     raise TableError(f"block {block} does not hold block {index} of a prefix")
         num_blocks = {number: len(table) for number, table in self._tables.items()}
         num_blocks.update((new_request.request, 0) for new_request in new_requests)
@@ -133,24 +143,27 @@ class BlockTables:
             for block in allocation.blocks:
                 index = len(table)
                 if index < len(prefix) and prefix[index] != block:
+                    # The head gave the request a block of its own, rather than share the hit.
                     copies.append((prefix[index], block))
                 table.append(block)
                 num_written = BLOCK_TOKENS if index < len(prefix) else 0
-                self._held[block] = index, num_written
+                self._contents[block] = _Content(index, num_written)
         return copies
 
     def written(self, request: int, start: int, end: int) -> None:
         """Record that the request holds its positions [start, end), and none after them."""
         table = self._tables[request]
         for index in range(start // BLOCK_TOKENS, cdiv(end, BLOCK_TOKENS)):
-            self._held[table[index]] = index, min(end - index * BLOCK_TOKENS, BLOCK_TOKENS)
+            self._contents[table[index]] = _Content(
+                index, min(end - index * BLOCK_TOKENS, BLOCK_TOKENS)
+            )
 
     def truncate(self, request: int, length: int) -> None:
         """Record that the request holds no positions from `length` on."""
         table = self._tables[request]
         for index in range(length // BLOCK_TOKENS, len(table)):
-            _, num_written = self._held[table[index]]
-            self._held[table[index]] = (
+            _, num_written = self._contents[table[index]]
+            self._contents[table[index]] = _Content(
                 index,
                 min(num_written, max(0, length - index * BLOCK_TOKENS)),
             )
@@ -158,7 +171,7 @@ class BlockTables:
     def forget(self, blocks: Iterable[int]) -> None:
         """Record that blocks hold no KV any more."""
         for block in blocks:
-            self._held.pop(block, None)
+            self._contents.pop(block, None)
 
     def release(self, requests: Iterable[int]) -> None:
         """End requests; their blocks keep their content. Unknown requests are ignored."""
@@ -172,4 +185,4 @@ class BlockTables:
         """
         lost = set(self._tables.pop(request, ()))
         for block in lost.difference(*self._tables.values()):
-            self._held.pop(block, None)
+            self._contents.pop(block, None)

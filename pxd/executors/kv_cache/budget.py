@@ -2,6 +2,12 @@
 
 The cache grows at once. To shrink, the stage first reports a smaller capacity, and frees the memory
 only once the head's steps keep within that.
+
+So there are three sizes: what the cache has now, what the stage has `offered` to the head (the
+pipeline's scheduler), and what the head says is `in_use`. The cache is *clipped* if it offers less
+than its budget, for lack of free memory.
+
+A `kv_bytes` of 0 sets no budget. A cache whose `spec.sizes` is None cannot be resized.
 """
 
 from pxd.executors.loading.stage_memory import RESERVE
@@ -23,6 +29,7 @@ class CacheBudget:
         """`cache` was loaded with a budget of `kv_bytes`."""
         self._cache = cache
         self._loaded_bytes = kv_bytes
+        # The bytes that must stay free when the cache grows.
         self._reserve = working_bytes + RESERVE
         self.offered = self._size()
 
@@ -64,6 +71,7 @@ class CacheBudget:
         offered_bytes += self.offered.max_running * sizes.state_bytes
         if kv_bytes <= offered_bytes:
             return _limits_for(sizes, kv_bytes)
+        # Blocks with KV, of open or ended requests, have their memory already.
         held_bytes = sum(self._cache.usage()) * sizes.block_bytes
         possible_bytes = min(kv_bytes, held_bytes + self._cache.free_memory() - self._reserve)
         grows = possible_bytes >= min(kv_bytes, MIN_GROWTH * offered_bytes)

@@ -2,6 +2,10 @@
 
 The head still names a checkpoint by blocks, and offloads it block by block. Here it is one buffer,
 which is freed as soon as any of its blocks is reused.
+
+A checkpoint is a saved copy of a request's recurrent state, and the head is the pipeline's
+scheduler. For offloading, `read` cuts the buffer into blocks of the form tag + payload + zero
+padding, and `write` joins such blocks again.
 """
 
 import os
@@ -57,12 +61,13 @@ class HostCheckpoints(StateCheckpoints):
     def read(self, block: int) -> Buffer | None:
         if (checkpoint := self._by_block.get(block)) is None:
             return None
-        _, index = self._held[block]
+        _, index = self._place_of[block]
         start = index * self._payload_bytes
         payload = memoryview(checkpoint.state)[start : start + self._payload_bytes]
         return (checkpoint.tag + payload).ljust(self._spec.block_bytes, b"\0")
 
     def is_intact(self, data: Sequence[Buffer]) -> bool:
+        """Whether all blocks have the same tag, and so come from the same save."""
         return len({bytes(block[:CHECKPOINT_TAG_BYTES]) for block in data}) == 1
 
     def write(self, position: int, blocks: Sequence[int], data: Iterable[Buffer]) -> None:
@@ -77,10 +82,12 @@ class HostCheckpoints(StateCheckpoints):
     def _num_blocks(self, position: int) -> int:
         """Return how many blocks the checkpoint after `position` tokens fills on this stage."""
         if self._spec.capabilities.whole_checkpoints:
+            # Such a checkpoint also contains all KV before it.
             return self._spec.state_blocks + position // BLOCK_TOKENS
         return self._spec.state_blocks
 
     def _add(self, position: int, checkpoint: _Checkpoint) -> None:
+        """Keep a checkpoint taken after `position` tokens, in place of any that had its blocks."""
         self._forget(checkpoint.blocks)
         capabilities = self._spec.capabilities
         max_blocks = capabilities.host_checkpoints * self._num_blocks(capabilities.kv_tokens)
@@ -89,9 +96,10 @@ class HostCheckpoints(StateCheckpoints):
             raise MemoryError("the head keeps more checkpoints than this stage has offered")
         for index, block in enumerate(checkpoint.blocks):
             self._by_block[block] = checkpoint
-            self._held[block] = position, index
+            self._place_of[block] = position, index
 
     def _forget(self, blocks: Sequence[int]) -> None:
+        """Drop every checkpoint that has one of `blocks`, with all its other blocks."""
         for checkpoint in {self._by_block[block] for block in blocks if block in self._by_block}:
             super()._forget(checkpoint.blocks)
             for block in checkpoint.blocks:

@@ -2,6 +2,10 @@
 
 All stages of a node, loaded or not, share one limit. A stage that needs space deletes the least
 recently used files, even those of other stages. A block without a file is computed again.
+
+The layout is ROOT/MODEL-KEY/SLOT-BLOCKHASH, where MODEL and KEY are hashed. A slot is a number that
+the scheduler assigns. A file holds the block's bytes and then a checksum. Its modification time is
+its last use.
 """
 
 import hashlib
@@ -27,7 +31,7 @@ SHARES = 128
 WRITERS = 8
 """This many shares stay free, so that as many stages can write at once without a check."""
 
-_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")  # slot and block hash
+_FILE_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")  # slot and block hash
 _DIGEST_BYTES = 32
 _PAGE = 4096
 
@@ -43,7 +47,7 @@ class _File(NamedTuple):
 def delete_model(root: Path, model: str) -> int:
     """Delete what any stage of the model with this name has offloaded; returns its bytes."""
     freed = 0
-    for directory in root.glob(f"{_short(model)}-*"):
+    for directory in root.glob(f"{_short_hash(model)}-*"):
         freed += sum(file.disk_bytes for file in _files_in(directory))
         scratch.remove(directory)
     return freed
@@ -62,9 +66,10 @@ class SlotFiles:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._root = root
         self._limit = limit
-        self._directory = root / f"{_short(model)}-{_short(f'{key} {slot_bytes}')}"
+        self._directory = root / f"{_short_hash(model)}-{_short_hash(f'{key} {slot_bytes}')}"
         self.slot_bytes = slot_bytes
-        self._file_bytes = _on_disk(slot_bytes + _DIGEST_BYTES)
+        self._file_bytes = _size_on_disk(slot_bytes + _DIGEST_BYTES)
+        # Existing files count as available space, but are listed only if the disk is the limit.
         capacity = self._capacity(0)
         if capacity < limit:
             capacity = self._capacity(sum(file.disk_bytes for file in self._all_files()))
@@ -72,14 +77,16 @@ class SlotFiles:
         self.slots = min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
         self.damaged = 0
         self._hashes: dict[int, BlockHash] = {}
-        self._room = 0  # what may be written before the next check, in bytes
+        self._unchecked_bytes = 0  # what may be written before the next check, in bytes
         self._is_deleted = False
+        # Guards `_unchecked_bytes` and `_is_deleted`, and keeps this stage's threads from removing
+        # the directory while one creates a file. Data is written outside the lock.
         self._lock = threading.Lock()
 
     def contents(self) -> dict[int, BlockHash]:
-        """Find the blocks in the slots, the least recently used first."""
+        """Rebuild the index of slots from disk, and return it, least recently used first."""
         names = (os.path.basename(file.path) for file in sorted(_files_in(self._directory)))
-        matches = filter(None, map(_NAME.fullmatch, names))
+        matches = filter(None, map(_FILE_NAME.fullmatch, names))
         pairs = ((int(match[1]), bytes.fromhex(match[2])) for match in matches)
         self._hashes = {slot: block_hash for slot, block_hash in pairs if slot < self.slots}
         return dict(self._hashes)
@@ -121,7 +128,7 @@ class SlotFiles:
         self._hashes[slot] = block_hash
 
     def read(self, slot: int) -> bytearray:
-        """Read a slot. Raises `OSError`, also if it is empty or its bytes have changed."""
+        """Read a slot. Raises `OSError`, also if it is empty. A damaged file is deleted, too."""
         if (block_hash := self._hashes.get(slot)) is None:
             raise FileNotFoundError(f"nothing has been written to slot {slot}")
         data = bytearray(self.slot_bytes)
@@ -162,8 +169,8 @@ class SlotFiles:
         return [file for directory in self._root.iterdir() for file in _files_in(directory)]
 
     def _make_room(self) -> None:
-        """Reserve space for one file. Raises `OSError`."""
-        if self._room < self._file_bytes:
+        """Reserve space for one file, deleting the oldest of any stage. Raises `OSError`."""
+        if self._unchecked_bytes < self._file_bytes:
             files = sorted(self._all_files(), reverse=True)
             used = sum(file.disk_bytes for file in files)
             capacity = self._capacity(used)
@@ -176,8 +183,8 @@ class SlotFiles:
                     os.rmdir(os.path.dirname(oldest.path))
             if capacity < self._file_bytes:
                 raise OSError("the disk is almost full")
-            self._room = max(capacity // SHARES, self._file_bytes)
-        self._room -= self._file_bytes
+            self._unchecked_bytes = max(capacity // SHARES, self._file_bytes)
+        self._unchecked_bytes -= self._file_bytes
 
 
 def _files_in(directory: Path) -> Iterator[_File]:
@@ -186,12 +193,12 @@ def _files_in(directory: Path) -> Iterator[_File]:
         for entry in entries:
             with suppress(FileNotFoundError):
                 status = entry.stat()
-                yield _File(status.st_mtime_ns, _on_disk(status.st_size), entry.path)
+                yield _File(status.st_mtime_ns, _size_on_disk(status.st_size), entry.path)
 
 
-def _on_disk(size: int) -> int:
+def _size_on_disk(size: int) -> int:
     return cdiv(size, _PAGE) * _PAGE
 
 
-def _short(text: str) -> str:
+def _short_hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]

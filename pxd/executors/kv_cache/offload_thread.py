@@ -2,6 +2,9 @@
 
 These never touch tensors, which are bound to the engine's thread: they exchange only bytes. Any
 error with a file becomes a failed copy.
+
+A slot is the file of one block. One thread takes the copies in order, because the scheduler relies
+on the order of their reports. It spreads the slots of each copy over a thread pool.
 """
 
 import logging
@@ -76,7 +79,7 @@ class CopyThread:
     def _run(self) -> None:
         try:
             while True:
-                self._jobs.get()()
+                self._jobs.get()()  # Wait for the next job, and run it.
         except Exception:
             # Requests would wait for reports that never come. The daemon starts another process.
             log.exception("KV offloading cannot report its copies")
@@ -91,14 +94,14 @@ class CopyThread:
             (slot, self._pool.submit(self._files.write, slot, block_hash, data))
             for slot, block_hash, data in blocks
         ]
-        failed = (*done.failed, *self._failed(writes))
+        failed = (*done.failed, *self._wait_for_failures(writes))
         self._report(msgspec.structs.replace(done, failed=failed))
 
     def _load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
         failed = list(done.failed)
         for load in loads:
             reads = [(slot, self._pool.submit(self._files.read, slot)) for slot in load.slots]
-            if unreadable := self._failed(reads):
+            if unreadable := self._wait_for_failures(reads):
                 failed += unreadable
                 continue
             data = [read.result() for _, read in reads]
@@ -108,11 +111,12 @@ class CopyThread:
                 self._loaded.put((load, data))
         self._report(msgspec.structs.replace(done, failed=tuple(failed)))
 
-    def _failed(self, copies: Sequence[tuple[int, Future[Any]]]) -> list[int]:
+    def _wait_for_failures(self, copies: Sequence[tuple[int, Future[Any]]]) -> list[int]:
         """Wait for the copies of slots, and return the slots for which they failed."""
         errors = {slot: error for slot, copy in copies if (error := copy.exception())}
         for error in errors.values():
-            # Other stages delete files to make room. A full disk would fail every later copy.
+            # A missing file is normal: other stages delete files to make room. Warn of other
+            # errors only once, since a full disk fails every later copy.
             if not (self._has_warned or isinstance(error, FileNotFoundError)):
                 self._has_warned = True
                 log.warning("cannot copy offloaded KV: %r", error)

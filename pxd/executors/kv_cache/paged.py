@@ -1,4 +1,8 @@
-"""The `KVCache` of backends that keep KV in a pool of blocks, indexed by the head's block ids."""
+"""The `KVCache` of backends that keep KV in a pool of blocks, indexed by the head's block ids.
+
+The head, the pipeline's scheduler, decides which request gets which block. Methods without a
+docstring are documented in `pxd.executors.runner.KVCache`.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -25,6 +29,8 @@ class PagedKVCache(ABC):
     """
 
     def __init__(self, num_blocks: int) -> None:
+        # `num_blocks` is the capacity. `num_allocated` counts the blocks that have memory; a
+        # subclass that takes memory as needed keeps it up to date.
         self.num_blocks = self.num_allocated = num_blocks
         self.spec = CacheSpec(
             Capabilities(
@@ -77,6 +83,7 @@ class PagedKVCache(ABC):
             self.reserve(min(highest + 1, self.num_blocks))
         if pairs := self._tables.open(step.new_requests, step.new_blocks):
             self.copy_blocks(pairs)
+        # These blocks are about to hold checkpoints instead of KV.
         self._tables.forget(step.state_blocks)
 
     def move(self, moves: Mapping[int, int]) -> None:
@@ -114,6 +121,7 @@ class PagedKVCache(ABC):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
+        """Swap in empty tables for a health check, and yield the spare block after the pool."""
         tables = self._tables
         self._tables = BlockTables(self.num_allocated + 1)
         self._in_scratch = True

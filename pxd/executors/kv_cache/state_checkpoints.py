@@ -3,6 +3,10 @@
 The head decides where to save a checkpoint, and takes blocks for it from its one pool. The state is
 stored in them as bytes, so that it is evicted and offloaded like KV. A stage with less state than
 others leaves the last of these blocks empty; one without any only keeps track of them.
+
+The head is the pipeline's scheduler. A checkpoint's *position* is the number of tokens that its
+state has seen. A request with a cached prefix must restore the checkpoint at the prefix's end
+before it runs. `Replay` serves a shorter need: undoing rejected draft tokens.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -22,22 +26,22 @@ class StateCheckpoints:
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         self._requests = requests
         self._cache = cast(StatefulKVCache, cache)  # Without state, only its `spec` is used.
-        # By block: the position of its checkpoint, and its index there.
-        self._held: dict[int, tuple[int, int]] = {}
+        # By block: the position of its checkpoint, and the block's index within that checkpoint.
+        self._place_of: dict[int, tuple[int, int]] = {}
 
     @property
     def _spec(self) -> CacheSpec:
         return self._cache.spec
 
     def clear(self) -> None:
-        self._held.clear()
+        self._place_of.clear()
 
     def move(self, moves: Mapping[int, int]) -> None:
-        move_keys(self._held, moves)
+        move_keys(self._place_of, moves)
 
     def forget_from(self, first: int) -> None:
         """Forget the blocks from `first` on."""
-        self._forget([block for block in self._held if block >= first])
+        self._forget([block for block in self._place_of if block >= first])
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Check that every row continues from the right state. Raises `StepRejected`.
@@ -45,7 +49,7 @@ class StateCheckpoints:
         `seq_lens` are the requests' lengths after the step.
         """
         max_requests = self._spec.capabilities.max_requests
-        if 0 < max_requests < len(seq_lens):
+        if 0 < max_requests < len(seq_lens):  # 0 means no limit
             raise StepRejected(
                 "bad-step",
                 f"this stage has room for the state of {max_requests} requests",
@@ -60,24 +64,26 @@ class StateCheckpoints:
         self._check_saves(step, seq_lens)
 
     def _check_restores(self, step: Step) -> None:
+        """Check that each request restores a complete checkpoint at its length before it runs."""
         new_requests = {new.request: RequestState.of(new) for new in step.new_requests}
         requests = {**self._requests, **new_requests}
-        waiting = {number for number, request in requests.items() if request.lacks_state}
+        lacking_state = {number for number, request in requests.items() if request.lacks_state}
         for restore in step.restores:
             self._check_blocks(restore.request, restore.blocks)
-            wanted = [(restore.position, index) for index in range(len(restore.blocks))]
+            expected_places = [(restore.position, index) for index in range(len(restore.blocks))]
             if (
-                restore.request not in waiting
+                restore.request not in lacking_state
                 or requests[restore.request].seq_len != restore.position
-                or [self._held.get(block) for block in restore.blocks] != wanted
+                or [self._place_of.get(block) for block in restore.blocks] != expected_places
             ):
                 raise rejected(restore.request, f"cannot restore position {restore.position}")
-            waiting.remove(restore.request)
+            lacking_state.remove(restore.request)
         for row in step.rows:
-            if row.request in waiting:
+            if row.request in lacking_state:
                 raise rejected(row.request, "has a cached prefix, but no checkpoint for it")
 
     def _check_saves(self, step: Step, seq_lens: Mapping[int, int]) -> None:
+        """Check that each request saves at most once, at the position where its rows end."""
         running = {row.request for row in step.rows}
         for save in step.saves:
             self._check_blocks(save.request, save.blocks)
@@ -101,7 +107,7 @@ class StateCheckpoints:
         if not self._spec.state_bytes:
             return
         for restore in step.restores:
-            if any(block not in self._held for block in restore.blocks):
+            if any(block not in self._place_of for block in restore.blocks):
                 raise ValueError("the step overwrites a checkpoint that it restores")
             data = bytearray()
             for block in restore.blocks[: self._spec.state_blocks]:
@@ -125,13 +131,13 @@ class StateCheckpoints:
         """Make `blocks` a checkpoint at `position`. `data` has at least the blocks in use here."""
         for block, part in zip(blocks[: self._spec.state_blocks], data, strict=False):
             self._cache.write_blocks([block], [part])
-        self._held.update((block, (position, index)) for index, block in enumerate(blocks))
+        self._place_of.update((block, (position, index)) for index, block in enumerate(blocks))
 
     def read(self, block: int) -> Buffer | None:
         """The bytes of a checkpoint's block, empty if it is unused here; None for other blocks."""
-        if block not in self._held:
+        if block not in self._place_of:
             return None
-        _, index = self._held[block]
+        _, index = self._place_of[block]
         return self._cache.read_blocks([block])[0] if index < self._spec.state_blocks else b""
 
     def is_intact(self, data: Sequence[Buffer]) -> bool:  # noqa: ARG002
@@ -140,7 +146,7 @@ class StateCheckpoints:
 
     def _forget(self, blocks: Sequence[int]) -> None:
         for block in blocks:
-            self._held.pop(block, None)
+            self._place_of.pop(block, None)
 
 
 def rejected(request: int, reason: str) -> StepRejected:
@@ -190,7 +196,7 @@ def _tokens_of(
 ) -> tuple[Tensor, bytes]:
     """Cut the tokens [start, end) of each span out of wire-encoded inputs ``(tokens, …)``."""
     data = memoryview(body).cast("B")
-    width = len(data) // tensor.shape[0]
-    parts = [data[start * width : end * width] for start, end in spans]
+    token_bytes = len(data) // tensor.shape[0]
+    parts = [data[start * token_bytes : end * token_bytes] for start, end in spans]
     count = sum(end - start for start, end in spans)
     return Tensor(tensor.dtype, (count, *tensor.shape[1:])), b"".join(parts)

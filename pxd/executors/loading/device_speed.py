@@ -5,14 +5,16 @@ from collections.abc import Callable, Iterator
 
 BUDGET_S = 0.6
 """The time for each of the two measurements. Sizes double, from first to last, until it is up."""
-FIRST_SIDE = 256
+FIRST_SIDE = 256  # of the square matrices that measure FLOP/s
 LAST_SIDE = 8192
-FIRST_BYTES = 32 << 20
+FIRST_BYTES = 32 << 20  # of the weights that measure bandwidth
 LAST_BYTES = 1 << 30
 # A CPU gets no faster beyond these sizes, and its node may be allowed little memory.
 LAST_CPU_SIDE = 2048
 LAST_CPU_BYTES = 64 << 20
-COLUMNS = 4096
+COLUMNS = 4096  # the inputs of the layer that measures bandwidth
+FLOAT32_BYTES = 4
+# Bounds on the memory that a GPU's driver takes for each process.
 MIN_CONTEXT_BYTES = 256 << 20
 MAX_CONTEXT_BYTES = 1536 << 20
 
@@ -35,15 +37,17 @@ def measure_speed(
         last_bytes = FIRST_BYTES
     # These are generators, so that a size is allocated only if there is time to run it.
     matmuls = (
+        # A multiplication and an addition for each of side^3 terms.
         (2.0 * side**3, product(side, side, side, "bfloat16"))
         for side in _doubled(FIRST_SIDE, last_side)
     )
-    flops = _best(matmuls, on_cpu=on_cpu)
+    flops = _best_rate(matmuls, on_cpu=on_cpu)
+    # The weights take at most an eighth of the device's memory.
     reads = (
-        (float(size), product(1, COLUMNS, size // (4 * COLUMNS), "float32"))
+        (float(size), product(1, COLUMNS, size // (FLOAT32_BYTES * COLUMNS), "float32"))
         for size in _doubled(FIRST_BYTES, min(last_bytes, memory // 8))
     )
-    bytes_per_s = _best(reads, on_cpu=on_cpu)
+    bytes_per_s = _best_rate(reads, on_cpu=on_cpu)
     return round(flops / 1e12, 4), round(bytes_per_s / 1e9, 2)
 
 
@@ -61,7 +65,7 @@ def _doubled(size: int, last: int) -> Iterator[int]:
         size *= 2
 
 
-def _best(runs: Iterator[tuple[float, Callable[[], None]]], *, on_cpu: bool) -> float:
+def _best_rate(runs: Iterator[tuple[float, Callable[[], None]]], *, on_cpu: bool) -> float:
     """The highest work per second among (work, run) pairs tried until the time is up."""
     timer = _seconds_on_cpu if on_cpu else seconds
     best = 0.0

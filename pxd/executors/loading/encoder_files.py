@@ -1,4 +1,8 @@
-"""Describes an encoder and reads its weights, for all executors."""
+"""Describes an encoder and reads its weights, for all executors.
+
+An encoder is a model such as BERT, which turns a text into an embedding or, as a reranker, into a
+score. It always runs whole.
+"""
 
 import re
 from collections.abc import Iterator
@@ -25,8 +29,10 @@ _UNUSED = re.compile(
     r"|decoder|vocab_\w+|generator_\w+)\."
 )
 """Buffers, and the heads of pretraining."""
+# The layers before a reranker's classifier.
 _ONLY_FOR_SCORES = re.compile(r"(^|\.)pooler\.|^head\.")
 _OLD_NAMES = {"gamma": "weight", "beta": "bias"}
+"""Early BERT files have these names for the parameters of LayerNorm."""
 
 
 @as_executor_error()

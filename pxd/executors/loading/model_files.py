@@ -1,4 +1,8 @@
-"""Reads a model's files for all executors, and checks that they can be loaded."""
+"""Reads a model's files for all executors, and checks that they can be loaded.
+
+A stage runs the layers [start, end). A model's `splits` are the layer indices at which one stage
+may end and the next begin. A variant is a model with its options, such as a longer context.
+"""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -18,7 +22,7 @@ from pxd.wire import DEFAULT_VARIANT, ModelVariant
 LISTED_NAMES = 5
 DEFAULT_CONTEXT = 4096
 KV_GROUP = 32
-"""With `--kv-bits 8`, this many values of a head share a scale, or a multiple of that."""
+"""With `--kv-bits 8`, this many values of an attention head (or a multiple) share a scale."""
 
 
 @contextmanager
@@ -50,7 +54,9 @@ def vision_to_run(path: Path, variant: ModelVariant) -> Vision | None:
 
 def splits_with_images(splits: tuple[int, ...], vision: Vision | None) -> tuple[int, ...]:
     """Drop the splits among DeepStack layers: only the first stage has their embeddings."""
-    return tuple(cut for cut in splits if vision is None or cut >= vision.deepstack_layers)
+    return tuple(
+        boundary for boundary in splits if vision is None or boundary >= vision.deepstack_layers
+    )
 
 
 def refuse_kv_bits(reason: str) -> ExecutorError:
@@ -61,15 +67,16 @@ def check_kv_dims(head_dims: Collection[int], *, whole_model: bool) -> None:
     """Check that KV heads of these sizes can be stored in 8 bits. Raises `ExecutorError`."""
     if whole_model and not head_dims:
         raise refuse_kv_bits("this model has only state, windows or compressed KV")
-    if odd := [dim for dim in head_dims if dim % KV_GROUP]:
+    if indivisible := [dim for dim in head_dims if dim % KV_GROUP]:
         raise refuse_kv_bits(
-            f"this model's heads have {odd[0]} values, not a multiple of {KV_GROUP}"
+            f"this model's heads have {indivisible[0]} values, not a multiple of {KV_GROUP}"
         )
 
 
 def read_files(spec: LoadSpec) -> ModelFiles:
     """Describe the files to be loaded. Raises `ExecutorError` if they do not match `spec`."""
     model_files = open_files(Path(spec.path), spec.variant)
+    # A fingerprint begins with the digest of the layout, which is all that is compared here.
     if spec.fingerprint and not spec.fingerprint.startswith(model_files.layout):
         raise ExecutorError(
             f"{spec.path} holds a different model from the plan's "
@@ -135,15 +142,17 @@ def context_of(*settings: object) -> int:
 
 def check_cuts(model_files: ModelFiles, splits: tuple[int, ...], start: int, end: int) -> None:
     """Check that layers [start, end) can be a stage. Raises `ModelRefused`."""
-    for cut in {start, end} - {0, model_files.layers, *splits}:
+    forbidden = {start, end} - {0, model_files.layers, *splits}
+    for boundary in forbidden:
         allowed = ", ".join(map(str, splits)) or "nowhere"
         raise ModelRefused(
-            f"{model_files.architecture} cannot be split after layer {cut}; allowed: {allowed}"
+            f"{model_files.architecture} cannot be split after layer {boundary}; allowed: {allowed}"
         )
 
 
 def check_skip(splits: tuple[int, ...], start: int, end: int, layer: int) -> None:
     """Check that a stage with layers [start, end) can begin at `layer`. Raises `ExecutorError`."""
+    # A first stage never skips layers. Others may skip to any split within them.
     if layer != start and not (0 < start < layer < end and layer in splits):
         raise ExecutorError(
             f"a stage of layers {layer_range(start, end)} cannot begin at layer {layer + 1}"

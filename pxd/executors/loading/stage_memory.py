@@ -1,4 +1,7 @@
-"""Checks that a stage fits into free memory, and computes how much is left for its KV cache."""
+"""Checks that a stage fits into free memory, and computes how much is left for its KV cache.
+
+All sizes are in bytes. A "state" is what recurrent or sliding-window layers keep for one request.
+"""
 
 import logging
 
@@ -26,6 +29,7 @@ class WeightsDoNotFit(NoMemory):
 
 
 def promise_memory(is_promised: bool) -> None:
+    """Set, for this whole process, whether the memory is promised; see `host_memory`."""
     global _is_promised
     _is_promised = is_promised
 

@@ -14,6 +14,7 @@ MAX_WAITING = 0.25
 WINDOW_S = 0.1
 """The processor time per thread between two adjustments."""
 MAX_BACKOFF = 256
+"""The max number of windows without contention before more threads are tried again."""
 
 
 class ThreadCount:
@@ -21,14 +22,14 @@ class ThreadCount:
     there is."""
 
     def __init__(self, max_threads: int) -> None:
-        self.num_threads = 1  # the current number of threads
+        self.num_threads = 1
         self._max_threads = max_threads
         self._backoff = 1  # how many calm windows it takes to double the count
         self._calm = 0  # calm windows in a row
         # The totals of processor time and of waiting for a core, at the last `learn`.
         self.seconds = 0.0
         self._waited = 0.0
-        self.is_fixed = False
+        self.is_fixed = False  # true within `fixed`
 
     def half(self) -> "ThreadCount":
         """A new count that begins with half of all threads, which a busy machine can spare."""
@@ -71,7 +72,7 @@ class ThreadCount:
 
 @contextmanager
 def adapted(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[None]:
-    """Compute with `count.num_threads` threads within this context, and adjust the count afterwards."""
+    """Compute with `count`'s threads within this context, and adjust the count afterwards."""
     set_threads(count.num_threads)
     yield
     seconds = time.process_time()
@@ -84,8 +85,9 @@ def waited_for_cores() -> float:
 
     Context switches would not do: threads also pause whenever they have nothing to compute.
     """
-    waited = 0
+    waited_ns = 0
     for thread in Path("/proc/self/task").glob("*"):
         with suppress(OSError):  # The thread has ended, or the kernel does not count.
-            waited += int((thread / "schedstat").read_bytes().split()[1])
-    return waited / 1e9
+            # The second field is the time spent waiting on a run queue.
+            waited_ns += int((thread / "schedstat").read_bytes().split()[1])
+    return waited_ns / 1e9

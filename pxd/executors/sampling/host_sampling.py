@@ -2,6 +2,10 @@
 
 A GPU idles meanwhile. For a few dozen tokens, plain Python is several times faster than the hundred
 array operations of `pxd.executors.sampling.sampler`. `pxd.scheduler.sampling` defines the result.
+
+A token's *score* is (logit - largest logit) / temperature, so exp(score) is its probability
+relative to the likeliest token. The *nucleus* is the set that top-p keeps. A helper that cannot
+decide returns no scores, and the caller then falls back to the general sampler.
 """
 
 import math
@@ -33,10 +37,12 @@ def sample_from_few(logits: NDArray[np.float32], state: SamplingState, position:
         scores = {token: score for token, score in scores.items() if score >= min_score}
     if scores and params.top_p < 1:
         if only_top_p:
+            # Nothing was filtered before, so top-p refers to the whole vocabulary.
             total = float(np.exp((logits - logits.max()) / params.temperature).sum())
         else:
             total = sum(map(math.exp, scores.values()))
         scores = _nucleus(scores, params.top_p * total)
+    # The Gumbel-max trick: the argmax of score plus noise is a sample of the softmax.
     key = noise_key(params.seed, position)
     return max(scores, key=lambda token: scores[token] + _gumbel_noise(token, key), default=None)
 
@@ -51,7 +57,7 @@ def _top_scores(logits: NDArray[np.float32], k: int, temperature: float) -> dict
         return {}
     ranked = sorted(zip(tokens.tolist(), values, strict=True), key=lambda pair: -pair[1])
     _, best = ranked[0]
-    _, kth = ranked[:k][-1]
+    _, kth = ranked[:k][-1]  # There may be fewer than k.
     return {token: (value - best) / temperature for token, value in ranked if value >= kth}
 
 

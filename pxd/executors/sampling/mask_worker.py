@@ -3,6 +3,9 @@ pxd.executors.sampling.mask_worker FD`.
 
 llguidance's own limits bound neither its time nor its stack. So each constrained request has a
 worker, which is killed when its masks take too long.
+
+The server receives the vocabulary once, and then forks a worker for each request. A worker replies
+to each `Advance` with a `Masked`.
 """
 
 import socket
@@ -48,7 +51,7 @@ class Masked(msgspec.Struct, frozen=True):
 
 
 def _work(table: LLTokenizer, connection: socket.socket) -> None:
-    """Compute one request's masks. A token bucket of processor time limits their cost."""
+    """Compute one request's masks, until its credit of processor time is used up."""
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(Advance), FRAMES)
     average_s = MASK_S + ENTRY_S * table.vocab_size
     burst_s = BURST_S + 4 * average_s
@@ -63,16 +66,18 @@ def _work(table: LLTokenizer, connection: socket.socket) -> None:
         began = time.thread_time()
         matcher.consume_tokens(list(tokens))
         masked = Masked(matcher.compute_bitmask(), error_of(matcher))
+        # Each mask earns `average_s`, and pays for the time that it took.
         credit_s = min(credit_s + average_s - (time.thread_time() - began), burst_s)
         frames.send(masked)
-        tokens = frames.receive()[0].tokens
+        command, _ = frames.receive()
+        tokens = command.tokens
 
 
 def main(descriptor: int) -> None:
     connection = socket.socket(fileno=descriptor)
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(Vocabulary), FRAMES)
     table = build_token_table(frames.receive()[0])
-    frames.send(None)
+    frames.send(None)  # Tells the parent that the server is ready.
     memory.release()
     serve_forks(connection, partial(_work, table))
 

@@ -56,6 +56,7 @@ class NumpyOps:
         for row, values in enumerate(x):
             candidates = top_k_candidates(values, k)
             if len(candidates) < k:
+                # Too few values are above -inf, so consider all.
                 candidates = np.arange(len(values))
             largest = candidates[values[candidates].argpartition(-k)[-k:]]
             indices[row] = largest[np.argsort(-values[largest])]
@@ -80,6 +81,7 @@ def top_k_candidates(values: Array, k: int) -> Array:
     # At least k values reach the k-th largest of the groups' maxima.
     threshold = max(np.partition(maxima, -k)[-k], _MIN_FINITE)
     [groups] = (~(maxima < threshold)).nonzero()  # `>=` would lose NaN.
+    # Look only at the groups that reach the threshold, and at the values after the last full round.
     members = np.arange(0, end, num_groups)[:, None] + groups
     indices = np.concatenate([members.ravel(), np.arange(end, len(values))])
     candidates: Array = indices[~(values[indices] < threshold)]

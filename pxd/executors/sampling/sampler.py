@@ -4,6 +4,11 @@
 logits never leave the device, and the vocabulary is never sorted. `Sampler.start` queues the work
 without waiting, and `Sampler.finish` waits for the device once. Only log probabilities, and the
 rare rows that a first attempt leaves undecided, need further waits.
+
+A *row* here is the logits of one position. *Scores* are logits in float32, as masks, penalties and
+temperature change them. A token is sampled as the argmax of the scores plus Gumbel noise. To avoid
+sorting, top-k and top-p first look at a few candidates. If those cannot decide the result, the row
+is *unsettled*, and `finish` samples it again with `wait=True`.
 """
 
 import math
@@ -45,16 +50,16 @@ RowT = TypeVar("RowT")
 class _Row(NamedTuple):
     """A row of logits, and the position of the token to sample from it."""
 
-    number: int
+    number: int  # its index in the logits
     state: SamplingState
     position: int
-    allowed: NDArray[np.bool_] | None
+    allowed: NDArray[np.bool_] | None  # the grammar's mask, (vocab,); None without a grammar
 
 
 class _LogprobRow(NamedTuple):
     """A row of logits whose request asks for log probabilities."""
 
-    number: int
+    number: int  # its index in the logits
     token: int
     num_top: int  # how many of the likeliest tokens to report
 
@@ -76,7 +81,7 @@ class PendingSamples:
     requests: Sequence[int]
     peaks: Array  # each row's largest logit, (rows, 1), to detect NaN and infinity
     known: dict[int, SampleResult] = field(default_factory=dict)
-    """The results of rows that are not sampled."""
+    """The results of rows that are not sampled: embeddings, scored prompt tokens and errors."""
     greedy: Array | None = None  # each row's argmax, (rows, 1), if any row needs only that
     batches: list[_SampledBatch] = field(default_factory=list)
 
@@ -154,6 +159,7 @@ class Sampler:
             )
             for row, result in zip(rows, sampled, strict=True):
                 results[row] = result
+            # Go on with each waiting row whose draft token has just been accepted.
             following = (row + 1 for row in rows if row + 1 < len(states) and waits[row + 1])
             rows = [row for row in following if draft_tokens[row] == token_of(results[row - 1])]
         return results
@@ -187,6 +193,7 @@ class Sampler:
                 pending.known[number] = error
         num_grouped = sum(map(len, groups.values()))
         if len(pending.known) + num_grouped < len(states):
+            # The remaining rows need only the argmax of their raw logits.
             pending.greedy = ops.greedy(logits)
         for group in groups.values():
             pending.batches += [
@@ -213,12 +220,14 @@ class Sampler:
     def finish(self, pending: PendingSamples) -> list[SampleResult]:
         """Wait for the work that `start` queued. The results and errors are those of `sample`."""
         states = pending.states
+        # Each `next(arrays)` below must follow the order of `PendingSamples.arrays`.
         arrays = iter(self._ops.to_numpy(*pending.arrays))
         peaks = zip(pending.requests, next(arrays).tolist(), strict=True)
         broken = {request for request, [peak] in peaks if not math.isfinite(peak)}
         if broken:
             raise NotFinite("the logits", tuple(sorted(broken)))
 
+        # Start with the argmax of every row. Sampled and known results then replace theirs.
         by_row: dict[int, SampleResult] = {}
         if pending.greedy is not None:
             by_row.update(enumerate(next(arrays)[:, 0].tolist()))
@@ -252,8 +261,10 @@ class Sampler:
         """Sample a token for each of `rows`. With `wait`, read the device until all are settled."""
         scores = self._select(logits, [row.number for row in rows])
         scores = self._apply_penalties(self._apply_masks(scores, rows), rows)
+        # `start` has grouped the rows: all or none are greedy, and all or none have top-k.
         if rows[0].state.is_greedy:
             return _SampledBatch(rows, self._ops.argmax(scores))
+        # Logits on the host have a shortcut, which gives None where it does not apply.
         if isinstance(scores, np.ndarray):
             tokens = [
                 sample_from_few(scores[index], row.state, row.position)
@@ -271,6 +282,7 @@ class Sampler:
             masks = [everything if row.allowed is None else row.allowed for row in rows]
             allowed = ops.asarray(np.stack(masks))
             scores = ops.where(allowed, scores, -math.inf)
+            # If all allowed tokens are -inf, make them equally likely.
             scores = ops.where(allowed & (ops.max(scores) == -math.inf), 0.0, scores)
         suppressed = [row.state.suppressed(row.position) for row in rows]
         if any(tokens.size for tokens in suppressed):
@@ -278,6 +290,7 @@ class Sampler:
             for number, tokens in enumerate(suppressed):
                 mask[number, tokens] = True
             unsuppressed = ops.where(ops.asarray(mask), -math.inf, scores)
+            # Suppress nothing in a row where that would leave no token.
             scores = ops.where(ops.max(unsuppressed) == -math.inf, scores, unsuppressed)
         return scores
 
@@ -350,7 +363,7 @@ class Sampler:
             more_ties = (values[:, -1:] == kth) & (kth > tie_threshold)
             if not wait or not ops.to_numpy(more_ties)[0].any():
                 return ops.where(values < kth, -math.inf, values), tokens, more_ties
-            width *= 8
+            width *= 8  # Try again with more candidates.
 
     def _top_p(
         self, scores: Array, noisy: Array, tokens: Array | None, top_p: Array | float, wait: bool
@@ -366,6 +379,7 @@ class Sampler:
         ops = self._ops
         num_rows, width = scores.shape
         per_vocabulary = 1 if ops.on_cpu else GPU_CONTENDERS
+        # Narrower rows can test more contenders in the same memory.
         num_contenders = min(width, per_vocabulary * self._vocab_size // width)
         ids = ops.arange(width).reshape(1, 1, -1) if tokens is None else tokens[:, None]
         weights = ops.exp(scores)
@@ -381,7 +395,7 @@ class Sampler:
             likelier = (all_scores > score) | ((all_scores == score) & (ids < token))
             likelier_mass = ops.sum((weights[:, None] * likelier).reshape(-1, width))
             share = likelier_mass.reshape(num_rows, num_contenders) / total
-            outside = (share >= top_p) & (share > 0)
+            outside = (share >= top_p) & (share > 0)  # The likeliest token always stays.
             accepted = ops.where(outside, -math.inf, ops.gather(noisy, contenders))
             rejected = ops.max(accepted) == -math.inf
             if not wait or not ops.to_numpy(rejected)[0].any():
@@ -405,6 +419,7 @@ class Sampler:
             ops.gather(scores, chosen), *ops.topk(scores, width)
         )
         for index, row in enumerate(rows):
+            # By descending logprob, and ties by token id.
             order = np.lexsort((top_tokens[index], -top_scores[index]))[: row.num_top]
             logprobs = np.maximum(top_scores[index, order], MIN_LOGPROB).tolist()
             likeliest = tuple(zip(top_tokens[index, order].tolist(), logprobs, strict=True))
@@ -416,6 +431,7 @@ class Sampler:
         return self._ops.float32(self._take(logits, rows))
 
     def _take(self, logits: Array, rows: Sequence[int]) -> Array:
+        """Return the ascending `rows` of `logits`. Consecutive ones are sliced, without a copy."""
         if rows[-1] - rows[0] == len(rows) - 1:
             return logits[rows[0] : rows[-1] + 1]
         return logits[self._ops.asarray(np.array(rows, np.int32))]

@@ -1,4 +1,8 @@
-"""Masks tokens for structured output. `pxd.executors.sampling.mask_worker` computes the masks."""
+"""Masks tokens for structured output. `pxd.executors.sampling.mask_worker` computes the masks.
+
+One server process holds the vocabulary, and forks a worker for each request with a grammar.
+`GrammarMask.add` sends that worker a token without waiting, and `allowed` collects the next mask.
+"""
 
 import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -67,9 +71,10 @@ class GrammarMask:
         self, new_request: NewRequest, server: "Future[ForkServer]", vocabulary: int
     ) -> None:
         self._grammar = new_request.sampling.grammar
+        # The output so far, which the worker is sent when it starts.
         self._tokens = list(new_request.history.output) if new_request.history else []
         self._server = server
-        self._vocabulary = vocabulary
+        self._num_logits = vocabulary
         self._worker: FrameSocket[Masked] | None = None
         self._masked = Masked(b"", "")  # the worker's latest reply
         self._unread = 0  # replies that have yet to be received
@@ -77,11 +82,12 @@ class GrammarMask:
     def allowed(self) -> NDArray[np.bool_]:
         """Return the tokens allowed next, as bool ``(vocab,)``. Raises `ConstraintError`."""
         try:
-            worker = self._worker or self._begin()
+            worker = self._worker or self._start_worker()
             while self._unread:
                 self._masked, _ = worker.receive()
                 self._unread -= 1
         except (EOFError, OSError) as error:
+            # A worker ends when its masks take too long. Keep the error for later calls.
             self._masked = Masked(b"", TOO_COMPLEX)
             self._unread = 0
             raise GrammarFailed(TOO_COMPLEX) from error
@@ -89,7 +95,7 @@ class GrammarMask:
             raise GrammarFailed(self._masked.error)
         bits = np.frombuffer(self._masked.bits, np.uint8)
         # The model may have logits for more tokens than its tokenizer, or for fewer.
-        allowed = np.unpackbits(bits, count=self._vocabulary, bitorder="little").view(np.bool_)
+        allowed = np.unpackbits(bits, count=self._num_logits, bitorder="little").view(np.bool_)
         if not allowed.any():
             raise ConstraintError("the model has none of the tokens that may follow")
         return allowed
@@ -103,7 +109,7 @@ class GrammarMask:
         with suppress(OSError):
             self._worker.send(Advance([token]))
 
-    def _begin(self) -> FrameSocket[Masked]:
+    def _start_worker(self) -> FrameSocket[Masked]:
         try:
             connection = self._server.result().fork()
         except Exception as error:

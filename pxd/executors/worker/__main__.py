@@ -5,6 +5,9 @@ Tensor libraries bind arrays and streams to threads, so no other thread touches 
 threads report the copies of KV offloading, and encode images. If KIND rejects a model that the kind
 OTHER can run, the error suggests OTHER. The process lives exactly as long as the daemon holds the
 other end of the socket.
+
+A stage may be shared by a tensor-parallel (TP) group of workers, called ranks. Then only rank 0
+gets steps from its daemon, and repeats them to the others.
 """
 
 import logging
@@ -101,6 +104,7 @@ REASON_CHARACTERS = 2000
 PROCESS_GROWTH = 32 << 20
 """The extra memory that a process takes once it serves: mostly library pages that steps touch."""
 OVERHEAD_STEP = 8 << 20
+"""The measured size of a process is rounded up to a multiple of this many bytes."""
 
 _Request = (
     Load
@@ -132,6 +136,7 @@ def run_step(
         )
         return nack, b""
     if len(output) == 2 and isinstance(output[0], Tensor):
+        # Not the last stage: pass the step on, with hidden states as its body.
         tensor, hidden = output
         return msgspec.structs.replace(step, tensor=tensor), hidden
     tokens = tuple(
@@ -146,6 +151,7 @@ def run_step(
 def _to_sampled_token(
     request: int, position: int, result: SampleResult | TokenWithDrafts
 ) -> SampledToken:
+    """Convert a result for the wire. Failures and embeddings get the dummy token 0."""
     match result:
         case TokenWithDrafts():
             token = _to_sampled_token(request, position, result.result)
@@ -219,7 +225,7 @@ class Worker:
                     self._heartbeat.extend()
             elif isinstance(command, EncodeImageInputs):
                 self._encode_image(command, body)
-                del body
+                del body  # Do not keep the pixels alive until the next command.
             elif isinstance(command, SkipTo):
                 if self._group is not None:
                     self._group.leave()
@@ -328,6 +334,7 @@ class Worker:
         return msgspec.structs.replace(info, findings=findings)
 
     def _load_stage(self, spec: LoadSpec) -> StageInfo:
+        # Only a load that has succeeded leaves a health check.
         is_first_load = self._health_check is None
         # After the first load, the sandbox lets the worker read no other model.
         if is_first_load and is_encoder(Path(spec.path)):
@@ -387,6 +394,7 @@ class Worker:
         return msgspec.structs.replace(device, overhead=overhead)
 
     def _confine(self, model: str, writable: str) -> None:
+        """Sandbox the process, once: it may read `model`, and write `writable` unless empty."""
         if not self._is_confined:
             confine(model_paths(Path(model)), [Path(writable)] if writable else [], computes=True)
             self._is_confined = True
@@ -394,6 +402,7 @@ class Worker:
     def _describe(
         self, path: Path, variant: ModelVariant, earlier: dict[str, bytes] | None
     ) -> ModelDescription:
+        """Describe a model. `earlier` has cached results of trials; None turns caching off."""
         try:
             if earlier is None:
                 return self._backend.describe(path, variant)

@@ -5,6 +5,9 @@ builds its graph. This needs the whole model in one stage. The head is not invol
 predicts that the next step is the same batch, one token further, and runs its forward pass early.
 Sampling waits for the real step, so penalties and grammars work as usual. If anything else comes
 first, the pass is undone. So the output is the same as with synchronous decoding.
+
+The head is the scheduler, in the daemon. A *hit* is an early pass that was used, and a *miss* one
+that was undone.
 """
 
 import os
@@ -90,6 +93,7 @@ class AsyncDecoder:
         if (prediction := self._prediction) is None:
             return
         [tokens] = self._runner.ops.to_numpy(prediction.tokens)
+        # Ignore the fields that do not affect the forward pass.
         predicted = replace(
             prediction.step,
             step=step.step,
@@ -124,6 +128,7 @@ class AsyncDecoder:
 
     def start(self, step: Step, samples: PendingSamples) -> None:
         """Start the pass that is likely to follow `step`, with the tokens that it samples."""
+        # Rows that are not sampled, and upcoming draft tokens, make the next step unpredictable.
         if samples.known or step.mtp_tokens or not self._will_repeat(step.rows):
             return
         if self._pause:
@@ -153,7 +158,8 @@ class AsyncDecoder:
         for row in rows:
             is_decode = row.count == row.num_samples == 1
             needs_block = (row.position + 1) % BLOCK_TOKENS == 0  # Only the head can allocate one.
-            if not is_decode or needs_block or row.position + 2 > self._runner.config.max_model_len:
+            next_length = row.position + 2  # after this row's token and the predicted one
+            if not is_decode or needs_block or next_length > self._runner.config.max_model_len:
                 return False
         return True
 
@@ -174,6 +180,7 @@ def open_async_decoder(
         return None
 
     def validate() -> None:
+        # Test one request, and a batch of two if that fits. A `max_requests` of 0 sets no limit.
         max_batch_size = min(2, runner.kv_cache.spec.capabilities.max_requests or 2)
         for size in range(1, max_batch_size + 1):
             with runner.kv_cache.scratch():
@@ -191,8 +198,9 @@ def open_async_decoder(
 def _forward_after_a_miss(runner: AsyncRunner, batch: ForwardBatch) -> ForwardOutput:
     """Decode a batch early, after an early pass with other tokens has been undone."""
     if not batch.positions.all():
-        return runner.forward(batch)
+        return runner.forward(batch)  # A token at position 0 is never decoded early.
     tokens = np.frombuffer(batch.body, "<i4")
+    # Flipping the lowest bit makes every token a wrong one.
     _, undo = runner.forward_async(batch, runner.ops.asarray(tokens ^ 1), ())
     undo()
     return runner.forward_async(batch, runner.ops.asarray(tokens), ())[0]

@@ -2,6 +2,9 @@
 
 It lives among the executors because it checks mlx-lm's adapters against the weights as MLX loads
 them. Libraries are imported only once the process is confined.
+
+The daemon sends a `CopyJob`. This process replies with its `Needs`, waits for `Threads`, and then
+reports `Progress` until it exits or has `Failed`.
 """
 
 import os
@@ -44,6 +47,7 @@ def main(connection: socket.socket) -> int:
     frames = FrameSocket(connection, order_decoder)
 
     def admit(disk: int, memory: int) -> int:
+        """Tell the daemon how many bytes the job needs, and wait for its number of threads."""
         frames.send(Needs(disk, memory))
         threads, _ = frames.receive()
         assert isinstance(threads, Threads)

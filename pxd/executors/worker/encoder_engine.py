@@ -2,6 +2,9 @@
 
 Each row of a step is a whole text, so nothing is kept between steps. Texts of similar lengths are
 padded and run together, as many as fit into the stage's memory.
+
+An encoder is a model such as BERT, which turns a text into an embedding or, as a reranker, a query
+and a document into a score. `types` are BERT's segment ids: 1 for the second text of a pair.
 """
 
 import logging
@@ -79,6 +82,7 @@ def batches(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
     """
     groups: list[list[int]] = []
     for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
+        # The first text of the current group is its longest.
         longest = lengths[groups[-1][0]] if groups else 0
         alike = lengths[index] >= (1 - MAX_PADDING) * longest
         if groups and alike and (len(groups[-1]) + 1) * longest <= max_tokens:
@@ -100,10 +104,11 @@ class EncoderEngine:
             raise ExecutorError(description.unsupported)
         config = ModelConfig.read(path)
         self._embedding = read_embedding(path)
-        self._vocabulary = config.vocabulary or 0
+        self._vocab_size = config.vocabulary or 0
         self._context = description.context
-        self._padding = config.raw.get("pad_token_id") or 0
-        self._has_types = config.raw.get("type_vocab_size", 2) > 1
+        self._pad_token_id = config.raw.get("pad_token_id") or 0
+        self._has_segment_ids = config.raw.get("type_vocab_size", 2) > 1
+        # An encoder has no KV. These sizes stand for the memory that a token takes in a batch.
         token_bytes = sum(description.kv_bytes_per_token)
         self._batch_tokens = (spec.kv_bytes + spec.scratch_bytes) // token_bytes
         with wrap_library_errors():
@@ -132,14 +137,14 @@ class EncoderEngine:
 
     def _texts_of(self, step: Step, body: Buffer) -> list[_Text]:
         """Split a step into texts. Steps come from other nodes; bad ones raise `StepRejected`."""
-        check_tokens(step, body, self._vocabulary)
+        check_tokens(step, body, self._vocab_size)
         check_max_len({row.request: row.count for row in step.rows}, self._context)
         tasks = {new.request: new.task for new in step.new_requests}
         tokens = np.frombuffer(body, "<i4").astype(np.int64)
         texts = []
         for row in step.rows:
             task = tasks.pop(row.request, None)
-            is_whole = (row.position, row.num_samples) == (0, 1)
+            is_whole = row.position == 0 and row.num_samples == 1
             if not isinstance(task, EncoderPass) or not is_whole or len(step.rows) > MAX_VECTORS:
                 reason = "an encoder takes only whole texts, and does not generate"
                 raise StepRejected("bad-step", reason, requests_of(step.rows))
@@ -152,7 +157,7 @@ class EncoderEngine:
         results: dict[int, Floats] = {}
         for batch in batches([len(text.tokens) for text in texts], self._batch_tokens):
             longest = len(texts[batch[0]].tokens)
-            tokens = np.full((len(batch), longest), self._padding, np.int64)
+            tokens = np.full((len(batch), longest), self._pad_token_id, np.int64)
             mask = np.zeros_like(tokens)
             types = np.zeros_like(tokens)
             for row, index in enumerate(batch):
@@ -160,7 +165,7 @@ class EncoderEngine:
                 length = len(text.tokens)
                 tokens[row, :length] = text.tokens
                 mask[row, :length] = 1
-                if text.task.second_segment and self._has_types:
+                if text.task.second_segment and self._has_segment_ids:
                     types[row, text.task.second_segment : length] = 1
             for index, output in zip(batch, self._model.forward(tokens, mask, types), strict=True):
                 results[index] = self._result(output, texts[index])

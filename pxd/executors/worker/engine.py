@@ -7,6 +7,14 @@ Rejected draft tokens are rolled back when a request's next row starts before it
 truncated, but recurrent state cannot be. So either the runner keeps the state after each draft
 token (`_kept_drafts`), or the engine returns to an earlier state and runs the accepted tokens again
 (`_replays`).
+
+Terms:
+- The head is the pipeline's scheduler. The MTP (multi-token prediction) head is something else: a
+  layer of the model that makes draft tokens.
+- A step is one batch, and a row is one request's run of tokens in it. The step's `body` has the
+  inputs: token ids on the first stage, hidden states on the others.
+- A session is the life of one scheduler. Requests and cached blocks are valid only within it.
+- A checkpoint is a copy of a request's recurrent state, for the prefix cache.
 """
 
 import copy
@@ -73,6 +81,7 @@ LoadRunner = Callable[[LoadSpec, Progress], ModelRunner]
 """Loads a stage. Raises `ExecutorError` with a reason that a person can act on."""
 
 _NO_SESSION = -1
+"""No step has this session, so the next one starts a new session and clears the KV cache."""
 
 
 def _input_format(runner: ModelRunner) -> tuple[DType, int]:
@@ -183,6 +192,7 @@ class Engine:
         try:
             self._update_cache(runner, step)
             if not step.rows:
+                # The step had only bookkeeping, so there are no samples or hidden states.
                 return () if runner.config.last else (Tensor("i32", (0,)), b"")
             return self._execute(runner, step, body)
         except Exception as error:
@@ -277,6 +287,7 @@ class Engine:
         """Run `probe_step` like any other step, but isolated from all requests and their KV.
         Raises `StepRejected`."""
         runner = self._loaded()
+        # A shallow copy shares the runner, but gets its own tables of requests below.
         isolated = copy.copy(self)
         self._settle_drafts(runner)
         isolated._requests = {}
@@ -294,6 +305,7 @@ class Engine:
         Call this before the first step, since it clears the KV cache. Raises `StepRejected`.
         """
         runner = self._loaded()
+        # A shallow copy, so that trials neither offload nor change this engine's session.
         trial = copy.copy(self)
         trial._offloader = None
         config = runner.config
@@ -405,6 +417,7 @@ class Engine:
         Those states last only until the runner's next operation. A request with one of `rows` goes
         back to that row's start. Any other goes back to before its drafts, to be replayed later.
         """
+        # Reversed, so that a request's first row wins.
         starts = {row.request: row.position for row in reversed(rows)}
         while self._kept_drafts:
             request, replay = self._kept_drafts.popitem()
@@ -457,6 +470,7 @@ class Engine:
         return ForwardBatch.build(rows, tables, inputs, body, pooled, images)
 
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
+        """Run the forward pass, record the requests' new lengths, and save checkpoints."""
         cache = runner.kv_cache
         pooled = {row.request for row in step.rows if self._requests[row.request].is_pooled}
         forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
@@ -486,6 +500,7 @@ class Engine:
         return tensor, hidden_states
 
     def _sample(self, step: Step, output: ForwardOutput) -> list[StepSample]:
+        """Return a result for each sampled position of the step, on the last stage."""
         states = {}
         for row in step.rows:
             state = self._requests[row.request].sampling
@@ -533,6 +548,7 @@ class Engine:
             # The ids come from another node, and one out of range would read out of bounds.
             tokens = [token % runner.config.vocab_size for token in step.token_ids]
             mtp.add(row, tokens[: num_known + num_accepted], hidden[: num_known + num_accepted])
+            # The sample after the last accepted token. A prefill chunk has none.
             last = results[num_accepted] if results else None
             if step.mtp_tokens and isinstance(last, int | TokenWithLogprobs):
                 token = last if isinstance(last, int) else last.token

@@ -1,4 +1,4 @@
-"""Keeps a stage's weights wired between steps.
+"""Keeps a stage's weights wired (locked in physical memory) between steps.
 
 macOS unwires a process's memory when it has given the GPU no work for a second. The next step then
 waits about 20 ms for each GB. llama.cpp prevents that with a heartbeat (its pull request 17766).

@@ -1,4 +1,8 @@
-"""Runs a first stage's vision encoder in a thread, so that steps go on meanwhile."""
+"""Runs a first stage's vision encoder in a thread, so that steps go on meanwhile.
+
+The dictionary of encodings has no lock. This thread only adds the image it was given, and the
+engine's thread evicts only in `submit`, when no image is being encoded.
+"""
 
 import logging
 import queue
@@ -52,11 +56,11 @@ class ImageThread:
 
     def _run(self) -> None:
         while True:
-            reply = self._result(*self._jobs.get())
+            reply = self._encode_and_store(*self._jobs.get())
             memory.trim()
             self._reply(reply)
 
-    def _result(self, key: bytes, body: Buffer) -> ImageEncoded:
+    def _encode_and_store(self, key: bytes, body: Buffer) -> ImageEncoded:
         try:
             inputs = msgspec.msgpack.decode(body, type=ImageInputs)
             embeddings = _checked(self._encode(inputs), len(inputs.tokens))

@@ -6,6 +6,9 @@ is fed back in. Whatever goes wrong here changes only the speed.
 
 The head's KV cache holds one request, and only tokens that the stage has just computed for it. So
 it needs no blocks, and tells no request anything about another.
+
+The head runs lazily: `add` queues tokens, which it reads once `MAX_PASS` have piled up or a draft
+is wanted. `_hidden` always has one row more than `_tokens`.
 """
 
 import time
@@ -34,18 +37,20 @@ class MtpDrafter:
     def forget(self) -> None:
         self._request: int | None = None
         self._end = 0  # the position in the request after the last token that was added
-        self._cached = 0  # tokens in the head's KV cache
+        self._num_cached = 0  # tokens in the head's KV cache
         # The tokens after those, and the hidden state before each of them and after the last.
         self._tokens: list[int] = []
         self._hidden: NDArray[np.float32] = np.zeros(0, np.float32)
 
     def add(self, row: Row, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
         """Add the accepted `tokens` of a row, with their hidden states ``(tokens, hidden)``."""
-        length = self._cached + len(self._tokens) + len(tokens) + MAX_MTP_TOKENS
+        length = self._num_cached + len(self._tokens) + len(tokens) + MAX_MTP_TOKENS
         continues = row.request == self._request and row.position == self._end
         if not continues or length > MTP_CONTEXT:
             self.forget()
             self._request = row.request
+            # The head's context starts over. Zeros stand for the hidden state before its first
+            # token.
             self._hidden = np.zeros_like(hidden[:1])
         self._end = row.position + len(tokens)
         self._tokens += tokens
@@ -53,14 +58,17 @@ class MtpDrafter:
         while len(self._tokens) >= MAX_PASS:
             self._catch_up(MAX_PASS)
 
-    def _catch_up(self, count: int, then: Sequence[int] = ()) -> tuple[Array, NDArray[np.float32]]:
-        """Run the head on `count` added tokens, then on `then`, whose KV the next call overwrites.
+    def _catch_up(
+        self, count: int, provisional: Sequence[int] = ()
+    ) -> tuple[Array, NDArray[np.float32]]:
+        """Run the head on `count` queued tokens, and then on the `provisional` ones.
 
-        Returns the logits and the hidden state after the last token.
+        The next call overwrites the KV of the provisional tokens. Returns the logits and the hidden
+        state after the last token.
         """
-        tokens = [*self._tokens[:count], *then]
-        output = self._head(tokens, self._hidden[: len(tokens)], self._cached)
-        self._cached += count
+        tokens = [*self._tokens[:count], *provisional]
+        output = self._head(tokens, self._hidden[: len(tokens)], self._num_cached)
+        self._num_cached += count
         self._tokens = self._tokens[count:]
         self._hidden = self._hidden[count:]
         return output
@@ -75,15 +83,18 @@ class MtpDrafter:
         state = self._sampler.open(NewRequest(0, _without_history(params)))
         logits, hidden = self._catch_up(len(self._tokens), [token])
         for index in range(1, count + 1):
-            [sampled] = self._sampler.sample(logits, [state], [self._end + index], [0])
+            [sampled] = self._sampler.sample(
+                logits, [state], positions=[self._end + index], requests=[0]
+            )
             assert isinstance(sampled, int)
             tokens.append(sampled)
             if index < count:
-                logits, hidden = self._head([sampled], hidden, self._cached + index)
+                logits, hidden = self._head([sampled], hidden, self._num_cached + index)
         return Drafts(tuple(tokens), time.monotonic() - began)
 
 
 def _without_history(params: SamplingParams) -> SamplingParams:
+    """Keep only the parameters that need no earlier tokens: no penalties and no grammar."""
     return SamplingParams(
         temperature=params.temperature,
         top_p=params.top_p,

@@ -1,4 +1,8 @@
-"""What the engine knows about an open request."""
+"""What the engine knows about an open request.
+
+In its fields, "state" means that of recurrent or sliding-window layers, and a checkpoint is a saved
+copy of that state.
+"""
 
 from dataclasses import dataclass
 
@@ -16,7 +20,7 @@ class RequestState:
     needs_history: bool  # it has penalties or a grammar, so a sample depends on earlier ones
     sampling: SamplingState | None  # only on the last stage
     is_pooled: bool = False  # its result is an embedding
-    state_blocks: tuple[int, ...] = ()  # see `NewRequest`
+    state_blocks: tuple[int, ...] = ()  # the blocks into which its offloaded checkpoint is loaded
     images: tuple[ImageSpan, ...] = ()
     has_state: bool = False  # it has run, or a checkpoint was restored
 

@@ -2,6 +2,9 @@
 
 Steps come from other nodes, so nothing in them is trusted. Unless it says otherwise, a check that
 fails raises `StepRejected`.
+
+A step is one batch. Each of its rows is `count` consecutive tokens of one request, from `position`
+on, of which the last `num_samples` are followed by a sampled token.
 """
 
 from collections.abc import Iterable, Mapping
@@ -39,6 +42,7 @@ def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, in
     for row in step.rows:
         seq_len = seq_lens[row.request]
         min_position = seq_len
+        # Only a request's first row may start early, to roll back draft tokens.
         state = None if row.request in seen else requests.get(row.request)
         if state is not None:
             min_position = seq_len - state.num_draft_tokens
@@ -96,6 +100,7 @@ def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: 
     needs_ids = step.mtp_tokens is not None or any(
         states[row.request].needs_history for row in draft_rows
     )
+    # Ids are optional unless they are needed, but any that are given must be complete.
     if not has_ids and (step.token_ids or needs_ids):
         raise StepRejected("bad-step", "the step lacks its token ids", requests_of(step.rows))
     if step.mtp_tokens is not None and len(step.rows) != 1:
@@ -212,7 +217,8 @@ def check_finite(rows: Iterable[Row], tensor: Tensor, body: Buffer) -> None:
     sign_bit = 1 << (8 * size - 1)
     signed = np.frombuffer(body, f"<i{size}").reshape(tensor.shape)
     unsigned = np.frombuffer(body, f"<u{size}").reshape(tensor.shape)
-    # As integers, infinity and NaN are above all finite values of the same sign.
+    # As integers, infinity and NaN are above all finite values of the same sign. The signed
+    # maximum finds the positive ones, and the unsigned maximum the negative ones.
     bad = signed.max(axis=1) >= infinity
     bad |= unsigned.max(axis=1) >= sign_bit + infinity
     if bad.any():

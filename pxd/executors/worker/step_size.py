@@ -3,6 +3,9 @@
 One half of that memory is for what grows with a step's tokens: activations and frames, or later
 logits. The other half is scratch space for what could grow without bounds: attention over long
 contexts, and sampling. Both work in pieces that fit into it.
+
+The size is measured with *trials*: prefills of growing length, whose peak memory gives the bytes
+per token.
 """
 
 import logging
@@ -48,26 +51,34 @@ def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], N
 
     def trial(count: int) -> tuple[int, float]:
         began = time.monotonic()
-        peak = runner.ops.peak_bytes(partial(prefill, count))
-        return peak, time.monotonic() - began
+        peak_bytes = runner.ops.peak_bytes(partial(prefill, count))
+        return peak_bytes, time.monotonic() - began
 
     while True:
         try:
-            peak, seconds = run_once(f"{tokens} tokens", tuple[int, float], partial(trial, tokens))
+            peak_bytes, seconds = run_once(
+                f"{tokens} tokens", tuple[int, float], partial(trial, tokens)
+            )
         except StepRejected as error:
             if error.code != "out-of-memory":
                 raise
             # Other programs may free memory, and the head makes steps smaller if they do not.
             return max(BLOCK_TOKENS, tokens // GROWTH)
         is_slow = runner.ops.on_cpu and seconds > CPU_TRIAL_S
-        token_bytes = peak // tokens or UNMEASURED_COPIES * hidden_bytes
+        # A peak of 0 means that the backend cannot measure it.
+        token_bytes = peak_bytes // tokens or UNMEASURED_COPIES * hidden_bytes
         max_tokens = budget // (token_bytes + FRAME_COPIES * hidden_bytes)
         next_tokens = min(GROWTH * tokens, max(max_tokens, BLOCK_TOKENS), capacity)
+        # Another trial is worthwhile only if it can be at least twice as long.
         if is_slow or max_tokens >= MAX_STEP_TOKENS or next_tokens < 2 * tokens:
             break
         tokens = next_tokens
-    if peak > 2 * budget:
-        log.warning("a step of %d tokens takes %d MiB, more than was planned", tokens, peak >> 20)
+    # `budget` is half of the working memory, so this trial has exceeded all of it.
+    if peak_bytes > 2 * budget:
+        log.warning(
+            "a step of %d tokens takes %d MiB, more than was planned", tokens, peak_bytes >> 20
+        )
+    # Round down to whole blocks, but allow at least one.
     return min(max(max_tokens // BLOCK_TOKENS, 1) * BLOCK_TOKENS, MAX_STEP_TOKENS)
 
 
