@@ -30,6 +30,8 @@ FETCH_GAIN = 2.0
 """How many times faster it must get for interrupted requests to wait while files are fetched."""
 CONTEXT_GAIN = 0.1
 """How much longer a context must get for weights to be moved, unless it gets as long as it may."""
+REPLICA_GAIN = 1.6
+"""How many times faster than on a crowded pipeline a request must be on a further one."""
 HEAVY_LOAD = 8
 """With so many requests on each, pipelines are taken apart if that makes more of them."""
 
@@ -210,8 +212,8 @@ class _Replanner:
             return cuts
         further = self._replicas(self._free(cuts), missing)
         if self._basis.load:
-            # The router would send nothing to a pipeline that is slower than this.
-            limit = self._basis.load * min(map(self._seconds, cuts))
+            # A slower pipeline would answer hardly sooner than the crowded ones.
+            limit = self._basis.load / REPLICA_GAIN * min(map(self._seconds, cuts))
             further = [cut for cut in further if self._seconds(cut) < limit]
         return cuts + further[:missing]
 

@@ -113,13 +113,13 @@ async def test_the_requests_of_a_self_test_are_no_load(clock: MockClock) -> None
     assert await settled(leader) == [["a"]]
 
 
-async def test_a_slow_machine_gets_a_replica_only_once_requests_would_go_there(
+async def test_a_slow_machine_gets_a_replica_only_once_requests_would_clearly_gain(
     clock: MockClock,
 ) -> None:
     leader = cluster(a=16, b=16)
     leader.device("b", SLOW)
     await settled(leader)
-    put_load(leader, 5)
+    put_load(leader, 12)
     assert await settled(leader) == [["a"]]
     put_load(leader, 32)
     assert await settled(leader) == [["a"], ["b"]]
