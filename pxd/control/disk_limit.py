@@ -33,7 +33,8 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     stored = next((stored for stored in record.models if stored.name == model), None)
     if not cost.gguf or not record.free_disk or (stored and stored.whole):
         return None
-    # The bytes that pxd already stores for this model count as available.
+    # `free_disk[0]` is the disk of the data directory. The bytes that pxd already stores for this
+    # model count as available.
     budget_bytes = USABLE_SHARE * (record.free_disk[0] + (stored.own if stored else 0))
     vision_bytes = cost.vision.weight_bytes if cost.vision else 0
     if not cost.layers or cost.total_bytes + vision_bytes <= budget_bytes:

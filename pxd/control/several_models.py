@@ -37,7 +37,7 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.context import free_context, holds_model, longest, target_context, with_context
 from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
-from pxd.planning.replan import decide, is_served, with_kept_context
+from pxd.planning.replan import can_serve, decide, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import GroupingGoal
@@ -245,7 +245,7 @@ def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | 
         replace(request.basis, inputs=inputs, rebalance=False), goal
     )
     problem = Problem(basis.inputs)
-    kept = tuple(pipeline for pipeline in existing if is_served(problem, pipeline.placement))
+    kept = tuple(pipeline for pipeline in existing if can_serve(problem, pipeline.placement))
     plan = replace(request.model, basis=basis, pipelines=kept)
     return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if kept else None
 

@@ -2,6 +2,10 @@
 
 A stage needs its weights, its executor's overhead, the working memory of its largest step, and KV
 for the context. The first one also has the vision encoder.
+
+A cut is a layer boundary at which the model may be split. The model's ends are its embedding and
+`lm_head`. Stored bytes are sizes in the files; a device that must dequantize needs `expansion`
+times as many. A GPU's host is the CPU whose RAM can hold its routed experts.
 """
 
 import math
@@ -45,6 +49,7 @@ class Budget(msgspec.Struct, frozen=True, order=True):
 
 
 def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Budget:
+    """Return what one stage may use of an offer, after other models and fixed overheads."""
     memory = max(0, offer.memory - offer.taken - fixed_bytes(offer, settings))
     limit = model.layers if offer.max_layers is None else min(offer.max_layers, model.layers)
     return Budget(
@@ -107,7 +112,7 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     stays_on_gpu = max(1, sum(model.layer_bytes) - experts + sizes.min_kv(0, model.layers))
     changed = {}
     for host in (offer for offer in inputs.offers if offer.id in gpus and offer.id in budgets):
-        # The host also holds the GPU's checkpoints.
+        # The host also holds the GPU's checkpoints of recurrent state.
         overhead = host.overhead + sum(model.state_bytes)
         free = (host.memory - host.taken - host.reserved) // len(gpus[host.id]) - overhead
         taken = host.taken
@@ -167,7 +172,8 @@ class StageSizes:
         self._kv = _prefix_sums(model.kv_bytes_per_token)
         self._state = _prefix_sums(model.state_bytes or (0,) * model.layers)
         self._experts = _prefix_sums(model.expert_bytes)
-        # A stage without attention has blocks, too. No larger stage may count for less than it.
+        # Even a stage without attention is charged for KV blocks. All stages get that minimum, so
+        # that adding a layer never makes a stage smaller.
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
         self._of_ranks: dict[tuple[bool, int, int, str], StageSizes] = {}
 
@@ -224,6 +230,8 @@ class StageSizes:
         return bisect_left(counts, True, key=lambda count: self._fits(budget, start, end, count))
 
     def fits(self, budget: Budget, start: int, end: int) -> bool:
+        """Whether layers [start, end) and their KV cache fit, with all the experts in RAM that may
+        be."""
         if budget.ranks:
             return all(
                 self.of_rank(Shard(rank, budget.shares), budget.executor).fits(limits, start, end)

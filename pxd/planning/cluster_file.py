@@ -39,7 +39,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     """The content of the file. `machines` tells people what each node is.
 
     `order` is empty, or the nodes that must form one pipeline. `all_mlx` is whether every node is
-    of the device "mlx". Each offer adds up all memory of a node's GPUs, for plans by ratios.
+    of the device "mlx". Each offer adds up all memory of a node's GPUs, for `CLASSIC_RATIOS`.
     """
 
     offers: tuple[NodeOffer, ...]
@@ -114,6 +114,7 @@ def _machine(node: _Node, where: str) -> MachineSpec:
         raise ValueError(f"{where}: an id must be printable")
     if node.memory_gib and node.memory_gb and node.memory_gib != node.memory_gb:
         raise ValueError(f"{where}: memory_gib and memory_gb differ")
+    # Without a catalog entry, all values are missing (0) unless the file gives them.
     known = MachineSpec("", "", 0.0, 0.0, 0.0, "")
     if node.machine is not None:
         try:
@@ -156,6 +157,7 @@ def _links(file: _File, nodes: Mapping[str, NodeOffer]) -> Iterator[Link]:
 def _pairs(
     name: str, table: _Table, nodes: Mapping[str, NodeOffer]
 ) -> Iterator[tuple[str, str, float]]:
+    """Yield (from node, to node, value) for each entry of the file's table `name`."""
     for a, row in table.items():
         _check_known(name, [a, *row], nodes)
         yield from ((a, b, value) for b, value in row.items() if a != b)
@@ -188,6 +190,7 @@ def decode_json(raw: bytes, kind: type[_T]) -> _T:
         raise ValueError(f"it is not JSON: {error}") from error
 
 
+# msgspec's phrases, and what users read instead.
 _WORDS = {
     " | null": "",
     "`float`": "a number",

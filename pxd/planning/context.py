@@ -2,6 +2,9 @@
 
 A context that the user asked for is used as it is. Otherwise the target is `AGENT_CONTEXT`, capped
 by the model's limit and by what fits. A pipeline serves more only with memory that is left over.
+
+Contexts, including all `low` and `high` bounds, are in tokens. `PlanSettings` starts out with a
+range, from `min_kv_tokens` to `max_kv_tokens`. Deciding on the context sets both to one value.
 """
 
 from bisect import bisect_left
@@ -72,7 +75,8 @@ def holds_model(inputs: PlanInputs) -> bool:
         reached = sizes.reach(budget, reached)
         if sizes.cuts[reached] == inputs.model.layers:
             return True
-    return farthest_placement(sizes, budgets)[0] == inputs.model.layers
+    farthest_layer, _ = farthest_placement(sizes, budgets)
+    return farthest_layer == inputs.model.layers
 
 
 def for_tokens(inputs: PlanInputs, tokens: int) -> PlanInputs:

@@ -5,6 +5,10 @@ This module chooses the devices; `stage_graph.py` splits the layers among them.
 A set of machines counts only if it beats the plans of all its subsets by `MACHINE_GAIN`. That does
 not depend on the machines outside the set, so another machine can never lengthen the session.
 In a large cluster, only the most promising machines are tried.
+
+A session is a coding agent's conversation. A node is a device or tensor-parallel group, as an index
+into `Problem.nodes`; a fallback is the CPU beside a GPU. `NO_PIPELINE` has infinite seconds and an
+empty `order`, so it loses every `min`, and `best.order` tests whether anything was found.
 """
 
 import math
@@ -13,7 +17,7 @@ from itertools import chain, combinations
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.estimate import Cut, score
+from pxd.planning.auto.estimate import ScoredPipeline, score
 from pxd.planning.auto.problem import Problem
 from pxd.planning.session import SessionTimer
 from pxd.planning.stage_graph import NO_PIPELINE, TIE, StageGraph, TimedPipeline
@@ -49,15 +53,15 @@ class SessionSearch:
         self._timer = SessionTimer(problem)
         self._plans: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
         self._graph = StageGraph(problem, self._timer)
-        whole = self._timer.serial.plus(self._timer.num_chunks - 1, self._timer.chunk).sums[:, -1]
+        whole = self._timer.serial.plus(self._timer.num_chunks - 1, self._timer.chunk).whole_model_s
         self._whole_s = [float(whole[kind]) for kind in problem.kinds]
         """The session on each node alone, if it had the memory."""
 
-    def seconds(self, cut: Cut) -> float:
+    def seconds(self, pipeline: ScoredPipeline) -> float:
         """The time of the session on a pipeline."""
-        return self._timer.seconds(cut.order, cut.ends)
+        return self._timer.seconds(pipeline.order, pipeline.ends)
 
-    def fastest(self, nodes: Iterable[int], *, frugal: bool = False) -> Cut | None:
+    def fastest(self, nodes: Iterable[int], *, frugal: bool = False) -> ScoredPipeline | None:
         """Return the best pipeline on some of `nodes`; None if they do not hold the model.
 
         Args:
@@ -102,10 +106,10 @@ class SessionSearch:
             yield machines
             return
         yield gpus
-        limit = MAX_CPU_SLOWDOWN * max(self._whole_s[node] for node in chain(*gpus))
+        limit_s = MAX_CPU_SLOWDOWN * max(self._whole_s[node] for node in chain(*gpus))
         with_cpus = []
         for cards, machine in zip(gpus, machines, strict=True):
-            is_cpu_too_slow = self._whole_s[machine[-1]] > limit
+            is_cpu_too_slow = self._whole_s[machine[-1]] > limit_s
             if is_cpu_too_slow or self._holds_without_ram(cards):
                 with_cpus.append(cards)
             else:
@@ -114,24 +118,25 @@ class SessionSearch:
             yield with_cpus
 
     def _holds_without_ram(self, gpus: Machine) -> bool:
+        """Whether these GPUs hold the model without keeping experts in RAM."""
         problem = self._problem
         names = (problem.nodes[node] for node in gpus)
         budgets = {name: replace(problem.budgets[name], host=0) for name in names}
         return farthest_placement(problem.sizes, budgets)[0] == problem.model.layers
 
-    def _on_devices(self, machines: Sequence[Machine], limit: float) -> TimedPipeline:
-        """Return the best pipeline on these devices, if it takes less than `limit` seconds."""
+    def _on_devices(self, machines: Sequence[Machine], limit_s: float) -> TimedPipeline:
+        """Return the best pipeline on these devices, if it takes less than `limit_s` seconds."""
         nodes = list(chain(*machines))
         if len(nodes) == 1:
-            return self._on_one_device(nodes[0], limit)
+            return self._on_one_device(nodes[0], limit_s)
         if len(machines) <= MAX_PERMUTED_MACHINES and len(nodes) <= MAX_PERMUTED_DEVICES:
-            return self._graph.in_any_order(nodes, limit)
+            return self._graph.in_any_order(nodes, limit_s)
         best = NO_PIPELINE
         # The order matters most for which devices get the model's two ends.
         for first in sorted({0, 1, len(machines) - 1}):
             order = list(chain(*machines[first:], *machines[:first]))
-            best = min(best, self._graph.in_order(order, min(limit, best.seconds * TIE)))
-        if not best.order and limit == math.inf:
+            best = min(best, self._graph.in_order(order, min(limit_s, best.seconds * TIE)))
+        if not best.order and limit_s == math.inf:
             return self._tight_fit(machines)
         return best
 
@@ -150,14 +155,18 @@ class SessionSearch:
         reached, order = farthest_placement(problem.sizes, budgets)
         return [problem.index_of[name] for name in order] if reached == problem.model.layers else []
 
-    def _on_one_device(self, node: int, limit: float) -> TimedPipeline:
+    def _on_one_device(self, node: int, limit_s: float) -> TimedPipeline:
         problem = self._problem
         if not problem.can_hold(problem.nodes[node], 0, problem.model.layers):
             return NO_PIPELINE
         seconds = self._timer.seconds((node,), (problem.last,))
-        return TimedPipeline(seconds, (node,), (problem.last,)) if seconds < limit else NO_PIPELINE
+        return (
+            TimedPipeline(seconds, (node,), (problem.last,)) if seconds < limit_s else NO_PIPELINE
+        )
 
     def _may_hold(self, machines: Iterable[Machine]) -> bool:
+        """Whether the machines have room for the weights alone. `TIE` is 1 but for rounding
+        errors."""
         return sum(map(self._weight_share, machines)) >= TIE
 
     def _weight_share(self, machine: Machine) -> float:

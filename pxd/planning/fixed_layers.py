@@ -2,6 +2,9 @@
 
 Such a node holds exactly its range, on as many of its devices as that takes. The ranges must cover
 the model: other nodes hold none of it. A group counts as a device of its rank 0's node.
+
+A placement lists stages as (device id, start layer, end layer). A cut is a layer boundary at which
+the model may be split, and a piece is what lies between two neighboring cuts.
 """
 
 import math
@@ -83,7 +86,12 @@ def fixed_placements(
     budgets = budgets_of(inputs)
     placements = [placement for placement in kept if _matches_fixed_layers(placement, holders)]
     skipping = {offer.id for offer in inputs.offers if offer.skips_layers}
-    segments = [stages_on(devices, *key[1:], sizes, budgets) for key, devices in holders.items()]
+    # A segment is the stages of one node. It is empty if the node's range does not fit.
+    segments = [
+        stages_on(devices, start, end, sizes, budgets)
+        for (_, start, end), devices in holders.items()
+    ]
+    # Each round chains the segments of free nodes, by start layer, into one more pipeline.
     while True:
         busy = {
             node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
@@ -95,7 +103,8 @@ def fixed_placements(
                 continue
             for reached in sorted(routes):
                 if can_follow(reached, start, end) and (reached == start or device in skipping):
-                    routes.setdefault(stages[-1][2], routes[reached] + stages)
+                    _, _, segment_end = stages[-1]
+                    routes.setdefault(segment_end, routes[reached] + stages)
         if inputs.model.layers not in routes:
             return placements
         placements.append(routes[inputs.model.layers])

@@ -28,6 +28,7 @@ def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
     in_ram = {offer.id for offer in inputs.offers if offer.kind in RAM_KINDS}
     limit = inputs.settings.max_kv_tokens
     if inputs.model.gguf and in_ram & devices_of(placement):
+        # llama.cpp allocates its whole context at once, so it gets a limited one in system RAM.
         limit = min(limit, MAX_RAM_CONTEXT)
     context = free_context(choice.basis.inputs, placement, max(limit, plan.context))
     return Forecast(replace(plan, context=context), choice)

@@ -1,4 +1,8 @@
-"""Looks up round-trip times and bandwidths between nodes."""
+"""Looks up round-trip times and bandwidths between nodes.
+
+Lookups also take the ids of a node's devices (offers). A group is a tensor-parallel group, whose
+all-reduces are measured separately from the hops between stages.
+"""
 
 from collections.abc import Iterable
 
@@ -78,39 +82,43 @@ class Links:
             {(link.a, link.b): link.bandwidth for link in links if link.bandwidth}
         )
         self._group = {(link.a, link.b): link.group for link in links}
-        self._far = max([DEFAULT_RTT_S, *self._rtt.values()])
-        self._narrow = min([DEFAULT_BANDWIDTH, *self._bandwidth.values()])
+        self._unmeasured_rtt = max([DEFAULT_RTT_S, *self._rtt.values()])
+        self._unmeasured_bandwidth = min([DEFAULT_BANDWIDTH, *self._bandwidth.values()])
         self.uniform = not (self._rtt or self._bandwidth or self._nodes)
         """Whether nothing has been measured, so that all pairs are alike."""
 
     def rtt(self, a: str, b: str) -> float:
         """Seconds between two nodes, there and back."""
-        pair = self._pair(a, b)
-        return _LOCAL_RTT_S if pair[0] == pair[1] and a != b else self._rtt.get(pair, self._far)
+        pair = self._machines_of(a, b)
+        return (
+            _LOCAL_RTT_S
+            if pair[0] == pair[1] and a != b
+            else self._rtt.get(pair, self._unmeasured_rtt)
+        )
 
     def transfer(self, a: str, b: str, size: float) -> float:
         """Seconds until `size` bytes sent by `a` have arrived at `b`."""
         if a == b:
             return 0.0
-        pair = self._pair(a, b)
+        pair = self._machines_of(a, b)
         if pair[0] == pair[1]:
             return LOCAL_HOP_S + size / (LOCAL_BANDWIDTH * 1e9)
-        bandwidth = self._bandwidth.get(pair, self._narrow)
-        return HOP_S + self._rtt.get(pair, self._far) / 2 + size / (bandwidth * 1e9)
+        bandwidth = self._bandwidth.get(pair, self._unmeasured_bandwidth)
+        return HOP_S + self._rtt.get(pair, self._unmeasured_rtt) / 2 + size / (bandwidth * 1e9)
 
     def assumed_path(self, a: str, b: str) -> GroupPath:
         """`group_path`, with times that follow from the round trip where none were measured."""
         path = self.group_path(a, b)
         seconds = self.rtt(a, b) / 2 + ALL_REDUCE_S
-        bandwidth = self._bandwidth.get(self._pair(a, b), self._narrow)
+        bandwidth = self._bandwidth.get(self._machines_of(a, b), self._unmeasured_bandwidth)
         return path if path.p90 else msgspec.structs.replace(path, p90=seconds, bandwidth=bandwidth)
 
     def group_path(self, a: str, b: str) -> GroupPath:
         """What two nodes know about the path between them; nothing for two devices of one node."""
-        a, b = self._pair(a, b)
+        a, b = self._machines_of(a, b)
         return self._group.get((a, b), GroupPath()).worst(self._group.get((b, a), GroupPath()))
 
-    def _pair(self, a: str, b: str) -> tuple[str, str]:
+    def _machines_of(self, a: str, b: str) -> tuple[str, str]:
         return self._nodes.get(a, a), self._nodes.get(b, b)
 
 

@@ -1,13 +1,18 @@
-"""Joins loaded stages into pipelines that serve without loading anything."""
+"""Joins loaded stages into pipelines that serve without loading anything.
+
+This is the quickest way to recover from the loss of a node. A stage may begin before the previous
+one ends, if its node can skip the layers that have run already (`Problem.skipping`).
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
 
-from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem
 from pxd.planning.model import Placement, can_follow
 
 Stage = tuple[str, int, int]
+"""(node id, start layer, end layer)"""
 
 BEAM_WIDTH = 32
 """How many partial pipelines that end at the same layer are extended."""
@@ -26,6 +31,7 @@ def join_loaded(problem: Problem, loaded: Iterable[Stage]) -> list[Placement]:
 
 def _best_placement(problem: Problem, stages: list[Stage]) -> Placement:
     """A beam search from the first layer to the last; empty if the stages leave a gap."""
+    # Seconds per token on each kind of node: for the layers up to each cut, and for a stage itself.
     sums, overheads, _ = problem.decode(1)
     # By the layer at which they end: seconds per token, skipped layers, and the stages.
     partial: defaultdict[int, list[tuple[float, int, Placement]]] = defaultdict(list)
@@ -48,6 +54,6 @@ def _best_placement(problem: Problem, stages: list[Stage]) -> Placement:
     # Prefer few stages: the others may make a second pipeline.
     return min(
         complete,
-        key=lambda placement: (len(placement), -as_cut(problem, placement).value),
+        key=lambda placement: (len(placement), -score_placement(problem, placement).value),
         default=(),
     )

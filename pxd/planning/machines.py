@@ -40,7 +40,7 @@ class MachineSpec(msgspec.Struct, frozen=True):
     integrated: bool = False
 
     def offer(self, node: str, num_gpus: int = 1) -> NodeOffer:
-        """All memory of so many of these as one offer, for plans by ratios."""
+        """Return one offer with the summed memory and speed of `num_gpus` such devices."""
         return NodeOffer(
             id=node,
             memory=math.floor(num_gpus * self.memory_gib * _GIB),
@@ -58,6 +58,7 @@ _ADA_X2 = "NVIDIA GeForce RTX 40 specifications; FP16 tensor is twice FP32 (Ada 
 _BLACKWELL = "NVIDIA RTX Blackwell whitepaper, FP16 tensor with FP32 accumulate"
 _BLACKWELL_X2 = "NVIDIA GeForce RTX 50 specifications; FP16 tensor is twice FP32 (whitepaper)"
 
+# (name, TFLOP/s, GiB, GB/s, source). A source must begin with the maker: see `_DEVICES`.
 _CARDS: tuple[tuple[str, float, float, float, str], ...] = (
     ("rtx-3060-12", 25.5, 12, 360, _AMPERE_X2),
     ("rtx-3070", 40.6, 8, 448, _AMPERE),
@@ -124,6 +125,7 @@ _APPLE_CORES = "Apple specifications; {} GPU cores x 256 FLOP x {} GHz"
 _APPLE_M5 = "Apple specifications; four times the compute of the M4 generation, as announced"
 _HALO = "AMD Ryzen AI Max specifications; 40 CU x 512 FLOP x 2.9 GHz"
 
+# Chips with unified memory: (name, TFLOP/s, GB/s, the memory sizes in GiB, source).
 _UNIFIED: tuple[tuple[str, float, float, tuple[int, ...], str], ...] = (
     ("m1", 2.6, 68, (8, 16), _APPLE),
     ("m1-pro", 5.2, 200, (16, 32), _APPLE),

@@ -1,4 +1,9 @@
-"""Defines the inputs and outputs of planning: memory in bytes, compute in TFLOP/s."""
+"""Defines the inputs and outputs of planning: memory in bytes, compute in TFLOP/s.
+
+A pipeline runs a model as a chain of stages, each with a range of layers on one device or
+tensor-parallel group. An offer is what one device contributes. These structs travel between nodes
+in plans, which is why their fields are bounded.
+"""
 
 import re
 from collections.abc import Container

@@ -6,14 +6,17 @@ that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes
 nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
 points for a local search. The classic allocators' own plans are always among the candidates, so
 `auto` is never worse than those, except for what a second pipeline may cost.
+
+The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A node is a device or
+tensor-parallel group, given by its id or as an index into `Problem.nodes`.
 """
 
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import LoadedRanges, as_cut, as_placement, best_cuts
-from pxd.planning.auto.estimate import Cut, estimate
+from pxd.planning.auto.cutting import LoadedRanges, as_placement, best_pipelines, score_placement
+from pxd.planning.auto.estimate import ScoredPipeline, estimate
 from pxd.planning.auto.exact_search import best_partitions, effort_of
 from pxd.planning.auto.local_search import LocalSearch, regions
 from pxd.planning.auto.node_orders import orders
@@ -34,6 +37,7 @@ from pxd.planning.strategies.greedy import greedy
 EXACT_EFFORT = 12_000_000
 """The maximum effort for an exact search; see `auto.exact_search.effort_of`."""
 SEARCHES = 3
+"""How many starting points the local search gets. They share the effort below."""
 SEARCH_EFFORT = 9_000_000
 EFFORT_PER_NODE = 30_000
 
@@ -48,15 +52,15 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
     if has_fixed(inputs):
         return plan_fixed(problem)
     nodes = [node for node in range(len(problem.nodes)) if node not in problem.fallbacks]
-    cuts = divide(problem, nodes) if strategy == "auto" else allocate(problem, nodes, strategy)
-    return describe_plan(problem, cuts)
+    pipelines = divide(problem, nodes) if strategy == "auto" else allocate(problem, nodes, strategy)
+    return describe_plan(problem, pipelines)
 
 
 def plan_fixed(problem: Problem, kept: Sequence[Placement] = ()) -> ClusterPlan:
     """Plan nodes that have `--layers`, using `fixed_placements`. The plan has no spares."""
     placements = fixed_placements(problem.inputs, problem.sizes, kept)
-    cuts = [as_cut(problem, placement) for placement in placements]
-    return replace(describe_plan(problem, cuts, kept=placements), spares=())
+    pipelines = [score_placement(problem, placement) for placement in placements]
+    return replace(describe_plan(problem, pipelines, kept=placements), spares=())
 
 
 def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
@@ -70,35 +74,37 @@ def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     unknown = [node for node in order if node not in offers]
     if unknown:
         raise ValueError(f"there is no node {unknown[0]!r} to put into a pipeline")
-    cuts = []
+    pipelines = []
     if order and all(node in problem.budgets for node in order):
         budgets = [problem.budgets[node] for node in order]
         speeds = [tflops for tflops, _ in known_speeds([offers[node] for node in order])]
         ranges = cut_placement(problem.sizes, budgets, speeds)
         if ranges is not None:
             placement = tuple((node, *span) for node, span in zip(order, ranges, strict=True))
-            cuts = [as_cut(problem, placement)]
-    return describe_plan(problem, cuts)
+            pipelines = [score_placement(problem, placement)]
+    return describe_plan(problem, pipelines)
 
 
-def divide(problem: Problem, nodes: Sequence[int], wanted: int = 1) -> list[Cut]:
+def divide(problem: Problem, nodes: Sequence[int], wanted: int = 1) -> list[ScoredPipeline]:
     """Divide `nodes` into pipelines with the `auto` strategy, and return them best first.
 
     Reaching the `wanted` number of pipelines matters more than their throughput.
     """
     candidates = _candidates(problem, nodes)
     count = min(wanted, max(map(len, candidates)))
-    best = preferred([cuts for cuts in candidates if len(cuts) >= count])
-    return _best_first(best or _only_placement(problem, nodes))
+    best = preferred([pipelines for pipelines in candidates if len(pipelines) >= count])
+    return _best_first(best or _tight_fit(problem, nodes))
 
 
-def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[Cut]]:
+def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[ScoredPipeline]]:
     classic = [allocate(problem, nodes, "greedy"), allocate(problem, nodes, "dp")]
     if effort_of(problem, nodes) <= EXACT_EFFORT:
         return [*best_partitions(problem, nodes), *classic]
     improver = LocalSearch(problem, nodes)
     seeds = [*classic, *(_by_region(problem, groups) for groups in regions(problem, nodes))]
-    best_seeds = sorted(seeds, key=lambda cuts: (is_redundant(cuts), value_of(cuts)), reverse=True)
+    best_seeds = sorted(
+        seeds, key=lambda pipelines: (is_redundant(pipelines), value_of(pipelines)), reverse=True
+    )
     best_seeds = best_seeds[:SEARCHES]
     effort = (SEARCH_EFFORT + EFFORT_PER_NODE * len(nodes)) // len(best_seeds)
     candidates = [*(improver.improve(seed, effort) for seed in best_seeds), *seeds]
@@ -107,53 +113,53 @@ def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[Cut]]:
     return candidates
 
 
-def _best_first(cuts: Sequence[Cut]) -> list[Cut]:
-    return sorted(cuts, key=lambda cut: (-cut.value, cut.order))
+def _best_first(pipelines: Sequence[ScoredPipeline]) -> list[ScoredPipeline]:
+    return sorted(pipelines, key=lambda pipeline: (-pipeline.value, pipeline.order))
 
 
-def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list[Cut]:
+def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list[ScoredPipeline]:
     """The pipelines of a classic allocator over some nodes of the problem."""
     names = {problem.nodes[node] for node in nodes}
     offers = [offer for offer in problem.inputs.offers if offer.id in names]
     allocator = greedy if strategy == "greedy" else dynamic
     placements = allocator(problem.model, offers, problem.inputs.settings)
-    return [as_cut(problem, placement) for placement in placements]
+    return [score_placement(problem, placement) for placement in placements]
 
 
 def describe_plan(
     problem: Problem,
-    cuts: Sequence[Cut],
+    pipelines: Sequence[ScoredPipeline],
     held: LoadedRanges | None = None,
     kept: Sequence[Placement] = (),
 ) -> ClusterPlan:
-    """Turn `cuts` into a plan with memory sizes, estimates and spares.
+    """Turn `pipelines` into a plan with memory sizes, estimates and spares.
 
-    `held` has the layers that nodes have already loaded. A cut has only the layers that its stages
-    run, but pipelines in `kept` also keep the layers that they skip.
+    `held` has the layers that nodes have already loaded. A `ScoredPipeline` has only the layers
+    that its stages run, but those that are in `kept` also keep the layers that they skip.
     """
     offers = problem.inputs.offers
     sizes = problem.sizes
-    placements = {as_cut(problem, placement): placement for placement in kept}
-    pipelines = [
+    placements = {score_placement(problem, placement): placement for placement in kept}
+    allocations = [
         Allocation(
             tuple(
                 allocate_stage(problem, *stage)
-                for stage in placements.get(cut) or as_placement(problem, cut)
+                for stage in placements.get(pipeline) or as_placement(problem, pipeline)
             )
         )
-        for cut in cuts
+        for pipeline in pipelines
     ]
-    used = {problem.nodes[node] for cut in cuts for node in cut.order}
+    used = {problem.nodes[node] for pipeline in pipelines for node in pipeline.order}
     used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
     unused = [offer.id for offer in offers if offer.id not in used]
     timer = SessionTimer(problem)
     return ClusterPlan(
-        pipelines=tuple(pipelines),
-        estimates=tuple(estimate(problem, timer, cut) for cut in cuts),
-        spares=stand_by(problem, cuts, unused, held or {}),
-        objective=value_of(cuts),
-        context=sizes.min_kv_tokens if cuts else 0,
-        shortage=None if cuts else find_shortage(replace(problem.inputs, model=problem.model)),
+        pipelines=tuple(allocations),
+        estimates=tuple(estimate(problem, timer, pipeline) for pipeline in pipelines),
+        spares=stand_by(problem, pipelines, unused, held or {}),
+        objective=value_of(pipelines),
+        context=sizes.min_kv_tokens if pipelines else 0,
+        shortage=None if pipelines else find_shortage(replace(problem.inputs, model=problem.model)),
     )
 
 
@@ -165,7 +171,7 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
         ranks = []
         for offer, shard in group.shards:
             rank_sizes = sizes.of_rank(shard, budget.executor)
-            weights = rank_sizes.resident(start, end, 1)
+            weights = rank_sizes.resident(start, end, expansion=1)
             kv = rank_sizes.min_kv(start, end)
             ranks.append(StageAllocation(offer, start, end, weights, kv))
         weights = sum(rank.weight_bytes for rank in ranks)
@@ -173,23 +179,25 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
         return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks))
     on_host = sizes.host_layers(budget, start, end)
     kv = budget.kv if problem.inputs.settings.has_ratios else sizes.min_kv(start, end)
-    return StageAllocation(node, start, end, sizes.resident(start, end, 1, on_host), kv, on_host)
+    return StageAllocation(
+        node, start, end, sizes.resident(start, end, expansion=1, host_layers=on_host), kv, on_host
+    )
 
 
-def _by_region(problem: Problem, groups: list[list[int]]) -> list[Cut]:
+def _by_region(problem: Problem, groups: list[list[int]]) -> list[ScoredPipeline]:
     """Form pipelines within each group of nearby nodes, then from the leftover nodes."""
-    cuts = [cut for group in groups for cut in allocate(problem, group, "dp")]
-    used = {node for cut in cuts for node in cut.order}
+    pipelines = [pipeline for group in groups for pipeline in allocate(problem, group, "dp")]
+    used = {node for pipeline in pipelines for node in pipeline.order}
     left = [node for group in groups for node in group if node not in used]
-    return cuts + allocate(problem, sorted(left), "dp")
+    return pipelines + allocate(problem, sorted(left), "dp")
 
 
-def _only_placement(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
+def _tight_fit(problem: Problem, nodes: Sequence[int]) -> list[ScoredPipeline]:
     """Find a tight fit, which the allocators miss because they assume layers of mean size."""
     budgets = {problem.nodes[node]: problem.budgets[problem.nodes[node]] for node in nodes}
     reached, names = farthest_placement(problem.sizes, budgets)
     if reached < problem.model.layers:
         return []
     order = tuple(problem.index_of[name] for name in names)
-    [cut] = best_cuts(problem, [[order, *orders(problem, order)]], thorough=True)
-    return [] if cut is None else [cut]
+    [pipeline] = best_pipelines(problem, [[order, *orders(problem, order)]], thorough=True)
+    return [] if pipeline is None else [pipeline]

@@ -1,10 +1,22 @@
 """Decides on a model's pipelines, keeping healthy ones and moving few weights.
 
-The first pipeline has the shortest session (`fastest.py`). Further ones are made of the nodes that
-are left, for throughput (`planner.py`). After the loss of a node, serving again soon comes first.
+The entry point is `decide`. Its `Basis` has the devices, the previous pipelines, and what may
+change. It keeps the pipelines that still fit, repairs those that lost a node, and adds replicas up
+to the wanted number. Moving layers means loading them again, so each kind of move must win by one
+of the `*_GAIN` margins below.
 
-A pipeline has two forms here. A `Placement` names offers and layer ranges, so it outlives a plan.
-A `Cut` has indices into one `Problem`, and a score. A "node" of a problem is a device or TP group.
+The first pipeline is chosen for the shortest session: the estimated time of a coding agent's
+conversation (`fastest.py`). Further ones are made of the nodes that are left, for throughput
+(`planner.py`). After the loss of a node, serving again soon comes first.
+
+Terms:
+- A node is a device or a tensor-parallel (TP) group; a machine may have several. `node` is always
+  its index in `Problem.nodes`, and `node_id` its string id.
+- A fallback is the CPU of a machine that also has a GPU.
+- A cut is a layer boundary at which the model may be split. `Problem.cuts` lists them.
+- A `Placement` is a pipeline as (node id, start layer, end layer) per stage. It outlives a plan.
+- A `ScoredPipeline` is a pipeline within one `Problem`: node indices (`order`), the cut indices at
+  which their stages end (`ends`), and a throughput score (`value`).
 """
 
 from collections import defaultdict
@@ -14,8 +26,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import LoadedRanges, as_cut, as_placement, renamed
-from pxd.planning.auto.estimate import Cut, score
+from pxd.planning.auto.cutting import (
+    LoadedRanges,
+    as_placement,
+    claim_equivalent_nodes,
+    score_placement,
+)
+from pxd.planning.auto.estimate import ScoredPipeline, score
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_near
 from pxd.planning.capacity import max_copies
@@ -33,7 +50,8 @@ MOVE_GAIN = 1.1
 FETCH_GAIN = 2.0
 """How many times faster it must get for interrupted requests to wait while files are fetched."""
 CONTEXT_GAIN = 0.1
-"""How much longer a context must get for weights to be moved, unless it gets as long as it may."""
+"""The share by which a context must grow for weights to be moved. Any growth is enough if it
+reaches the target context."""
 REPLICA_GAIN = 1.6
 """How many times faster than on a crowded pipeline a request must be on a further one."""
 HEAVY_LOAD = 8
@@ -41,17 +59,20 @@ HEAVY_LOAD = 8
 
 
 def with_kept_context(basis: Basis) -> Basis:
-    """Decide on the context as `context.with_context`, but keep the pipelines that can still serve.
-    Only with `rebalance` do they give way to a longer context."""
+    """Return `basis` with its context fixed to one number of tokens. Call this before `decide`.
+
+    That is the longest context that a new plan would get, shortened to what all previous pipelines
+    that can still serve hold. Only with `rebalance` do they give way to a longer context.
+    """
     inputs = with_context(basis.inputs)
     settings = basis.inputs.settings
     best_tokens = inputs.settings.min_kv_tokens
     shortest = for_tokens(inputs, settings.min_kv_tokens)
     problem = Problem(shortest)
-    served = (
-        placement for placement in _with_joined(problem, basis) if is_served(problem, placement)
+    servable = (
+        placement for placement in _with_joined(problem, basis) if can_serve(problem, placement)
     )
-    kept_tokens = [context_of_placement(shortest, placement, best_tokens) for placement in served]
+    kept_tokens = [context_of_placement(shortest, placement, best_tokens) for placement in servable]
     if not kept_tokens:
         kept_tokens = [best_tokens]
     min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
@@ -68,13 +89,17 @@ def decide(basis: Basis) -> ClusterPlan:
     """
     problem = Problem(basis.inputs)
     previous = _with_joined(problem, basis)
-    served = disjoint(placement for placement in previous if is_served(problem, placement))
+    servable = disjoint(placement for placement in previous if can_serve(problem, placement))
     if has_fixed(basis.inputs):
-        return plan_fixed(problem, served)
+        # `--layers` dictates each node's range, so there is nothing to search for.
+        return plan_fixed(problem, servable)
     replanner = _Replanner(problem, basis)
-    broken = [placement for placement in previous if placement not in served]
-    cuts = replanner.pipelines([as_cut(problem, placement) for placement in served], broken)
-    plan = describe_plan(problem, cuts, replanner.held, served)
+    broken = [placement for placement in previous if placement not in servable]
+    pipelines = replanner.choose_pipelines(
+        [score_placement(problem, placement) for placement in servable], broken
+    )
+    plan = describe_plan(problem, pipelines, replanner.loaded_ranges, servable)
+    # Unused nodes become spares only if the model is to have as many pipelines as fit.
     return plan if basis.max_pipelines is None else replace(plan, spares=())
 
 
@@ -85,75 +110,94 @@ class _Replanner:
         self._problem = problem
         self._basis = basis
         self._search = SessionSearch(problem)
-        self._seconds = self._search.seconds
+        self._session_seconds = self._search.seconds
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
         self._num_wanted = 1 if problem.model.encoder else basis.max_pipelines or len(problem.nodes)
-        self.held: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
+        self.loaded_ranges: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
         """The layer ranges of each node in the previous plan, as a stage or as a spare."""
-        for node, start, end in (stage for placement in basis.previous for stage in placement):
-            self.held[node].add((start, end))
+        for node_id, start, end in (stage for placement in basis.previous for stage in placement):
+            self.loaded_ranges[node_id].add((start, end))
         for spare in basis.spares:
-            self.held[spare.node].add((spare.start, spare.end))
+            self.loaded_ranges[spare.node].add((spare.start, spare.end))
 
-    def pipelines(self, kept: list[Cut], broken: Sequence[Placement]) -> list[Cut]:
+    def choose_pipelines(
+        self, kept: list[ScoredPipeline], broken: Sequence[Placement]
+    ) -> list[ScoredPipeline]:
         """Return the new plan's pipelines, given the previous ones that are `kept` or `broken`."""
         basis = self._basis
         if len(kept) > self._num_wanted:
-            kept = sorted(kept, key=self._seconds)[: self._num_wanted]
-        has_idle_groups = self._problem.groups and not any(map(self._has_group, kept))
+            kept = sorted(kept, key=self._session_seconds)[: self._num_wanted]
+        has_unused_groups = self._problem.groups and not any(map(self._has_group, kept))
+        # There is nothing to keep, and repairs are either impossible or not preferred.
         if not kept and (basis.rebalance or not broken):
             return self._from_scratch()
-        cuts = self._add_replicas(self._add_repaired(kept, broken))
-        if basis.rebalance or has_idle_groups:
+        pipelines = self._add_replicas(self._add_repaired(kept, broken))
+        # A plan from scratch competes if it is allowed to, or if it may use the groups of `--tp`.
+        if basis.rebalance or has_unused_groups:
             fresh = self._from_scratch()
-            if self._is_better(fresh, cuts):
+            if self._is_better(fresh, pipelines):
                 return fresh
-        if basis.load >= HEAVY_LOAD and len(cuts) < self._num_wanted:
-            return self._split_into_replicas(cuts)
-        return cuts
+        if basis.load >= HEAVY_LOAD and len(pipelines) < self._num_wanted:
+            return self._split_into_replicas(pipelines)
+        return pipelines
 
-    def _split_into_replicas(self, cuts: list[Cut]) -> list[Cut]:
-        """Split the same nodes into more pipelines, or return `cuts` if that fails or costs too
-        much throughput."""
+    def _split_into_replicas(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
+        """Split the same nodes into more pipelines, or return `pipelines` if that fails or costs
+        too much throughput."""
         inputs = self._problem.inputs
-        if max_copies(inputs.offers, inputs.model, inputs.settings) <= len(cuts):
-            return cuts
-        nodes = sorted(node for cut in cuts for node in cut.order)
-        replicas = self._replicas(nodes, self._num_wanted)
-        return replicas if len(replicas) > len(cuts) and is_near(replicas, cuts) else cuts
+        if max_copies(inputs.offers, inputs.model, inputs.settings) <= len(pipelines):
+            return pipelines
+        nodes = sorted(node for pipeline in pipelines for node in pipeline.order)
+        replicas = self._divide_into_replicas(nodes, self._num_wanted)
+        if len(replicas) > len(pipelines) and is_near(replicas, pipelines):
+            return replicas
+        return pipelines
 
-    def _is_better(self, fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
-        """Return whether the `fresh` pipelines are worth replacing `cuts`."""
-        if any(map(self._has_group, fresh)) and not any(map(self._has_group, cuts)):
+    def _is_better(
+        self, fresh: Sequence[ScoredPipeline], pipelines: Sequence[ScoredPipeline]
+    ) -> bool:
+        """Return whether the `fresh` pipelines are worth replacing `pipelines`.
+
+        Gaining a TP group counts most, then the number of pipelines, then the shortest session.
+        """
+        if any(map(self._has_group, fresh)) and not any(map(self._has_group, pipelines)):
             return True
-        if len(fresh) != len(cuts) or not cuts:
-            return len(fresh) > len(cuts)
-        return min(map(self._seconds, fresh)) * MOVE_GAIN < min(map(self._seconds, cuts))
+        if len(fresh) != len(pipelines) or not pipelines:
+            return len(fresh) > len(pipelines)
+        fresh_s = min(map(self._session_seconds, fresh))
+        current_s = min(map(self._session_seconds, pipelines))
+        return fresh_s * MOVE_GAIN < current_s
 
-    def _has_group(self, cut: Cut) -> bool:
-        return any(self._problem.nodes[node] in self._problem.groups for node in cut.order)
+    def _has_group(self, pipeline: ScoredPipeline) -> bool:
+        return any(self._problem.nodes[node] in self._problem.groups for node in pipeline.order)
 
-    def _from_scratch(self) -> list[Cut]:
+    def _from_scratch(self) -> list[ScoredPipeline]:
+        """Return the fastest pipeline and its replicas, or no pipelines if the model does not
+        fit."""
         first = self._fastest_pipeline(MACHINE_GAIN)
         if first is None:
             return []
-        cuts = self._add_replicas([first])
-        if len(cuts) < self._num_wanted and len(first.order) > 1:
+        pipelines = self._add_replicas([first])
+        if len(pipelines) < self._num_wanted and len(first.order) > 1:
             # The first pipeline may have taken machines that could serve by themselves.
-            further = cuts[1:]
+            further = pipelines[1:]
             num_missing = self._num_wanted - len(further)
             nodes = [
                 node for node in self._free_nodes(further) if node not in self._problem.fallbacks
             ]
-            replicas = self._replicas(nodes, num_missing)[:num_missing]
-            return max(cuts, replicas + further, key=len)
-        return cuts
+            replicas = self._divide_into_replicas(nodes, num_missing)[:num_missing]
+            return max(pipelines, replicas + further, key=len)
+        return pipelines
 
-    def _fastest_pipeline(self, fetch_gain: float, *, frugal: bool = False) -> Cut | None:
+    def _fastest_pipeline(
+        self, fetch_gain: float, *, frugal: bool = False
+    ) -> ScoredPipeline | None:
         """Return the pipeline with the shortest session, or None if the model does not fit.
 
         Machines that lack the model's files take part only if that makes the session `fetch_gain`
         times as fast.
+
+        With `frugal`, a machine is added only for its memory, and never for its speed.
         """
         problem = self._problem
         nodes = self._free_nodes([])
@@ -164,132 +208,176 @@ class _Replanner:
         best = self._search.fastest(nodes, frugal=frugal)
         if best is None:
             return None
-        local = self._search.fastest(filter(self._has_files, nodes), frugal=frugal)
-        if local and self._seconds(local) <= self._seconds(best) * fetch_gain:
-            return self._reuse_held_layers([local], [*filter(self._has_files, nodes)])[0]
-        return self._reuse_held_layers([best], nodes)[0]
+        nodes_with_files = [node for node in nodes if self._has_files(node)]
+        no_fetch = self._search.fastest(nodes_with_files, frugal=frugal)
+        if no_fetch and self._session_seconds(no_fetch) <= self._session_seconds(best) * fetch_gain:
+            [pipeline] = self._reuse_loaded_layers([no_fetch], nodes_with_files)
+        else:
+            [pipeline] = self._reuse_loaded_layers([best], nodes)
+        return pipeline
 
     def _has_files(self, node: int) -> bool:
+        """Whether a node has layers of the model loaded, or its machine has the model on disk."""
         problem = self._problem
-        return problem.nodes[node] in self.held or problem.machine_of(node) in self._basis.on_disk
+        return (
+            problem.nodes[node] in self.loaded_ranges
+            or problem.machine_of(node) in self._basis.on_disk
+        )
 
-    def _add_repaired(self, kept: list[Cut], broken: Sequence[Placement]) -> list[Cut]:
+    def _add_repaired(
+        self, kept: list[ScoredPipeline], broken: Sequence[Placement]
+    ) -> list[ScoredPipeline]:
         """Add the broken pipelines in which free nodes can replace the lost ones. If nothing else
         serves, a new pipeline on as few machines as possible may take over instead."""
-        cuts = list(kept)
-        survivors = {node for placement in broken for node, _, _ in placement}
+        pipelines = list(kept)
+        reserved_ids = {node_id for placement in broken for node_id, _, _ in placement}
         for placement in broken:
-            if len(cuts) >= self._num_wanted:
+            if len(pipelines) >= self._num_wanted:
                 break
-            if mended := self._repair(placement, cuts, survivors):
-                cuts.append(mended)
-        if kept or len(cuts) > 1 or any(map(self._is_loaded, cuts)):
-            return cuts
+            if mended := self._repair(placement, pipelines, reserved_ids):
+                pipelines.append(mended)
+        # Look for an alternative only if there is at most one repair, and it has yet to load.
+        if kept or len(pipelines) > 1 or any(map(self._is_loaded, pipelines)):
+            return pipelines
         new = self._fastest_pipeline(FETCH_GAIN, frugal=True)
         if new is None:
-            return cuts
-        if cuts and self._penalized_seconds(cuts[0]) <= self._penalized_seconds(new) * MOVE_GAIN:
-            return cuts
+            return pipelines
+        if (
+            pipelines
+            and self._penalized_seconds(pipelines[0]) <= self._penalized_seconds(new) * MOVE_GAIN
+        ):
+            return pipelines
         return [new]
 
-    def _penalized_seconds(self, cut: Cut) -> float:
+    def _penalized_seconds(self, pipeline: ScoredPipeline) -> float:
         """The seconds of a session, with a penalty if files must be fetched first."""
-        return self._seconds(cut) * (1.0 if all(map(self._has_files, cut.order)) else FETCH_GAIN)
+        penalty = 1.0 if all(map(self._has_files, pipeline.order)) else FETCH_GAIN
+        return self._session_seconds(pipeline) * penalty
 
-    def _is_loaded(self, cut: Cut) -> bool:
-        stages = as_placement(self._problem, cut)
-        return all((start, end) in self.held.get(node, ()) for node, start, end in stages)
+    def _is_loaded(self, pipeline: ScoredPipeline) -> bool:
+        stages = as_placement(self._problem, pipeline)
+        return all(
+            (start, end) in self.loaded_ranges.get(node_id, ()) for node_id, start, end in stages
+        )
 
-    def _repair(self, broken: Placement, others: Sequence[Cut], survivors: set[str]) -> Cut | None:
+    def _repair(
+        self, broken: Placement, others: Sequence[ScoredPipeline], reserved_ids: set[str]
+    ) -> ScoredPipeline | None:
         """Replace the lost nodes of a `broken` pipeline with free ones, or return None.
 
-        Nodes of the pipelines in `others` are not free. `survivors` are reserved for the broken
+        Nodes of the pipelines in `others` are not free. `reserved_ids` are reserved for the broken
         pipelines that they belong to.
         """
         problem = self._problem
-        free = [
+        free_ids = [
             problem.nodes[node]
             for node in self._free_nodes(others)
             if node not in problem.fallbacks
         ]
-        if not any(name in free for name, _, _ in broken):
+        # Without a surviving stage, this would be a new pipeline rather than a repair.
+        if not any(node_id in free_ids for node_id, _, _ in broken):
             return None
-        token_s = problem.decode(1).sums[:, -1]
+        token_s = problem.decode(1).whole_model_s
 
-        def price(name: str) -> float:
-            node = problem.index_of[name]
+        def penalized_token_s(node_id: str) -> float:
+            node = problem.index_of[node_id]
             penalty = 1 if self._has_files(node) else FETCH_GAIN
             return float(token_s[problem.kinds[node]]) * penalty
 
-        stand_ins = sorted((name for name in free if name not in survivors), key=price)
+        stand_ins = sorted(
+            (node_id for node_id in free_ids if node_id not in reserved_ids), key=penalized_token_s
+        )
         stages = []
-        for name, start, end in broken:
-            if name not in free:
+        for node_id, start, end in broken:
+            if node_id not in free_ids:
                 able = [other for other in stand_ins if problem.can_hold(other, start, end)]
                 if not able:
                     return None
-                name = min(able, key=lambda other: (start, end) not in self.held.get(other, ()))
-                stand_ins.remove(name)
-            stages.append((name, start, end))
-        return as_cut(problem, tuple(stages)) if is_served(problem, tuple(stages)) else None
+                # Prefer a node that has exactly these layers loaded, and otherwise the fastest.
+                node_id = min(
+                    able, key=lambda other: (start, end) not in self.loaded_ranges.get(other, ())
+                )
+                stand_ins.remove(node_id)
+            stages.append((node_id, start, end))
+        return (
+            score_placement(problem, tuple(stages)) if can_serve(problem, tuple(stages)) else None
+        )
 
-    def _add_replicas(self, cuts: list[Cut]) -> list[Cut]:
+    def _add_replicas(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
         """Add pipelines on free nodes, up to the wanted number."""
-        num_missing = self._num_wanted - len(cuts)
-        if not cuts or num_missing <= 0:
-            return cuts
-        further = self._replicas(self._free_nodes(cuts), num_missing)
+        num_missing = self._num_wanted - len(pipelines)
+        if not pipelines or num_missing <= 0:
+            return pipelines
+        further = self._divide_into_replicas(self._free_nodes(pipelines), num_missing)
+        # `load` is the number of requests per pipeline if crowding calls for the replica, else 0.
         if self._basis.load:
             # A slower pipeline would answer hardly sooner than the crowded ones.
-            limit_s = self._basis.load / REPLICA_GAIN * min(map(self._seconds, cuts))
-            further = [cut for cut in further if self._seconds(cut) < limit_s]
-        return cuts + further[:num_missing]
+            limit_s = self._basis.load / REPLICA_GAIN * min(map(self._session_seconds, pipelines))
+            further = [
+                pipeline for pipeline in further if self._session_seconds(pipeline) < limit_s
+            ]
+        return pipelines + further[:num_missing]
 
-    def _replicas(self, nodes: Sequence[int], wanted: int) -> list[Cut]:
+    def _divide_into_replicas(self, nodes: Sequence[int], wanted: int) -> list[ScoredPipeline]:
         """Divide `nodes` into pipelines for throughput, and return them best first.
 
         A device or machine that holds the whole model serves alone. The remaining devices form
         pipelines across machines.
         """
         problem = self._problem
-        cuts = []
+        pipelines = []
         leftover = []
         for machine in machines_of(problem, nodes):
             alone = [node for node in machine if self._holds_alone(node)]
-            cuts += [score(problem, (node,), (problem.last,)) for node in alone]
+            pipelines += [score(problem, (node,), (problem.last,)) for node in alone]
             gpus = [node for node in machine if node not in alone and node not in problem.fallbacks]
-            if gpus and not alone and (cut := self._search.fastest(machine)):
-                cuts += divide(problem, gpus) or [cut]
+            if gpus and not alone and (pipeline := self._search.fastest(machine)):
+                # The machine holds the model. Use only its GPUs if they suffice.
+                pipelines += divide(problem, gpus) or [pipeline]
             else:
                 leftover += gpus
         if leftover:
-            divided = divide(problem, sorted(leftover), wanted - len(cuts))
-            cuts += self._reuse_held_layers(divided, leftover)
+            divided = divide(problem, sorted(leftover), wanted - len(pipelines))
+            pipelines += self._reuse_loaded_layers(divided, leftover)
 
-        def value(cut: Cut) -> float:
-            return cut.value * (MOVE_GAIN if all(map(self._has_files, cut.order)) else 1.0)
+        def value(pipeline: ScoredPipeline) -> float:
+            return pipeline.value * (
+                MOVE_GAIN if all(map(self._has_files, pipeline.order)) else 1.0
+            )
 
-        return sorted(cuts, key=value, reverse=True)
+        return sorted(pipelines, key=value, reverse=True)
 
     def _holds_alone(self, node: int) -> bool:
+        """Whether a node other than a fallback holds the model without keeping experts in RAM."""
         problem = self._problem
         budget = replace(problem.budgets[problem.nodes[node]], host=0)
         return not budget.is_fallback and problem.sizes.fits(budget, 0, problem.model.layers)
 
-    def _free_nodes(self, cuts: Sequence[Cut]) -> list[int]:
-        used = {node for cut in cuts for node in cut.order}
+    def _free_nodes(self, pipelines: Sequence[ScoredPipeline]) -> list[int]:
+        """Return the nodes that none of `pipelines` uses."""
+        used = {node for pipeline in pipelines for node in pipeline.order}
         return [node for node in range(len(self._problem.nodes)) if node not in used]
 
-    def _reuse_held_layers(self, cuts: list[Cut], nodes: Sequence[int]) -> list[Cut]:
-        """Give `nodes` the layers that they hold already, where that costs little."""
-        if not self.held:
-            return cuts
-        left = list(nodes)
+    def _reuse_loaded_layers(
+        self, pipelines: list[ScoredPipeline], nodes: Sequence[int]
+    ) -> list[ScoredPipeline]:
+        """Give `nodes` the layers that they hold already, where that costs little.
+
+        First swap interchangeable nodes, which is free. Then shift the stage boundaries, unless
+        that slows the session by more than `MOVE_GAIN`.
+        """
+        if not self.loaded_ranges:
+            return pipelines
+        unclaimed = list(nodes)
         adapted = []
-        for cut in cuts:
-            best = renamed(self._problem, cut, left, self.held)
-            held = _with_held_ranges(self._problem, self.held, best)
-            adapted.append(best if self._seconds(best) * MOVE_GAIN < self._seconds(held) else held)
+        for pipeline in pipelines:
+            best = claim_equivalent_nodes(self._problem, pipeline, unclaimed, self.loaded_ranges)
+            shifted = _align_with_loaded_ranges(self._problem, self.loaded_ranges, best)
+            adapted.append(
+                best
+                if self._session_seconds(best) * MOVE_GAIN < self._session_seconds(shifted)
+                else shifted
+            )
         return adapted
 
 
@@ -312,23 +400,29 @@ def _with_joined(problem: Problem, basis: Basis) -> list[Placement]:
     still loading.
     """
     loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
-    intact = (old for old in basis.previous if loaded.issuperset(old) and is_served(problem, old))
-    busy = {node for placement in intact for node, _, _ in placement}
+    intact = (old for old in basis.previous if loaded.issuperset(old) and can_serve(problem, old))
+    busy = {node_id for placement in intact for node_id, _, _ in placement}
     joined = join_loaded(problem, [stage for stage in loaded if stage[0] not in busy])
-    used = {node for placement in joined for node, _, _ in placement}
-    return [old for old in basis.previous if used.isdisjoint(node for node, _, _ in old)] + joined
+    used = {node_id for placement in joined for node_id, _, _ in placement}
+    return [
+        old for old in basis.previous if used.isdisjoint(node_id for node_id, _, _ in old)
+    ] + joined
 
 
-def is_served(problem: Problem, placement: Placement) -> bool:
-    """Whether `placement` is a pipeline of this model that fits these nodes as they are now."""
-    names = {node for node, _, _ in placement}
+def can_serve(problem: Problem, placement: Placement) -> bool:
+    """Whether `placement` is a pipeline of this model that fits these nodes as they are now.
+
+    Each node may have one stage. A stage may overlap the previous one only if its node can skip
+    layers.
+    """
+    node_ids = {node_id for node_id, _, _ in placement}
     return (
-        len(names) == len(placement)
+        len(node_ids) == len(placement)
         and covers(placement, problem.model.layers)
         and all(problem.can_hold(*stage) for stage in placement)
         and all(
-            start == reached or node in problem.skipping
-            for (_, _, reached), (node, start, _) in pairwise(placement)
+            start == reached or node_id in problem.skipping
+            for (_, _, reached), (node_id, start, _) in pairwise(placement)
         )
     )
 
@@ -342,24 +436,31 @@ class _PartialSplit(NamedTuple):
     ends: tuple[int, ...]
 
 
-def _with_held_ranges(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
+def _align_with_loaded_ranges(
+    problem: Problem, loaded_ranges: LoadedRanges, pipeline: ScoredPipeline
+) -> ScoredPipeline:
     """Move a pipeline's stage boundaries so that its nodes load as few new bytes as possible.
 
     This is a dynamic program over the stages, whose nodes and order stay. A stage may end where it
     does now, where a range that its node holds ends, or where one of the next node starts.
     """
-    at = problem.cut_at
+    cut_at = problem.cut_at
+    # For each stage, the ranges that its node has loaded, as pairs of cut indices.
     ranges = [
-        {(at[a], at[b]) for a, b in held.get(problem.nodes[node], ()) if a in at and b in at}
-        for node in cut.order
+        {
+            (cut_at[a], cut_at[b])
+            for a, b in loaded_ranges.get(problem.nodes[node], ())
+            if a in cut_at and b in cut_at
+        }
+        for node in pipeline.order
     ]
     if not any(ranges):
-        return cut
-    cuts = problem.cuts
+        return pipeline
+    layer_at = problem.cuts
     weights = problem.sizes.weights
     best_by_end = {0: _PartialSplit(bytes_to_load=0, distance=0, ends=())}
     following = [*ranges[1:], set()]
-    stages = zip(cut.order, cut.ends, ranges, following, strict=True)
+    stages = zip(pipeline.order, pipeline.ends, ranges, following, strict=True)
     for node, original_end, loaded, next_loaded in stages:
         best_by_start = best_by_end
         best_by_end = {}
@@ -370,7 +471,7 @@ def _with_held_ranges(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
             for start, split in best_by_start.items():
                 if not problem.fits(problem.kinds[node])[start, end]:
                     continue
-                new_bytes = 0 if (start, end) in loaded else weights(cuts[start], cuts[end])
+                new_bytes = 0 if (start, end) in loaded else weights(layer_at[start], layer_at[end])
                 extended = _PartialSplit(
                     bytes_to_load=split.bytes_to_load + new_bytes,
                     distance=split.distance + abs(end - original_end),
@@ -379,5 +480,5 @@ def _with_held_ranges(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
                 candidates.append(extended)
             if candidates:
                 best_by_end[end] = min(candidates)
-    best = best_by_end.get(cut.ends[-1])
-    return score(problem, cut.order, cut.ends if best is None else best.ends)
+    best = best_by_end.get(pipeline.ends[-1])
+    return score(problem, pipeline.order, pipeline.ends if best is None else best.ends)

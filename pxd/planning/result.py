@@ -69,6 +69,8 @@ class Spare(msgspec.Struct, frozen=True):
 
     Where it has a range it can stand in for a stage at once; start = end = 0 means that the node
     can hold nothing of this model that would be of use.
+
+    `Basis` also uses this struct for any range of layers [start, end) that a node has loaded.
     """
 
     node: NodeId

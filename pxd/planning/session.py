@@ -1,4 +1,9 @@
-"""The planner's objective: the time that a coding agent's session takes on a pipeline."""
+"""The planner's objective: the time that a coding agent's session takes on a pipeline.
+
+A session is one long prompt, followed by `TURNS` turns of new input and output. A pipeline is given
+as `order`, indices into `Problem.nodes`, and `ends`, the indices in `Problem.cuts` at which their
+stages end. A hop is the transfer from one stage to the next.
+"""
 
 import math
 from collections.abc import Sequence
@@ -54,7 +59,8 @@ class SessionTimer:
         self.token = problem.decode(1, session.mean_depth)
         turn = problem.prefill(session.turn_input, session.mean_depth)
         self.serial = self.chunk.plus(TURNS, turn).plus(session.output, self.token)
-        """All steps that do not overlap."""
+        """The time tables of all steps that do not overlap: the first chunk, every turn's input,
+        and every output token."""
 
     def seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
         """Return the session's time on the nodes of `order`, whose stages end at the cuts
@@ -77,5 +83,7 @@ class SessionTimer:
         return [steps * hop for hop in self._problem.hops(order, positions / steps)]
 
     def _later_chunks(self, order: Sequence[int], chunks: Floats) -> float:
+        """Return the seconds of all chunks but the first. `chunks` has each stage's time for
+        one."""
         slowest = max(float(chunks.max()), *self._problem.hops(order, self.chunk_tokens))
         return (self.num_chunks - 1) * slowest

@@ -45,10 +45,12 @@ def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) 
 
 
 def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
+    """Explain a shortage when the planner is free to choose each node's layers."""
     offers = inputs.offers
     settings = inputs.settings
     layers = sizes.model.layers
     if (sizes.model.encoder or sizes.model.is_unsplittable_gguf) and len(offers) > 1:
+        # The model cannot be split, so only the largest device counts.
         largest = max(offers, key=lambda o: (o.memory - o.taken - fixed_bytes(o, settings), o.id))
         return replace(_memory_shortage(replace(inputs, offers=(largest,)), sizes), one_node=True)
     reached, _ = farthest_placement(sizes, budgets_of(inputs))
@@ -72,6 +74,7 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     elif allowed < layers:
         code = "max-layers"
     else:
+        # The memory suffices in sum, but no split of the layers fits the devices.
         code = "division"
     return Shortage(
         code=code,
@@ -87,6 +90,11 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
 
 
 def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
+    """Explain why the ranges of `--layers` make no pipeline.
+
+    Reports the first of: a range at which the model cannot be split, layers that no node has, and a
+    range that does not fit its node. If it is none of these, the ranges must overlap.
+    """
     layers = sizes.model.layers
     holders = fixed_holders(inputs)
     budgets = budgets_of(inputs)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from pxd.planning.auto.cutting import LoadedRanges, as_placement
-from pxd.planning.auto.estimate import Cut
+from pxd.planning.auto.estimate import ScoredPipeline
 from pxd.planning.auto.problem import Problem
 from pxd.planning.result import Spare
 
@@ -17,7 +17,7 @@ class _Stage(NamedTuple):
 
 
 def stand_by(
-    problem: Problem, cuts: Sequence[Cut], nodes: Sequence[str], held: LoadedRanges
+    problem: Problem, pipelines: Sequence[ScoredPipeline], nodes: Sequence[str], held: LoadedRanges
 ) -> tuple[Spare, ...]:
     """Return a spare for each of `nodes`, with an empty range if the node can back up no stage.
 
@@ -26,13 +26,14 @@ def stand_by(
     tokens/s, and then the largest stage, which takes longest to load.
     """
     stages = [
-        _Stage((-cut.value, -problem.sizes.weights(start, end), start), (start, end))
-        for cut in cuts
-        for _, start, end in as_placement(problem, cut)
+        _Stage((-pipeline.value, -problem.sizes.weights(start, end), start), (start, end))
+        for pipeline in pipelines
+        for _, start, end in as_placement(problem, pipeline)
     ]
     num_spares: Counter[int] = Counter()
     spares = []
     indices = problem.index_of
+    # Nodes that have layers loaded (`held`) choose first, so that they can keep them.
     for node in sorted(nodes, key=lambda node: (node not in held, indices.get(node, -1), node)):
         budget = problem.budgets.get(node)
         loaded = held.get(node, ())

@@ -23,6 +23,7 @@ BANDWIDTH_EFFICIENCY = 0.75
 EXPERT_LAUNCH_S = 40e-6
 METAL_EXPERT_LAUNCH_S = 200e-6
 EXPERT_FLOPS_FACTOR = 1.6
+"""How much longer a FLOP of prefill takes in a layer with experts."""
 ATTENTION_FLOPS_FACTOR = 4.0
 PREFILL_WEIGHT_READS = 3.0
 PCIE_BYTES_PER_S = 28e9
@@ -30,6 +31,7 @@ PCIE_BYTES_PER_S = 28e9
 STAGE_OVERHEAD_S = 0.0005
 """The overhead of every step on every stage: framing, the executor's pipe, launching."""
 PREFILL_CHUNK = 2048
+"""The tokens of a prompt that one step is assumed to take."""
 
 
 def floats(values: object) -> Floats:
@@ -77,9 +79,9 @@ class SpeedModel:
                 self._active_share[layer] = experts.active / experts.total
 
         tflops, bandwidth, host_bandwidth, is_metal = floats(devices).reshape(-1, 4).T
-        self._flop_s = 1e-12 / tflops
-        self._byte_s = 1e-9 / bandwidth
-        self._host_byte_s = 1e-9 / host_bandwidth
+        self._seconds_per_flop = 1e-12 / tflops
+        self._seconds_per_byte = 1e-9 / bandwidth
+        self._host_seconds_per_byte = 1e-9 / host_bandwidth
         self._launch_s = np.where(is_metal, METAL_EXPERT_LAUNCH_S, EXPERT_LAUNCH_S)
 
     def decode(self, batch: int, depth: float) -> LayerTimes:
@@ -97,18 +99,18 @@ class SpeedModel:
         lm_head = self._roofline(floats([head_flops]), floats([head_bytes]))[:, 0]
 
         share_read = experts_read.sum() / max(1.0, self._expert_bytes.sum())
-        extra_byte_s = np.maximum(0.0, self._host_byte_s - self._byte_s)
+        extra_byte_s = np.maximum(0.0, self._host_seconds_per_byte - self._seconds_per_byte)
         return LayerTimes(layers, lm_head, share_read * extra_byte_s / BANDWIDTH_EFFICIENCY)
 
     def prefill(self, tokens: float, depth: float) -> LayerTimes:
         """Estimate a chunk of a prompt whose `tokens` attend to `depth` positions on average."""
         flops = self._flops * np.where(self._expert_bytes > 0, EXPERT_FLOPS_FACTOR, 1.0)
         flops += ATTENTION_FLOPS_FACTOR * self._attention_flops * np.minimum(depth, self._windows)
-        layers = np.outer(self._flop_s, tokens * flops)
-        layers += np.outer(self._byte_s, PREFILL_WEIGHT_READS * self._weights)
+        layers = np.outer(self._seconds_per_flop, tokens * flops)
+        layers += np.outer(self._seconds_per_byte, PREFILL_WEIGHT_READS * self._weights)
         return LayerTimes(layers, np.zeros(len(layers)), np.full(len(layers), 1 / PCIE_BYTES_PER_S))
 
     def _roofline(self, flops: Floats, read: Floats) -> Floats:
         """Memory traffic bounds a decode step, unless its batch is large."""
-        reading = np.outer(self._byte_s, read / BANDWIDTH_EFFICIENCY)
-        return floats(np.maximum(np.outer(self._flop_s, flops), reading))
+        reading = np.outer(self._seconds_per_byte, read / BANDWIDTH_EFFICIENCY)
+        return floats(np.maximum(np.outer(self._seconds_per_flop, flops), reading))

@@ -2,6 +2,11 @@
 
 A session's time is a sum over stages and hops, plus a multiple of the slowest one's time for a
 chunk. So the sum is minimized again and again, each time under a lower limit for that chunk.
+
+A session is a coding agent's conversation (`session.py`). Its *serial* costs are those of the steps
+that pass through the stages one at a time; its *chunk* costs are for one chunk of the first prompt,
+whose chunks overlap. Nodes are indices into `Problem.nodes`. A cut is a layer boundary at which the
+model may be split.
 """
 
 import math
@@ -23,6 +28,8 @@ Order = tuple[int, ...]
 
 
 class TimedPipeline(NamedTuple):
+    """A pipeline's time, its nodes, and the cut indices at which their stages end."""
+
     seconds: float
     order: Order = ()
     ends: tuple[int, ...] = ()
@@ -53,6 +60,7 @@ class StageGraph:
     def __init__(self, problem: Problem, timer: SessionTimer) -> None:
         self._problem = problem
         self._timer = timer
+        # `hops` of a pair of nodes gives [the hop onward, the token's way back].
         self._serial = _Costs(
             cache(lambda node: problem.stage_table(timer.serial, problem.kinds[node])),
             cache(lambda a, b: timer.hops((a, b))[0]),
@@ -96,7 +104,8 @@ class StageGraph:
         reached = self._reached(vertices, self._chunk, np.maximum)
         min_chunk_s = min(float(seconds[-1]) for seconds in reached.values())
         best = NO_PIPELINE
-        # Even stages come first. They are often the best, and then rule out most others.
+        # A stack of limits on a chunk's seconds. The tightest, which balances the stages, is tried
+        # first. It is often the best, and then rules out most others.
         bounds = [math.inf, min_chunk_s]
         while bounds and min_chunk_s < math.inf:
             serial_s, order, ends = self._shortest(vertices, self._serial_within(bounds.pop()))
@@ -108,6 +117,7 @@ class StageGraph:
                 limit = seconds * TIE
             slowest_s = max(self._chunk_seconds(order, ends))
             if num_later_chunks and slowest_s > min_chunk_s:
+                # No path under this bound has a smaller sum, so a better one needs a faster chunk.
                 bounds.append(min(slowest_s * TIE, (limit - serial_s) / num_later_chunks))
         return best
 
@@ -155,6 +165,7 @@ class StageGraph:
         vertex = next(vertex for vertex in vertices if totals[vertex] * TIE <= total)
         order = [vertex.node]
         ends = [self._problem.last]
+        # Walk back from the last stage to recover the path.
         while vertex.previous:
             seconds = (
                 _arrivals(vertex, reached, costs, np.add) + costs.stages(vertex.node)[:, ends[0]]

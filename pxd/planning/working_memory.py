@@ -40,4 +40,5 @@ def helper_bytes(model: ModelCost) -> int:
 
 
 def _vocab_size(model: ModelCost) -> int:
+    # `lm_head` takes two FLOPs for each of its vocabulary * hidden_size weights.
     return model.lm_head_flops // max(1, 2 * model.hidden_size)

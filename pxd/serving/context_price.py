@@ -8,7 +8,7 @@ from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import Reservations, reservations_of
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.inputs import able_members, beside, inputs_of, with_fixed_layers
-from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem, with_rated_speeds
 from pxd.planning.context import MIN_CONTEXT, for_tokens, holds_model
 from pxd.planning.forecast import forecast
@@ -82,7 +82,7 @@ def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> tuple[float
     if not plan.pipelines:
         return None
     problem = Problem(grouping.basis.inputs)
-    cut = as_cut(problem, plan.pipelines[0].placement)
+    cut = score_placement(problem, plan.pipelines[0].placement)
     token = problem.stage_seconds(problem.decode(1, depth), cut.order, cut.ends)
     chunk = problem.stage_seconds(problem.prefill(PREFILL_CHUNK, depth), cut.order, cut.ends)
     return float(token.sum()) + sum(problem.hops(cut.order)), float(chunk.sum())

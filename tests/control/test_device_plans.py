@@ -20,7 +20,7 @@ from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.doctor.executor_check import several_devices
 from pxd.models.catalog import catalog
 from pxd.page.dashboard import build_dashboard
-from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.planner import plan_cluster
@@ -142,7 +142,7 @@ async def test_pipelines_are_redundant_only_without_a_machine_in_common(clock: M
     problem = Problem(basis.inputs)
 
     def redundant(*pairs: tuple[str, str]) -> bool:
-        return is_redundant([as_cut(problem, ((x, 0, 3), (y, 3, 6))) for x, y in pairs])
+        return is_redundant([score_placement(problem, ((x, 0, 3), (y, 3, 6))) for x, y in pairs])
 
     assert redundant(("a", "a#1"), ("b", "c"))
     assert not redundant(("a", "b"), ("a#1", "c"))

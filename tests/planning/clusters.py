@@ -7,12 +7,12 @@ from itertools import pairwise
 
 from hypothesis import strategies as st
 
-from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import value_of
 from pxd.planning.links import Link
 from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
-from pxd.planning.replan import decide, is_served
+from pxd.planning.replan import can_serve, decide
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Workload
 
 GIB = 1 << 30
@@ -168,7 +168,7 @@ def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
     """The objective of given pipelines. Raises ValueError if these nodes cannot serve them."""
     problem = Problem(inputs)
     for placement in placements:
-        if not is_served(problem, placement):
+        if not can_serve(problem, placement):
             nodes = ", ".join(node for node, _, _ in placement)
             raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
-    return value_of([as_cut(problem, placement) for placement in placements])
+    return value_of([score_placement(problem, placement) for placement in placements])

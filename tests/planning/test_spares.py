@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import LoadedRanges, as_cut
+from pxd.planning.auto.cutting import LoadedRanges, score_placement
 from pxd.planning.auto.problem import Problem
 from pxd.planning.model import ModelCost, NodeOffer, Placement
 from pxd.planning.spares import stand_by
@@ -22,7 +22,7 @@ def standing(
     """What the spares hold beside pipelines of cards that hold five layers each."""
     used = [offer(node, "rtx4090") for placement in placements for node, _, _ in placement]
     problem = Problem(inputs_of(model, (*used, *spares)))
-    cuts = [as_cut(problem, placement) for placement in placements]
+    cuts = [score_placement(problem, placement) for placement in placements]
     found = stand_by(problem, cuts, [spare.id for spare in spares], held)
     return {spare.node: (spare.start, spare.end) for spare in found}
 

@@ -4,6 +4,10 @@ Dynamic programming over (stage, cut), for many orders of equally many nodes at 
 number of requests it minimizes the slowest stage, and among such cuts the total latency. If a round
 trip takes longer than the slowest stage needs for all micro-batches, that stage may become slower
 to shorten the round trip.
+
+A cut is a layer boundary at which the model may be split. An order is a tuple of indices into
+`Problem.nodes`, and `ends` are the cut indices at which their stages end. A pipeline's value is its
+tokens/s, reduced if one request's time per token exceeds the latency bound (`token_limit_s`).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +16,7 @@ from collections.abc import Set as AbstractSet
 import msgspec
 import numpy as np
 
-from pxd.planning.auto.estimate import Cut, loads, score
+from pxd.planning.auto.estimate import ScoredPipeline, loads, score
 from pxd.planning.auto.node_orders import Order
 from pxd.planning.auto.problem import Problem, Tables
 from pxd.planning.model import Placement
@@ -26,6 +30,7 @@ LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
 _SLACK = 1 + 1e-9
 """A factor that keeps rounding errors from deciding comparisons."""
 _HALVINGS = 5
+"""The steps of the bisection in `_candidate_ends`."""
 _RELAXATIONS = (1.1, 1.25, 1.5, 2.0, 4.0)
 """Factors by which the slowest stage may exceed its minimum, to lower the latency of a pipeline
 that breaks the latency bound."""
@@ -37,47 +42,51 @@ _MAX_ELEMENTS = 1 << 20
 """The maximum elements of one array in a batch of orders, which bounds memory."""
 
 
-def as_placement(problem: Problem, cut: Cut) -> Placement:
-    """Convert a cut's indices to node ids and layer ranges."""
+def as_placement(problem: Problem, pipeline: ScoredPipeline) -> Placement:
+    """Convert a pipeline's indices to node ids and layer ranges."""
     layers = problem.cuts
-    starts = (0, *cut.ends[:-1])
+    starts = (0, *pipeline.ends[:-1])
     return tuple(
         (problem.nodes[node], layers[start], layers[end])
-        for node, start, end in zip(cut.order, starts, cut.ends, strict=True)
+        for node, start, end in zip(pipeline.order, starts, pipeline.ends, strict=True)
     )
 
 
-def as_cut(problem: Problem, placement: Placement) -> Cut:
+def score_placement(problem: Problem, placement: Placement) -> ScoredPipeline:
     """The reverse of `as_placement`. Every node must be usable."""
     order = tuple(problem.index_of[node] for node, _, _ in placement)
     ends = tuple(problem.cut_at[end] for _, _, end in placement)
     return score(problem, order, ends)
 
 
-def renamed(problem: Problem, cut: Cut, left: list[int], held: LoadedRanges) -> Cut:
-    """Move a cut to equivalent nodes, which are removed from `left`. It prefers the node that has
-    most of the layers loaded already, then the first."""
+def claim_equivalent_nodes(
+    problem: Problem, pipeline: ScoredPipeline, unclaimed: list[int], loaded_ranges: LoadedRanges
+) -> ScoredPipeline:
+    """Return the same pipeline on interchangeable nodes, and remove those from `unclaimed`.
+
+    Each stage prefers the node that has most of its layers loaded already, then the lowest index.
+    """
     order = []
-    for node, (_, start, end) in zip(cut.order, as_placement(problem, cut), strict=True):
+    for node, (_, start, end) in zip(pipeline.order, as_placement(problem, pipeline), strict=True):
         overlaps = {}
-        for other in left:
+        for other in unclaimed:
             if problem.alike[other] == problem.alike[node]:
-                ranges = held.get(problem.nodes[other], ())
+                ranges = loaded_ranges.get(problem.nodes[other], ())
                 common = (min(end, high) - max(start, low) for low, high in ranges)
                 overlaps[other] = max(common, default=0)
         chosen = min(overlaps, key=lambda other: (-overlaps[other], other))
         order.append(chosen)
-        left.remove(chosen)
-    return msgspec.structs.replace(cut, order=tuple(order))
+        unclaimed.remove(chosen)
+    return msgspec.structs.replace(pipeline, order=tuple(order))
 
 
-def best_cuts(
+def best_pipelines(
     problem: Problem, choices: Sequence[Sequence[Order]], *, thorough: bool = False
-) -> list[Cut | None]:
-    """The best cut of each choice of orders, None where none fits; among equals the first wins.
+) -> list[ScoredPipeline | None]:
+    """Return the best pipeline for each list of orders in `choices`, or None where none fits.
 
-    All orders of all choices must be equally long. With `thorough` more is tried for pipelines that
-    break the latency bound, at several times the cost.
+    Among equals the first wins. All orders must be equally long. With `thorough`, more is tried for
+    pipelines that break the latency bound, at several times the cost.
     """
     orders = [order for choice in choices for order in choice]
     owners = [index for index, choice in enumerate(choices) for _ in choice]
@@ -85,6 +94,7 @@ def best_cuts(
         return [None] * len(choices)
     batch_size = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
     relaxations = _RELAXATIONS if thorough else ()
+    # For each choice: the best estimated value of each order, and the load that gives it.
     picks: list[dict[Order, tuple[float, Load]]] = [{} for _ in choices]
     for index in range(0, len(orders), batch_size):
         batch_orders = orders[index : index + batch_size]
@@ -97,9 +107,9 @@ def best_cuts(
 
 def _best_of(
     problem: Problem, estimated: dict[Order, tuple[float, Load]], relaxations: Sequence[float]
-) -> Cut | None:
-    """Score the orders with the best estimates exactly, and return the best cut."""
-    best: Cut | None = None
+) -> ScoredPipeline | None:
+    """Score the orders with the best estimates exactly, and return the best pipeline."""
+    best: ScoredPipeline | None = None
     ranked = sorted(estimated, key=lambda order: -estimated[order][0])
     for index, order in enumerate(ranked[: _FINALISTS if relaxations else _RUNNERS_UP]):
         # The estimates rank orders well enough, unless the latency bound is broken.
@@ -134,6 +144,7 @@ def _first_estimates(
         for factor in (_SLACK, *relaxations):
             bottleneck_s = min_bottleneck_s * factor
             total_s = steps.min_seconds(np.add, bottleneck_s)
+            # Orders that do not fit have infinite times, and are masked below.
             with np.errstate(invalid="ignore"):
                 speed = requests / np.maximum(num_batches * bottleneck_s, total_s + hops_s)
                 lateness = (total_s * single_share + hops_s) / problem.workload.token_limit_s
@@ -150,8 +161,8 @@ def _first_estimates(
 
 def _single_request_share(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
     """The time of a single request's token as a share of a batched step, roughly: (orders,)."""
-    single_s = problem.decode(1).sums[:, -1]
-    batched_s = problem.balanced(batch).sums[:, -1]
+    single_s = problem.decode(1).whole_model_s
+    batched_s = problem.balanced(batch).whole_model_s
     share = single_s / batched_s
     return np.array([share[[problem.kinds[node] for node in order]].mean() for order in orders])
 
@@ -177,11 +188,15 @@ def _candidate_ends(
                 low = middle
             else:
                 high = middle
-        yield steps.shortest_way(high)[1]
+        _, ends = steps.shortest_way(high)
+        yield ends
     if total_s + hops_s > problem.workload.token_limit_s:
         for factor in relaxations:
-            yield steps.shortest_way(low * factor)[1]
-        yield _StageTimes(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))[1]
+            _, ends = steps.shortest_way(low * factor)
+            yield ends
+        # Finally, the lowest latency for a single request, however uneven the stages are.
+        _, ends = _StageTimes(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))
+        yield ends
 
 
 class _StageTimes:
@@ -191,8 +206,8 @@ class _StageTimes:
         self, problem: Problem, orders: Sequence[Order], tables: Tables, requests: int
     ) -> None:
         kinds = np.array([[problem.kinds[node] for node in order] for order in orders])
-        self._count = len(orders)
-        self._cuts = len(problem.cuts)
+        self._num_orders = len(orders)
+        self._num_cuts = len(problem.cuts)
         self._seconds: list[Floats] = []
         for index in range(kinds.shape[1]):
             distinct, inverse = np.unique(kinds[:, index], return_inverse=True)
@@ -200,6 +215,7 @@ class _StageTimes:
             if requests > 1:
                 lacks_kv = np.array([problem.max_requests(kind) < requests for kind in distinct])
                 stage_s[lacks_kv] = np.inf
+            # If all orders have the same kind of node here, one table is broadcast to all.
             self._seconds.append(stage_s if len(distinct) == 1 else stage_s[inverse])
 
     def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
@@ -208,7 +224,7 @@ class _StageTimes:
         `join` combines the stages' times: `np.maximum` gives the slowest stage, and `np.add` the
         total latency. No stage may take longer than its order's entry in `limit`.
         """
-        reached = np.full((self._count, self._cuts), np.inf)
+        reached = np.full((self._num_orders, self._num_cuts), np.inf)
         reached[:, 0] = 0.0
         for stage_s in self._seconds:
             if limit is not None:
@@ -221,14 +237,14 @@ class _StageTimes:
 
         Only the first order is considered.
         """
-        reached = np.full(self._cuts, np.inf)
+        reached = np.full(self._num_cuts, np.inf)
         reached[0] = 0.0
         backpointers = []
         for stage_s in self._seconds:
             total_s = reached[:, None] + np.where(stage_s[0] <= limit, stage_s[0], np.inf)
             backpointers.append(total_s.argmin(axis=0))
             reached = total_s.min(axis=0)
-        ends = [self._cuts - 1]
+        ends = [self._num_cuts - 1]
         for came_from in reversed(backpointers[1:]):
             ends.insert(0, int(came_from[ends[0]]))
         return float(reached[-1]), tuple(ends)

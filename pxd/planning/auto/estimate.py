@@ -5,7 +5,8 @@ Placements are compared by `Problem.balanced`, in which `lm_head` counts for les
 With M micro-batches in flight, one round of a pipeline takes as long as the slowest stage needs for
 all of them, or as one of them needs for a round trip, whichever is longer.
 
-A placement is given as the nodes in `order`, whose stages end at the cuts `ends`.
+A placement is given as `order`, its nodes' indices in `Problem.nodes`, and `ends`, the indices in
+`Problem.cuts` of the layer boundaries at which their stages end.
 """
 
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from pxd.planning.session import SessionTimer
 from pxd.planning.speed import Floats
 
 
-class Cut(msgspec.Struct, frozen=True):
+class ScoredPipeline(msgspec.Struct, frozen=True):
     """A pipeline: stages on the nodes of `order` that end at the cuts `ends`, and its score.
 
     `value` is its share of a plan's objective, in tokens/s with `requests` at once, of which every
@@ -48,6 +49,7 @@ def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
     while batch * stages <= max_requests:
         candidates.append((batch * stages, stages, batch))
         batch *= 2
+    # Also try fewer requests than stages, each in a micro-batch of its own.
     fewer = min(stages - 1, max_requests)
     while fewer >= 1:
         candidates.append((fewer, fewer, 1))
@@ -55,23 +57,23 @@ def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
     return tuple(sorted(candidates, reverse=True))
 
 
-def score(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> Cut:
+def score(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> ScoredPipeline:
     """Score a pipeline by its tokens/s under the best load that its KV cache holds."""
-    hops = sum(problem.hops(order))
-    token_s = float(problem.stage_seconds(problem.decode(1), order, ends).sum()) + hops
+    hops_s = sum(problem.hops(order))
+    token_s = float(problem.stage_seconds(problem.decode(1), order, ends).sum()) + hops_s
     best_speed = 0.0
     best_requests = 0
     best_batch = 1
     for requests, num_batches, batch in loads(len(order), _max_requests(problem, order, ends)):
         seconds = problem.stage_seconds(problem.balanced(batch), order, ends)
-        speed = requests / _round_seconds(seconds, num_batches, hops)
+        speed = requests / _round_seconds(seconds, num_batches, hops_s)
         if speed > best_speed:
             best_speed = speed
             best_requests = requests
             best_batch = batch
     # Tokens/s count for less by the square of how far the latency bound is broken.
     value = best_speed * min(1.0, problem.workload.token_limit_s / token_s) ** 2
-    return Cut(
+    return ScoredPipeline(
         tuple(order),
         tuple(ends),
         value,
@@ -94,21 +96,22 @@ def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -
     return min(int(problem.max_requests(problem.kinds[node])[a, b]) for node, a, b in stages)
 
 
-def estimate(problem: Problem, timer: SessionTimer, cut: Cut) -> PipelineEstimate:
+def estimate(problem: Problem, timer: SessionTimer, pipeline: ScoredPipeline) -> PipelineEstimate:
     """Estimate a pipeline's session time, latencies and peak throughput."""
-    order = cut.order
-    ends = cut.ends
+    order = pipeline.order
+    ends = pipeline.ends
     tokens = problem.stage_seconds(timer.token, order, ends)
     chunks = problem.stage_seconds(timer.chunk, order, ends)
-    batches = problem.stage_seconds(problem.decode(cut.batch), order, ends)
+    batches = problem.stage_seconds(problem.decode(pipeline.batch), order, ends)
     hops = problem.hops(order)
     return PipelineEstimate(
         session_s=timer.seconds(order, ends),
         prompt_tokens=timer.session.prompt,
         ttft_s=timer.prompt_seconds(order, ends),
         token_s=float(tokens.sum()) + sum(hops),
-        tokens_per_s=cut.requests / _round_seconds(batches, cut.requests // cut.batch, sum(hops)),
-        requests=cut.requests,
+        tokens_per_s=pipeline.requests
+        / _round_seconds(batches, pipeline.requests // pipeline.batch, sum(hops)),
+        requests=pipeline.requests,
         bottleneck=int(np.argmax(problem.stage_seconds(timer.serial, order, ends))),
         stages=tuple(
             StageEstimate(float(token), float(chunk) * timer.num_chunks, hop)

@@ -5,21 +5,26 @@ spare or for one of another pipeline, or divides the nodes of two pipelines anew
 a fixed order while they raise the sum of values and effort is left, so the result and the time it
 takes depend on the problem alone. The last two pipelines become one only where that gains so much
 that the plan is preferred.
+
+Nodes are indices into `Problem.nodes`, and a spare is one that no pipeline uses. A pipeline's value
+is its throughput score. Effort stands in for time: it counts the table entries that are evaluated.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import combinations, pairwise
 
-from pxd.planning.auto.cutting import best_cuts, renamed
-from pxd.planning.auto.estimate import Cut
+from pxd.planning.auto.cutting import best_pipelines, claim_equivalent_nodes
+from pxd.planning.auto.estimate import ScoredPipeline
 from pxd.planning.auto.exact_search import best_partitions, effort_of
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import preferred, value_of
 
 PAIR_EFFORT = 1_500_000
+"""The most effort for dividing two pipelines exactly. Beyond it, single nodes are exchanged."""
 PAIR_SPARES = 2
+"""How many spares take part when two pipelines are divided anew."""
 SOLVE_EFFORT = 30_000
 """The fixed cost of solving a subproblem, however small."""
 MIN_GAIN = 1 + 1e-6
@@ -36,14 +41,17 @@ class LocalSearch:
         self._problem = problem
         self._nodes = nodes
         self._effort_left = 0
-        self._cache: dict[Nodes, Cut | None] = {}
+        self._cache: dict[Nodes, ScoredPipeline | None] = {}
         self._tried_pairs: set[Nodes] = set()
 
-    def improve(self, cuts: Sequence[Cut], effort: int) -> list[Cut]:
-        """Return pipelines at least as good as `cuts`, spending about `effort` (see
+    def improve(self, pipelines: Sequence[ScoredPipeline], effort: int) -> list[ScoredPipeline]:
+        """Return pipelines at least as good as `pipelines`, spending about `effort` (see
         `effort_of`)."""
-        solved = [self._solve(cut.order) or cut for cut in cuts]
-        cuts = [max(pair, key=lambda cut: cut.value) for pair in zip(cuts, solved, strict=True)]
+        solved = [self._solve(pipeline.order) or pipeline for pipeline in pipelines]
+        pipelines = [
+            max(pair, key=lambda pipeline: pipeline.value)
+            for pair in zip(pipelines, solved, strict=True)
+        ]
         self._effort_left = effort
         # The cheapest step is tried first, and again after every success.
         steps = (
@@ -53,16 +61,18 @@ class LocalSearch:
         )
         tried = 0
         while tried < len(steps) and self._effort_left > 0:
-            better = steps[tried](sorted(cuts, key=lambda cut: (cut.value, cut.order)))
+            better = steps[tried](
+                sorted(pipelines, key=lambda pipeline: (pipeline.value, pipeline.order))
+            )
             if better is None:
                 tried += 1
             else:
-                cuts = better
+                pipelines = better
                 tried = 0
-        return list(cuts)
+        return list(pipelines)
 
-    def _solve(self, nodes: Iterable[int]) -> Cut | None:
-        """The best cut found for exactly these nodes."""
+    def _solve(self, nodes: Iterable[int]) -> ScoredPipeline | None:
+        """The best pipeline found for exactly these nodes."""
         nodes = sorted(nodes)
         key = tuple(sorted(self._problem.alike[node] for node in nodes))
         if key not in self._cache:
@@ -70,73 +80,92 @@ class LocalSearch:
             self._effort_left -= (
                 len(orders) * len(nodes) * len(self._problem.cuts) ** 2 + SOLVE_EFFORT
             )
-            [self._cache[key]] = best_cuts(self._problem, [orders])
-        cut = self._cache[key]
-        if cut is None or set(cut.order) == set(nodes):
-            return cut
-        return renamed(self._problem, cut, nodes, {})
+            [self._cache[key]] = best_pipelines(self._problem, [orders])
+        pipeline = self._cache[key]
+        if pipeline is None or set(pipeline.order) == set(nodes):
+            return pipeline
+        # The cached result is for other nodes that are interchangeable with these.
+        return claim_equivalent_nodes(self._problem, pipeline, nodes, {})
 
     def _change_each(
-        self, changes: Callable[[Nodes, list[int]], Iterator[Nodes]], cuts: list[Cut]
-    ) -> list[Cut] | None:
+        self,
+        changes: Callable[[Nodes, list[int]], Iterator[Nodes]],
+        pipelines: list[ScoredPipeline],
+    ) -> list[ScoredPipeline] | None:
         """Apply the best of its `changes` to each pipeline in place; return None if none helps."""
         changed = False
-        for index, cut in enumerate(cuts):
-            near = self._spares_near(cut.order, cuts)
-            better = self._best([cut], ([nodes] for nodes in changes(cut.order, near)))
+        for index, pipeline in enumerate(pipelines):
+            near = self._spares_near(pipeline.order, pipelines)
+            better = self._best([pipeline], ([nodes] for nodes in changes(pipeline.order, near)))
             if better is not None:
-                cuts[index] = better[0]
+                pipelines[index] = better[0]
                 changed = True
-        return cuts if changed else None
+        return pipelines if changed else None
 
-    def _spares_near(self, order: Nodes, cuts: list[Cut]) -> list[int]:
+    def _spares_near(self, order: Nodes, pipelines: list[ScoredPipeline]) -> list[int]:
         """Return a few unused nodes, nearest first, of which no two are interchangeable."""
-        used = {node for cut in cuts for node in cut.order}
+        used = {node for pipeline in pipelines for node in pipeline.order}
         spares = [node for node in reversed(self._nodes) if node not in used]
         distinct = sorted({self._problem.alike[node]: node for node in spares}.values())
         if not self._problem.links.uniform:
             distinct.sort(key=lambda node: sum(self._problem.hops((order[0], node))))
         return distinct[:NEIGHBORS]
 
-    def _best(self, held: list[Cut], choices: Iterable[list[Nodes]]) -> list[Cut] | None:
-        """The best pipelines on the nodes of one of the choices, if better than those held."""
+    def _best(
+        self, current: list[ScoredPipeline], choices: Iterable[list[Nodes]]
+    ) -> list[ScoredPipeline] | None:
+        """The best pipelines on the nodes of one of the choices, if better than `current`."""
         best = None
-        best_value = sum(cut.value for cut in held) * MIN_GAIN
+        best_value = sum(pipeline.value for pipeline in current) * MIN_GAIN
         for choice in choices:
             if self._effort_left <= 0:
                 break
             solved = [self._solve(nodes) for nodes in choice]
-            cuts = [cut for cut in solved if cut is not None]
-            if len(cuts) == len(solved) and sum(cut.value for cut in cuts) > best_value:
-                best = cuts
-                best_value = sum(cut.value for cut in cuts)
+            pipelines = [pipeline for pipeline in solved if pipeline is not None]
+            if (
+                len(pipelines) == len(solved)
+                and sum(pipeline.value for pipeline in pipelines) > best_value
+            ):
+                best = pipelines
+                best_value = sum(pipeline.value for pipeline in pipelines)
         return best
 
-    def _redivide_pair(self, cuts: list[Cut]) -> list[Cut] | None:
+    def _redivide_pair(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline] | None:
         """The plan with the nodes of two pipelines, and of spares near them, divided anew."""
         # Pairs alike in value, then the worst with the best.
-        pairs = [*pairwise(cuts), *zip(cuts[: len(cuts) // 2], reversed(cuts), strict=False)]
+        pairs = [
+            *pairwise(pipelines),
+            *zip(pipelines[: len(pipelines) // 2], reversed(pipelines), strict=False),
+        ]
         for first, second in pairs:
-            near = self._spares_near(first.order, cuts)[:PAIR_SPARES]
+            near = self._spares_near(first.order, pipelines)[:PAIR_SPARES]
             nodes = tuple(sorted((*first.order, *second.order, *near)))
             if nodes in self._tried_pairs:
                 continue
             self._tried_pairs.add(nodes)
-            better = self._divide(first, second, nodes, last=len(cuts) == 2)
+            better = self._divide(first, second, nodes, last=len(pipelines) == 2)
             if better is not None:
-                return [cut for cut in cuts if cut not in (first, second)] + better
+                return [
+                    pipeline for pipeline in pipelines if pipeline not in (first, second)
+                ] + better
             if self._effort_left <= 0:
                 break
         return None
 
-    def _divide(self, first: Cut, second: Cut, nodes: Nodes, *, last: bool) -> list[Cut] | None:
+    def _divide(
+        self, first: ScoredPipeline, second: ScoredPipeline, nodes: Nodes, *, last: bool
+    ) -> list[ScoredPipeline] | None:
+        """Return better pipelines on `nodes` than these two, or None.
+
+        `last` says that the plan has no others, so that merging them would cost its redundancy.
+        """
         effort = effort_of(self._problem, nodes, thrifty=True)
         if effort > PAIR_EFFORT:
             return self._best([first, second], _exchanges(first.order, second.order))
         self._effort_left -= int(effort) + SOLVE_EFFORT
         divisions = best_partitions(self._problem, nodes, thrifty=True)
-        cuts = preferred(divisions) if last else divisions[0]
-        return cuts if value_of(cuts) > (first.value + second.value) * MIN_GAIN else None
+        pipelines = preferred(divisions) if last else divisions[0]
+        return pipelines if value_of(pipelines) > (first.value + second.value) * MIN_GAIN else None
 
 
 def _grown(order: Nodes, near: list[int]) -> Iterator[Nodes]:

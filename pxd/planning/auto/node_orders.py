@@ -2,6 +2,9 @@
 
 Only the ends of a pipeline carry more than layers, and only links tell its neighbors apart. So
 what is tried is which kinds of node stand at the ends, and where links differ, short round trips.
+
+Nodes are indices into `Problem.nodes`, which has the most memory first. Nodes of one kind have
+equal memory and speed. Links are `uniform` if all pairs of nodes are equally far apart.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,6 +29,7 @@ def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     if not problem.links.uniform:
         short = len(members) <= ALL_ORDERS
         return list(permutations(members)) if short else _round_trips(problem, members)
+    # One node of each kind.
     first_nodes = list({problem.kinds[node]: node for node in reversed(members)}.values())
     last_nodes = members[::-1]
     if len(members) > ALL_ENDS:
@@ -51,7 +55,11 @@ def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
 
 
 def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
-    """A bound on how many `orders`, or `few_orders`, of this many nodes there are."""
+    """A bound on how many `orders`, or `few_orders`, of this many nodes there are.
+
+    The numbers mirror this module: `_round_trips` gives 4 orders and `few_orders` otherwise 2.
+    Above `ALL_ENDS`, `orders` combines 3 first nodes with 2 last ones.
+    """
     if not problem.links.uniform:
         return factorial(stages) if stages <= ALL_ORDERS and not few else 4
     if few:
@@ -71,6 +79,7 @@ def _round_trips(problem: Problem, members: Order) -> list[Order]:
     """
 
     def length(way: Sequence[int]) -> float:
+        # `hops` of a pair gives the seconds there and back; only the way there counts.
         return sum(problem.hops(step)[0] for step in pairwise(way))
 
     left = list(members[1:])

@@ -1,4 +1,14 @@
-"""Turns planning inputs into arrays; all nodes of one kind share their tables.
+"""Precomputes the sizes and times that all searches of the planner look up.
+
+Terms:
+- A node is a device or a tensor-parallel (TP) group. A `node` is its index in `Problem.nodes`, and
+  a `node_id` its string id.
+- Nodes with equal memory and speed are of one kind, and share a row in all tables.
+- A cut is a layer boundary at which the model may be split. `Problem.cuts` maps a cut's index to
+  its layer, and `cut_at` maps back. A (from cut, to cut) array has an entry for each possible
+  stage.
+- A pipeline is given as its nodes in `order`, and the cut indices `ends` at which their stages end.
+- The host is the CPU whose RAM holds the routed experts that do not fit on a GPU.
 
 Times come from `pxd.planning.speed`. Where a node has measured itself, they are scaled to what it
 measured.
@@ -36,6 +46,7 @@ MAX_CUTS = 256
 """The maximum number of cuts considered, however many layers a model has."""
 FALLBACK_TFLOPS = 1.0
 FALLBACK_BANDWIDTH = 50.0
+"""GB/s. Both fallbacks are assumed if no device's speed is known."""
 
 
 class Tables(NamedTuple):
@@ -47,6 +58,11 @@ class Tables(NamedTuple):
     """(kind,): what a stage takes beside its layers."""
     offloaded_byte: Floats
     """(kind,): what each byte of experts in the host's RAM adds."""
+
+    @property
+    def whole_model_s(self) -> Floats:
+        """(kind,): all layers and `lm_head`."""
+        return self.sums[:, -1]
 
     def plus(self, count: int, other: "Tables") -> "Tables":
         """The seconds of this step and of `count` others."""
@@ -88,21 +104,27 @@ class Problem:
         self.groups = {group.id: group for group in inputs.groups}
         self.offers = by_id | {id: by_id[group.ranks[0][0]] for id, group in self.groups.items()}
         """The offers by id. A group's id maps to the offer of its rank 0."""
-        usable = [node for node in budgets if self.sizes.holds_any(budgets[node])]
-        usable.sort(key=lambda node: (-budgets[node].weights, -budgets[node].layers, node))
+        usable = [node_id for node_id in budgets if self.sizes.holds_any(budgets[node_id])]
+        usable.sort(
+            key=lambda node_id: (-budgets[node_id].weights, -budgets[node_id].layers, node_id)
+        )
         self.nodes = tuple(usable)
-        self.budgets = {node: budgets[node] for node in usable}
-        self.skipping = {node for node in usable if node in by_id and by_id[node].skips_layers}
+        self.budgets = {node_id: budgets[node_id] for node_id in usable}
+        self.skipping = {
+            node_id for node_id in usable if node_id in by_id and by_id[node_id].skips_layers
+        }
         """The nodes whose stage may overlap the previous one."""
-        self.index_of = {node: index for index, node in enumerate(usable)}
-        self.fallbacks = {self.index_of[node] for node in usable if budgets[node].is_fallback}
+        self.index_of = {node_id: index for index, node_id in enumerate(usable)}
+        self.fallbacks = {
+            self.index_of[node_id] for node_id in usable if budgets[node_id].is_fallback
+        }
         """The CPUs beside GPUs."""
         self.cut_at = {layer: index for index, layer in enumerate(self.cuts)}
 
-        devices = [node for node in usable if node in by_id]
+        devices = [node_id for node_id in usable if node_id in by_id]
         devices += [offer for group in inputs.groups for offer, _ in group.ranks]
         self._speeds = dict(zip(devices, known_speeds([by_id[id] for id in devices]), strict=True))
-        kinds = [self._class_of(node) for node in usable]
+        kinds = [self._class_of(node_id) for node_id in usable]
         self.kind_list = sorted(set(kinds), reverse=True)
         row_of = {kind: index for index, kind in enumerate(self.kind_list)}
         self.kinds = tuple(row_of[kind] for kind in kinds)
@@ -111,7 +133,7 @@ class Problem:
         self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
         """A label for each node. Nodes with the same label are interchangeable."""
         multi_device = {offer.node for offer in inputs.offers if offer.device}
-        machines = enumerate(self.offers[node].node for node in usable)
+        machines = enumerate(self.offers[node_id].node for node_id in usable)
         self._machines = {index: machine for index, machine in machines if machine in multi_device}
 
         self.prompt, self.output = _clip_workload(inputs)
@@ -121,14 +143,14 @@ class Problem:
         self._fits: dict[int, Bools] = {}
         self._max_requests: dict[int, npt.NDArray[np.int16]] = {}
 
-    def _class_of(self, node: str) -> NodeClass:
-        budget = self.budgets[node]
-        offer = self.offers[node]
+    def _class_of(self, node_id: str) -> NodeClass:
+        budget = self.budgets[node_id]
+        offer = self.offers[node_id]
         unmeasured = MeasuredSpeed(0, 0)
         host = self.offers.get(offer.host or "")
         host_bandwidth = known_speeds([host])[0][1] if host else FALLBACK_BANDWIDTH
         speed = DeviceSpeed(*self._speeds[offer.id], host_bandwidth, offer.kind == "metal")
-        if (group := self.groups.get(node)) is None:
+        if (group := self.groups.get(node_id)) is None:
             return NodeClass(budget, speed, offer.measured or unmeasured)
         units = sum(budget.shares)
         ranks = [
@@ -138,7 +160,7 @@ class Problem:
         tflops = min(rank_tflops / work for (rank_tflops, _), work in ranks)
         bandwidth = min(rank_bandwidth / work for (_, rank_bandwidth), work in ranks)
         speed = speed._replace(tflops=tflops, bandwidth=bandwidth)
-        return NodeClass(budget, speed, unmeasured, node)
+        return NodeClass(budget, speed, unmeasured, node_id)
 
     def _with_all_reduces(self, sums: Floats, positions: int) -> Floats:
         """Add the time of the groups' all-reduces to `sums`, (kind, cut)."""
@@ -156,13 +178,13 @@ class Problem:
         """Return those machines of the nodes in `order` that have several devices."""
         return frozenset(self._machines[node] for node in order if node in self._machines)
 
-    def can_hold(self, node: str, start: int, end: int) -> bool:
+    def can_hold(self, node_id: str, start: int, end: int) -> bool:
         """Whether layers [start, end) lie between cuts and fit the node."""
         return (
-            node in self.budgets
+            node_id in self.budgets
             and start in self.cut_at
             and end in self.cut_at
-            and self.sizes.fits(self.budgets[node], start, end)
+            and self.sizes.fits(self.budgets[node_id], start, end)
         )
 
     @cached_property
@@ -178,6 +200,8 @@ class Problem:
     def _stage_weights(self) -> Floats:
         """The stored bytes of every stage, (from cut, to cut)."""
         weights = _differences(self._prefix_sums(floats(self.model.layer_bytes)))
+        # First stages (row 0) add the embedding, and last stages (the last column) `lm_head`. A
+        # stage with both may share tied weights.
         weights[0] += self.model.ends_bytes(lm_head=False)
         weights[:, -1] += self.model.ends_bytes(embedding=False)
         weights[0, -1] = self.model.total_bytes
@@ -299,6 +323,7 @@ class Problem:
 
     @cached_property
     def _decode_scales(self) -> Floats:
+        """The ratio of measured to estimated decode time, (kinds,)."""
         scales = {}
         for row, kind in enumerate(self.kind_list):
             measured = kind.measured
@@ -309,6 +334,7 @@ class Problem:
 
     @cached_property
     def _prefill_scales(self) -> Floats:
+        """The ratio of measured to estimated prefill time, (kinds,)."""
         scales = {}
         for row, kind in enumerate(self.kind_list):
             measured = kind.measured
@@ -335,6 +361,7 @@ class Problem:
         return floats([scales.get(row, geometric_mean) for row in range(len(self.kind_list))])
 
     def _tables(self, times: LayerTimes, scales: Floats, positions: int) -> Tables:
+        """Sum the layers' `times` for a step of `positions` tokens, and apply each kind's scale."""
         lm_head = times.lm_head.copy()
         for row, kind in enumerate(self.kind_list):
             first_rank = self.offers.get(kind.group)

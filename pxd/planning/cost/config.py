@@ -17,7 +17,8 @@ from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
 from pxd.planning.model import Experts, ModelCost, Sharding
 from pxd.scheduler.blocks import MAX_STATE_WINDOW
 
-RECURRENT_MATRICES, RECURRENT_STATE_BYTES = 6, 1024
+RECURRENT_MATRICES = 6
+RECURRENT_STATE_BYTES = 1024
 """Estimates for a block such as Mamba: its square matrices, and state bytes per hidden value."""
 _LETTERS = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 """Nemotron-H's layers have either a block that mixes positions or an MLP."""
@@ -50,6 +51,7 @@ def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
     embedding_parameters = fields.count("vocab_size") * hidden
     context = fields.maybe("max_position_embeddings") or 0
     kinds = _layer_types(fields, num_layers)
+    # Whether each layer is either a mixer or an MLP, as in Nemotron-H and Mamba, rather than both.
     has_one_block = (
         not {"mlp", "moe"}.isdisjoint(kinds) or fields.raw("num_attention_heads") is None
     )
@@ -82,6 +84,7 @@ def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
         hidden_size=hidden,
         activation_bytes=fields.element_bytes,
         context=context,
+        # "" stands for any executor.
         shardings=(("", _assumed_sharding(fields.at(0))),),
     )
     return within_bounds(with_weights(cost, weights, formats))
@@ -123,6 +126,7 @@ def _layer_types(fields: ConfigFields, layers: int) -> list[str]:
         period = fields.maybe("sliding_window_pattern")
     else:
         other = "mamba" if fields.raw("num_attention_heads") is None else "attention"
+    # Every `period`-th layer has full attention.
     return ["attention" if period and (n + 1) % period == 0 else other for n in range(layers)]
 
 
@@ -134,6 +138,7 @@ def _mixer(fields: ConfigFields, kind: str) -> _Mixer:
         return _Mixer(RECURRENT_MATRICES * hidden**2, state=RECURRENT_STATE_BYTES * hidden)
     heads = fields.count("num_attention_heads")
     if latent := fields.maybe("kv_lora_rank"):
+        # Latent attention (MLA) caches one compressed vector and the rotary part of the key.
         head_dim = fields.count("v_head_dim")
         kv = latent + fields.count("qk_rope_head_dim")
     else:
@@ -141,8 +146,10 @@ def _mixer(fields: ConfigFields, kind: str) -> _Mixer:
         kv = 2 * fields.count("num_key_value_heads", heads) * head_dim
     has_window = kind in ("sliding_attention", "chunked_attention")
     return _Mixer(
+        # The query and output projections, plus those of keys and values.
         parameters=hidden * (2 * heads * head_dim + kv),
         kv=kv,
+        # A multiply-add each for the score and for the weighted value.
         flops=4 * heads * head_dim,
         window=fields.count("sliding_window") if has_window else 0,
     )
@@ -153,6 +160,7 @@ def _mlp(fields: ConfigFields, kind: str) -> tuple[int, int]:
     hidden = fields.count("hidden_size")
     num_experts = fields.maybe("num_experts") or 0
     is_gated = not str(fields.raw("hidden_act")).startswith(("relu", "gelu_new"))
+    # The up and down projections, and the gate if there is one.
     per_width = (3 if is_gated else 2) * hidden
     width = fields.maybe("intermediate_size") or 4 * hidden
     # One expert is no choice: some configurations write dense models like that.
@@ -175,6 +183,7 @@ def _experts(fields: ConfigFields) -> Experts:
 
 
 def _weights(formats: WeightSizes, dense: int, routed: int) -> LayerWeights:
+    """Size a layer with so many `dense` parameters, and so many in its `routed` experts."""
     plain = dense if formats.only_experts else 0
     quantized = dense + routed - plain
     return LayerWeights(

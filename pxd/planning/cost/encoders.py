@@ -64,6 +64,7 @@ def activation_bytes(config: Mapping[str, Any], context: int) -> int:
     hidden = _hidden_size(config)
     inner = _read_count(config, "intermediate_size", "hidden_dim", "n_inner", default=4 * hidden)
     gated = kind in ("modernbert", "nomic_bert")
+    # The factors estimate how many arrays of each width exist at once.
     size = _FLOAT32 * (12 * hidden + (4 if gated else 3) * inner)
     if kind in ("mpnet", "deberta-v2"):
         # Their attention holds all scores, and biases by relative position.
@@ -78,6 +79,7 @@ def encoder_cost(config: Mapping[str, Any], parameters: int, context: int) -> Mo
     """
     layers = _read_count(config, "num_hidden_layers", "n_layers", "n_layer")
     hidden = _hidden_size(config)
+    # At least a tenth of the parameters is left for the layers.
     embedding = min(_read_count(config, "vocab_size") * hidden, parameters // 10 * 9)
     return ModelCost(
         layer_bytes=(cdiv(_FLOAT32 * (parameters - embedding), layers),) * layers,
@@ -98,6 +100,7 @@ def _hidden_size(config: Mapping[str, Any]) -> int:
 
 
 def _read_count(config: Mapping[str, Any], *names: str, default: int | None = None) -> int:
+    """Return the first of the fields `names` that is set. Raises ValueError if it is invalid."""
     value = next((config[name] for name in names if config.get(name) is not None), default)
     if type(value) is not int or not 0 < value < 1 << 26:
         raise ValueError(f"{names[0]} is {value!r:.40}; that is invalid")

@@ -80,6 +80,7 @@ class ConfigFields:
         self._sources: tuple[Mapping[str, Any], ...] = (text, config, implied)
 
     def at(self, layer: int) -> "ConfigFields":
+        """Return a reader that takes this layer's entry from per-layer lists."""
         return ConfigFields(self._config, layer)
 
     def raw(self, name: str) -> Any:
@@ -121,6 +122,7 @@ class ConfigFields:
         return self._typed(name, Mapping, "which is not an object") or {}
 
     def _typed(self, name: str, kind: Any, otherwise: str) -> Any:
+        """Return a field of type `kind`, or None if absent. `otherwise` ends the error message."""
         key, value = self._find(name)
         is_too_long = isinstance(value, list | tuple) and len(value) > 2 * MAX_LAYERS
         if is_too_long or not isinstance(value, kind | None):

@@ -38,6 +38,7 @@ class WeightSizes:
         self._overrides: Mapping[str, Any] = {}
         mlx = fields.mapping("quantization")
         other = fields.mapping("quantization_config") or fields.mapping("compression_config")
+        # MLX's settings may also be in `quantization_config`, where they name no method.
         if mlx or (other and "quant_method" not in other and "bits" in other):
             self._read_mlx(mlx or other)
         elif other:
@@ -56,6 +57,7 @@ class WeightSizes:
     def _read(self, config: Mapping[str, Any]) -> None:
         method = config.get("quant_method")
         if method == "mxfp4":
+            # One byte of scale for 32 weights.
             self.default = WeightSize(4, 1 / 32)
             self.only_experts = True
         elif method in ("compressed-tensors", "modelopt") and config.get("config_groups"):
@@ -64,37 +66,43 @@ class WeightSizes:
             self.default = _by_method(method, config) or self.plain
 
     def _read_groups(self, config: Mapping[str, Any]) -> None:
+        """Set `default` to the smallest format among the `config_groups`."""
         groups = config["config_groups"]
         if not isinstance(groups, Mapping):
             raise ValueError("config.json says config_groups, which is not an object")
         for group in groups.values():
             weights = group.get("weights") if isinstance(group, Mapping) else None
             if isinstance(weights, Mapping):
-                size = _grouped(_bits(weights, "num_bits"), weights, 2.0)
+                size = _grouped(_bits(weights, "num_bits"), weights, scale_bytes=2.0)
                 self.default = min(self.default, size)
 
 
 def _mlx(config: Mapping[str, Any]) -> WeightSize:
     mode = config.get("mode", "affine")
     # affine: a 16-bit scale and a 16-bit bias per group; the others: one byte of scale
-    return _grouped(_bits(config, "bits"), config, 4.0 if mode == "affine" else 1.0, 64)
+    return _grouped(
+        _bits(config, "bits"), config, 4.0 if mode == "affine" else 1.0, default_group_size=64
+    )
 
 
 def _by_method(method: Any, config: Mapping[str, Any]) -> WeightSize | None:
     if method in ("gptq", "awq", "auto-round", "autoround", "intel/auto-round"):
         bits = _bits(config, "bits") if "bits" in config else _bits(config, "w_bit")
-        return _grouped(bits, config, 2.0 + bits / 8, 128)
+        # Each group has a 16-bit scale, and a zero point as wide as a weight.
+        return _grouped(bits, config, 2.0 + bits / 8, default_group_size=128)
     if method in _FLOAT8 or method == "eetq":
         block = config.get("weight_block_size")
         sides = block[:2] if isinstance(block, list | tuple) else ()
         area = math.prod(side for side in sides if isinstance(side, int) and 0 < side < _MAX_GROUP)
+        # One float32 scale for each block.
         return WeightSize(8, 4 / area if sides else 0.0)
     algorithm = str(config.get("quant_algo", ""))[:40].upper()
     if "FP4" in algorithm:
+        # NVFP4 has one byte of scale for 16 weights.
         return WeightSize(4, 1 / 16)
     if algorithm:
         return WeightSize(4 if "W4" in algorithm else 8)
-    return _grouped(_bits(config, "bits"), config, 4.0) if "bits" in config else None
+    return _grouped(_bits(config, "bits"), config, scale_bytes=4.0) if "bits" in config else None
 
 
 def _grouped(

@@ -82,25 +82,27 @@ def to_model_cost(fields: CostFields, *, mlx: bool = False) -> ModelCost:
     hidden = fields.hidden_dim
     heads = fields.num_attention_heads
     bytes_per_weight = fields.param_bytes_per_element
-    factor = fields.mlx_param_bytes_per_element / bytes_per_weight if mlx else 1.0
+    mlx_size_ratio = fields.mlx_param_bytes_per_element / bytes_per_weight if mlx else 1.0
     kv_elements = fields.num_kv_heads * (fields.key_size + fields.value_size)
-    attention = hidden * (2 * heads * fields.value_size + kv_elements)
+    attention_parameters = hidden * (2 * heads * fields.value_size + kv_elements)
     width = fields.moe_intermediate_dim or fields.intermediate_dim
     # The parameters of one expert, or of the whole MLP in a dense model.
     ffn = fields.ffn_num_projections * hidden * width
     num_experts = fields.num_local_experts or 1
     num_active = fields.num_experts_per_tok or num_experts
-    experts = Experts(num_experts, num_active, round(bytes_per_weight * ffn * factor))
-    layer_bytes = round(bytes_per_weight * attention + bytes_per_weight * ffn * num_experts)
+    experts = Experts(num_experts, num_active, round(bytes_per_weight * ffn * mlx_size_ratio))
+    layer_bytes = round(
+        bytes_per_weight * attention_parameters + bytes_per_weight * ffn * num_experts
+    )
     embedding_bytes = round(fields.embedding_bytes_per_element * fields.vocab_size * hidden)
     cost = ModelCost(
-        layer_bytes=(round(layer_bytes * factor),) * layers,
+        layer_bytes=(round(layer_bytes * mlx_size_ratio),) * layers,
         embedding_bytes=embedding_bytes,
         lm_head_bytes=embedding_bytes,
         tied=fields.tie_embedding,
         kv_bytes_per_token=(math.ceil(fields.cache_bytes_per_element * kv_elements),) * layers,
         splits=tuple(range(1, layers)),
-        layer_flops=(2 * (attention + ffn * num_active),) * layers,
+        layer_flops=(2 * (attention_parameters + ffn * num_active),) * layers,
         attention_flops=(2 * heads * (fields.key_size + fields.value_size),) * layers,
         experts=(experts if fields.num_local_experts else None,) * layers,
         lm_head_flops=2 * hidden * fields.vocab_size,

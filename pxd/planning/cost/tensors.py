@@ -1,4 +1,4 @@
-"""Sums a checkpoint's tensors by their names: the bytes and parameters of each layer and end."""
+"""Sums a checkpoint's tensors by their names: the bytes and parameters of each part."""
 
 import math
 import re
@@ -56,6 +56,7 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     prefix, _ = find_layers(tensors, layers)
     layer_bytes = [0] * layers
     embedding = other = 0
+    # The embedding counts as tied until a tensor of `lm_head` turns up.
     tied = True
     for name, size in tensors.items():
         number = layer_number(name, prefix)
@@ -74,6 +75,7 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     if prefix is None:
         layer_bytes = [cdiv(other, layers)] * layers
         other = 0
+    # Whatever else lies outside the layers, such as the final norm, counts with `lm_head`.
     lm_head = other + (embedding if tied else 0)
     return TensorSizes(tuple(layer_bytes), embedding, lm_head, tied)
 

@@ -15,11 +15,13 @@ from pxd.units import cdiv
 MAX_IMAGE_TOKENS = 4096
 """Larger images are scaled down where the processor has a limit of pixels, as Qwen's has. It is
 also llama.cpp's default. Qwen's own limit is four times as high, and so is the memory for it."""
-ENCODED_IMAGES, MIN_CACHE_BYTES = 2, 16 << 20
+ENCODED_IMAGES = 2
+MIN_CACHE_BYTES = 16 << 20
 """Executors keep the embeddings of so many images of the largest size, or of more small ones."""
 
 PIXEL_COPIES = 3
-HIDDEN_COPIES, INNER_COPIES = 12, 3
+HIDDEN_COPIES = 12
+INNER_COPIES = 3
 """How many arrays of a patch's pixels, hidden state and MLP exist at the peak."""
 BASE_BYTES = 32 << 20
 
@@ -42,6 +44,7 @@ def vision_cost(
     text_hidden = fields.count("hidden_size")
     hidden, inner = _widths(encoder)
     patch = _number(encoder, "patch_size", 16)
+    # The input values of one patch, in three color channels.
     pixels = 3 * patch**2 * _number(encoder, "temporal_patch_size", 1)
     tiles, patches, tokens = _largest_image(config, processor, patch)
     if tiles > 1:
@@ -66,6 +69,7 @@ def vision_weights(config: Mapping[str, Any], text_hidden: int, deepstack: int =
     encoder = config["vision_config"]
     family = str(config.get("model_type"))
     hidden, inner = _widths(encoder)
+    # A gated MLP has three matrices. Attention, below, always has four.
     matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
     layers = _number(encoder, "depth", _number(encoder, "num_hidden_layers", 27))
     projector = hidden * text_hidden * _number(config, "scale_factor", 1) ** 2
@@ -97,6 +101,7 @@ def _largest_image(
         case "idefics3" | "smolvlm":
             patches = max(1, side // patch) ** 2
             across = cdiv(_number(size, "longest_edge", 4 * side), side)
+            # A grid of tiles, plus the whole image scaled down.
             tiles = across**2 + 1 if processor.get("do_image_splitting", True) else 1
             return tiles, patches, cdiv(tiles * patches, _number(config, "scale_factor", 2) ** 2)
         case "gemma3":
@@ -107,6 +112,7 @@ def _largest_image(
         case "mistral3":
             patches = max(1, _number(size, "longest_edge", side) // patch) ** 2
             return 1, patches, cdiv(patches, _number(config, "spatial_merge_size", 2) ** 2)
+    # All other families are treated like Qwen, which merges a square of patches into one token.
     merged = _number(encoder, "spatial_merge_size", 2) ** 2
     limit = processor.get("max_pixels") or size.get("longest_edge")
     processor_limit = limit // (merged * patch**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS

@@ -27,6 +27,7 @@ def with_weights(
     cost: ModelCost, layers: Sequence[LayerWeights], formats: WeightSizes
 ) -> ModelCost:
     """Return `cost` with the sizes and FLOPs of `layers`. Expert counts come from `cost`."""
+    # For layers that have expert tensors although the config calls them dense.
     default_counts = max(filter(None, cost.experts), key=lambda counts: counts.total, default=None)
     experts: list[Experts | None] = []
     active_parameters = []
@@ -42,6 +43,7 @@ def with_weights(
     stored_bytes = max(1, sum(layer.size for layer in layers))
     parameters = sum(layer.parameters for layer in layers)
     is_quantized = any(layer.quantized for layer in layers)
+    # How much the weights grow when dequantized. `ModelCost` accepts 1 to 1000.
     expansion = formats.plain.size(parameters) / stored_bytes if is_quantized else 1.0
     return replace(
         cost,

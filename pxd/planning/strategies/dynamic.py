@@ -1,9 +1,13 @@
-"""Allocates layers as Parallax v0.1.2 does, weighing concurrency against latency.
+"""Divides nodes into pipelines with the "dp" allocator of Parallax v0.1.2.
 
-Of all numbers of pipelines k it takes the one with the largest k²/s, where s is the fewest stages
-that build k pipelines; of equals the smallest k. Up to `EXACT_NODES` nodes s is exact, as far as
-layers are equal and a pipeline's nodes stand in canonical order. Beyond, s is the best that
-`pxd.planning.strategies.packing` and a search of `SEARCH_STEPS` states find.
+More pipelines serve more requests, and fewer stages per pipeline answer sooner. So k pipelines with
+s stages in total score k / (s / k) = k²/s. For each k, `PipelinePacker` looks for the fewest
+stages, and the best score wins.
+
+The search only picks groups: the nodes of each pipeline, as indices into the nodes sorted by
+capacity. It counts capacity in pieces, the runs of layers that cannot be split, and takes all
+pieces to be equally large. `SortedNodes.place_layers` then assigns layers by their true sizes,
+which may fail.
 """
 
 from collections.abc import Sequence
@@ -16,9 +20,13 @@ from pxd.planning.strategies.input_order import Capacity, SortedNodes
 from pxd.planning.strategies.packing import Groups, PipelinePacker, fit
 
 EXACT_NODES = 14
+"""Up to this many nodes, the search is exhaustive."""
 SEARCH_STEPS = 15_000
-_STEPS_BEYOND_A_WALK = 500
-"""The steps that one search may take after the first walk through all nodes."""
+"""With more nodes, no further attempt starts once so many search states were visited."""
+_BACKTRACKING_STEPS = 500
+"""The states that one attempt may visit, in addition to one for each node."""
+_SKIP_DIVISOR = 3
+"""After a failed attempt, the bounded search skips a third of the stage counts that remain."""
 
 
 def dynamic(
@@ -29,12 +37,17 @@ def dynamic(
     The order of `offers` does not matter. Raises ValueError for two offers of one node.
     """
     candidates: list[tuple[Placement, ...]] = []
+    # First assume pieces of the mean size. If a group then turns out too small (None), search again
+    # with every piece counted as the largest.
     for cautious in (False, True):
-        inputs = SortedNodes(model, offers, settings, cautious=cautious)
-        search = exact_groups if len(inputs.nodes) <= EXACT_NODES else bounded_groups
-        cut = [inputs.cut(members) for members in search(inputs.capacities, inputs.pieces)]
-        candidates.append(tuple(placement for placement in cut if placement is not None))
-        if None not in cut:
+        sorted_nodes = SortedNodes(model, offers, settings, cautious=cautious)
+        search = exact_groups if len(sorted_nodes.nodes) <= EXACT_NODES else bounded_groups
+        placements = [
+            sorted_nodes.place_layers(members)
+            for members in search(sorted_nodes.capacities, sorted_nodes.pieces)
+        ]
+        candidates.append(tuple(placement for placement in placements if placement is not None))
+        if None not in placements:
             break
     candidates.append(greedy(model, offers, settings))
     return max(candidates, key=balance)
@@ -47,7 +60,10 @@ def balance(pipelines: Sequence[Sequence[object]]) -> Fraction:
 
 
 def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
-    """Return the groups of nodes with the largest k²/s. Each group holds all `pieces`."""
+    """Return the groups of nodes with the largest k²/s. Each group holds all `pieces`.
+
+    Among equal scores, the fewest pipelines win.
+    """
     packer = PipelinePacker(capacities, pieces)
     best: Groups = []
     for num_pipelines in range(packer.max_pipelines, 0, -1):
@@ -69,20 +85,22 @@ def bounded_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
     packer = PipelinePacker(capacities, pieces)
     num_nodes = len(capacities)
     best: Groups = []
+    # Start from greedy packings, which complete a pipeline with the best-fitting node or pair of
+    # nodes. Long pipelines can lower the score, so also try only the shortest ones.
     for pairs in (False, True):
         groups = sorted(fit(capacities, pieces, pairs=pairs), key=len)
         prefixes = [groups[: count + 1] for count in range(len(groups))]
         best = max([best, *prefixes], key=balance)
     for num_pipelines in range(packer.max_pipelines, 0, -1):
         num_stages = packer.fewest_stages(num_pipelines)
-        # With more stages these pipelines are no better than what they have to beat.
+        # The largest s for which k²/s still beats the best score.
         max_stages = (
             min(num_nodes, ceil(num_pipelines**2 / balance(best)) - 1) if best else num_nodes
         )
         while num_stages <= max_stages and packer.steps < SEARCH_STEPS:
-            better = packer.build(num_pipelines, num_stages, limit=num_nodes + _STEPS_BEYOND_A_WALK)
+            better = packer.build(num_pipelines, num_stages, limit=num_nodes + _BACKTRACKING_STEPS)
             if better is not None:
                 best = better
                 break
-            num_stages += max(1, (max_stages - num_stages) // 3)
+            num_stages += max(1, (max_stages - num_stages) // _SKIP_DIVISOR)
     return best

@@ -5,6 +5,9 @@ multiset of nodes used (nodes with equal budgets are interchangeable): the state
 farthest cut reached, which is exact because a stage that starts later never ends earlier. The
 number of states kept per chain length is bounded, so that many different nodes are searched by
 beam; up to 12 nodes, or more where some are equal, are searched exactly.
+
+A cut is a layer boundary at which the model may be split, and a `position` is its index in
+`sizes.cuts`. Nodes with equal budgets are of one kind.
 """
 
 import functools
@@ -13,6 +16,7 @@ from collections.abc import Mapping
 from pxd.planning.capacity import Budget, StageSizes
 
 _EXTENSIONS = 250_000
+"""Roughly how many times a search may extend a chain by a node. This sets the beam width."""
 _MIN_BEAM = 16
 
 _Counts = tuple[int, ...]
@@ -41,6 +45,7 @@ def farthest_placement(
         spent = sum(count * kind.weights for count, kind in zip(counts, kinds, strict=True))
         return -chains[counts][0], spent, counts
 
+    # Each round extends all chains by one node, until one reaches the end of the model.
     while chains and farthest[0] < len(sizes.cuts) - 1:
         shorter = chains
         chains = {}
@@ -57,4 +62,5 @@ def farthest_placement(
         if len(chains) > beam_width:
             chains = {counts: chains[counts] for counts in sorted(chains, key=rank)[:beam_width]}
         farthest = max([farthest, *chains.values()], key=lambda chain: chain[0])
-    return sizes.cuts[farthest[0]], farthest[1]
+    cut_index, node_ids = farthest
+    return sizes.cuts[cut_index], node_ids

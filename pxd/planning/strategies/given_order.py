@@ -2,7 +2,10 @@
 
 Layers are given out in proportion to compute, capped by capacity (water-filling, after the layer
 allocator of Parallax v0.1.2), and the boundaries then moved as little as exact sizes demand: fast
-by `clamp`, which may miss a cut that exists, and exactly by `cut_placement`.
+by `clamp`, which may miss a split that exists, and exactly by `cut_placement`.
+
+A cut is a layer boundary at which the model may be split (`sizes.cuts`), and a piece is what lies
+between two neighboring cuts.
 """
 
 import math
@@ -37,6 +40,7 @@ def water_fill(
             for capacity, floor, speed in zip(capacities, minimums, compute, strict=True)
         ]
 
+    # Bisect for λ, the `level` at which the shares sum to `layers`.
     low = 0.0
     high = max(
         (capacity / speed for capacity, speed in zip(capacities, compute, strict=True)), default=0.0
@@ -64,7 +68,7 @@ def cut_placement(
     """Return layer ranges that cover the model, at least one layer for each node in this order.
 
     The ranges are as proportional to `compute` as sizes and allowed cuts permit: they minimize
-    the squared distance from water-filling with layers of mean size. Returns None only if no cut
+    the squared distance from water-filling with layers of mean size. Returns None only if no split
     fits this order. Takes at most len(budgets) * len(cuts)^2 steps.
     """
     model = sizes.model
@@ -76,7 +80,7 @@ def cut_placement(
         memory = layer_capacity(budget.weights, model, embedding=index == 0, lm_head=index == last)
         kv = budget.kv * model.layers // kv_bytes if kv_bytes else model.layers
         capacities.append(max(1, min(memory, kv, budget.layers)))
-    # Unequal layers can make the estimate fall short although an exact cut exists.
+    # Unequal layers can make the estimate fall short although an exact split exists.
     targets = water_fill(capacities, compute, model.layers, minimum=1) or capacities
     # For each cut that the stages so far can reach: the distance, and where they end.
     best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, (0,))}
@@ -98,7 +102,7 @@ def clamp(sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]) 
     """Return layer ranges that end near `targets` (indices of cuts), at least one piece per node.
 
     Returns None on failure. If some pieces are too large for some nodes, that can happen even
-    though a valid cut exists.
+    though a valid split exists.
     """
     cuts = sizes.cuts
     goal = len(sizes.cuts) - 1
@@ -116,6 +120,7 @@ def clamp(sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]) 
     start = 0
     for stage, budget in enumerate(budgets):
         min_end = max(start + 1, earliest_starts[stage + 1])
+        # Leave one piece for each later stage.
         max_end = min(sizes.reach(budget, start), goal - (len(budgets) - 1 - stage))
         if min_end > max_end:
             return None

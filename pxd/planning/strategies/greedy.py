@@ -3,6 +3,10 @@
 With three differences: the node that a pipeline starts and ends with pays for both ends; a node
 that has no memory for `lm_head` still counts in full as a stage before the last; a pipeline is cut
 by exact sizes, and gets one more node if the estimate was too optimistic.
+
+Nodes are indices into `SortedNodes`. Capacities count pieces, the runs of layers that cannot be
+split: `plain` as a middle stage, and `embedding`, `lm_head` or `both` beside those ends of the
+model.
 """
 
 from collections.abc import Sequence
@@ -33,20 +37,20 @@ def _next_pipeline(inputs: SortedNodes, unused: Sequence[int]) -> tuple[set[int]
     if sum(inputs.capacities[node].plain for node in unused) < inputs.pieces:
         return None
     alone = _alone(inputs, unused)
-    if alone is not None and (placement := inputs.cut([alone])) is not None:
+    if alone is not None and (placement := inputs.place_layers([alone])) is not None:
         return {alone}, placement
     members: list[int] = []
-    missing = inputs.pieces
+    missing_pieces = inputs.pieces
     for node in unused:
         capacity = inputs.capacities[node]
-        closes = (capacity.lm_head if members else capacity.both) >= missing
-        if closes and (placement := inputs.cut([*members, node])) is not None:
+        can_be_last = (capacity.lm_head if members else capacity.both) >= missing_pieces
+        if can_be_last and (placement := inputs.place_layers([*members, node])) is not None:
             return {*members, node}, placement
         # One piece always stays for the node that will hold `lm_head`.
-        still_missing = max(1, missing - (capacity.plain if members else capacity.embedding))
-        if closes or still_missing < missing:
+        still_missing = max(1, missing_pieces - (capacity.plain if members else capacity.embedding))
+        if can_be_last or still_missing < missing_pieces:
             members.append(node)
-            missing = still_missing
+            missing_pieces = still_missing
         if len(members) == inputs.pieces:
             break
     return None

@@ -60,14 +60,15 @@ class SortedNodes:
         self._budgets = [budgets[node] for node in self.nodes]
         self._tflops = [tflops for tflops, _ in known_speeds(usable)]
 
-    def cut(self, members: Sequence[int]) -> Placement | None:
-        """Return the nodes with these indices as one pipeline in this order, water-filled by
-        compute.
+    def place_layers(self, members: Sequence[int]) -> Placement | None:
+        """Return a pipeline over the nodes with these indices, in this order.
 
-        None if no cut of the model fits them, each with at least one layer.
+        Nodes get layers in proportion to their compute, as far as memory allows. Returns None if no
+        split fits them, each with at least one layer.
         """
         budgets = [self._budgets[index] for index in members]
         speeds = [self._tflops[index] for index in members]
+        # Try the fast heuristic first, and then the exact search.
         ranges = clamp(self._sizes, budgets, self._targets(members, speeds))
         if ranges is None:
             ranges = cut_placement(self._sizes, budgets, speeds)
@@ -104,6 +105,7 @@ def _whole_model(sizes: StageSizes, *, cautious: bool) -> Budget:
 
 
 def _capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> Capacity:
+    """Count the pieces that fit into `budget`, given that all `pieces` together need `whole`."""
     limits = [budget.kv * pieces // whole.kv] if whole.kv else []
     if budget.layers < model.layers:
         limits.append(budget.layers * pieces // whole.layers)

@@ -3,6 +3,10 @@
 The dynamic program of Parallax v0.1.2: nodes in canonical order, each skipped, given to an open
 pipeline or starting one. It is walked depth first for a given number of stages, states that have
 failed are remembered, and those that the largest nodes left cannot complete are cut off.
+
+Canonical order is largest first. Capacities count pieces, the runs of layers that cannot be split:
+`plain` as a middle stage, and `embedding`, `lm_head` or `both` beside those ends of the model. A
+"loss" is the number of pieces that such an end displaces.
 """
 
 from bisect import bisect_left, insort
@@ -70,6 +74,7 @@ class PipelinePacker:
         the open pipeline that needs least, then to start a pipeline. With a `limit` on the states
         visited, the order is reversed, so that all pipelines close at about the same time.
         """
+        # For each state, the most stages with which it has failed. It also fails with fewer.
         failed: dict[tuple[int, tuple[int, ...], int], int] = {}
         root = _State(0, [], pipelines, stages, [])
         stack = [(root, self._successors(root, balanced=limit is not None))]
@@ -105,6 +110,7 @@ class PipelinePacker:
         new: list[_Open] = [(self._pieces, [])] if state.unstarted else []
         # Among pipelines with equal needs, only the first is tried.
         distinct = {pipeline[0]: pipeline for pipeline in reversed(state.opened)}
+        # None stands for skipping the node.
         options = [*new, *distinct.values(), None]
         size = self._nodes[state.node]
         for pipeline in options if balanced else reversed(options):
@@ -182,6 +188,7 @@ def _closing_nodes(
     waste = 0 if alone is None else capacities[alone].lm_head - missing
     if not pairs or (best and waste == 0):
         return best
+    # Two pointers over the sorted nodes find the pair with the least excess.
     large, small = 0, len(nodes) - 1
     while large < small:
         size = capacities[nodes[large]].plain

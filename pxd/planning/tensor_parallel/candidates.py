@@ -1,4 +1,10 @@
-"""Lists the groups that some offers could form, with their shares and their all-reduce times."""
+"""Lists the groups that some offers could form, with their shares and their all-reduce times.
+
+An offer is one device. A tensor-parallel group is several offers, its ranks, that run one stage
+together. Each layer is divided into `units`, usually KV heads, and a rank's share is how many it
+holds. The collective does the all-reduces: NCCL, MLX's JACCL (RDMA) or ring, or pxd's own TLS
+links.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
@@ -63,10 +69,12 @@ class Candidates:
         ]
         if not pairs or any(self.joins(a, b) for a, b, _ in pairs):
             return None
+        # Report the pair that comes closest: a direct one, if there is any.
         a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
         return NoGroup("wireless" if path.direct else "indirect", (a.node, b.node))
 
     def joins(self, a: NodeOffer, b: NodeOffer) -> bool:
+        """Whether the link between two offers allows a group: it must be direct and wired."""
         path = self.path(a, b)
         return path.direct and not path.wireless
 
@@ -89,7 +97,9 @@ class Candidates:
             seconds = RDMA_S
             bandwidth = BANDWIDTHS[collective]
         elif collective == "ring":
+            # A ring all-reduce takes 2(n - 1) steps.
             seconds *= 2 * (len(ranks) - 1)
+        # Links are timed with `TOKEN_BYTES`. Add the transfer of what this model sends beyond that.
         extra_bytes = sent_bytes(self._inputs.model, len(ranks), collective) - TOKEN_BYTES
         seconds += max(0, extra_bytes) / (bandwidth * 1e9)
         seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
@@ -124,6 +134,8 @@ class Candidates:
 
         def max_share(rank: int, id: str) -> int:
             def exceeds(share: int) -> bool:
+                # Sizes depend only on the share and on being rank 0, so treat all others as one
+                # rank.
                 shares = (units - share, share) if rank else (share, units - share)
                 sizes = self._sizes.of_rank(Shard(min(rank, 1), shares), offers[0].executor)
                 return not sizes.fits(budgets[id], 0, model.layers)

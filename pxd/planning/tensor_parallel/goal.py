@@ -1,4 +1,8 @@
-"""Defines what the choice of TP groups depends on, and its result."""
+"""Defines what the choice of TP groups depends on, and its result.
+
+A TP (tensor-parallel) group is several devices, its ranks, that run one stage together. They
+all-reduce over a collective: a native backend such as NCCL or, if that is not possible, TLS.
+"""
 
 from typing import Annotated, Literal
 

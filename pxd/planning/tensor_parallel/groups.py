@@ -65,6 +65,7 @@ def group_id(ranks: Iterable[Rank]) -> str:
 
 def ranks_of(name: str) -> tuple[Rank, ...]:
     """The inverse of `group_id`. The id of an offer has one rank."""
+    # "a*2+b*1" splits into ["a", "2", "b", "1", ""].
     parts = re.split(r"\*([1-9][0-9]{0,3})(?:\+|\Z)", name)
     ranks = tuple(zip(parts[::2], map(int, parts[1::2]), strict=False))
     return ranks if len(ranks) > 1 and not parts[-1] else ((name, 1),)
@@ -94,12 +95,15 @@ def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
         return cdiv(size * share, total_shares)
 
     def kv_part(size: int) -> int:
+        """Return the rank's part of a KV size, which is at least one KV head."""
         return max(part(size), cdiv(size, sharding.kv_heads or total_shares))
 
+    # `sharding.replicated_bytes` may be empty. Missing entries count as 0.
     padded = (*sharding.replicated_bytes, *[0] * model.layers)
     replicated_bytes = map(min, padded, model.layer_bytes)
     kv = model.kv_bytes_per_token
     state = model.state_bytes
+    # Only rank 0 holds `lm_head` and the vision encoder.
     lm_head = 0 if shard.rank else model.lm_head_bytes
     return msgspec.structs.replace(
         model,

@@ -2,6 +2,9 @@
 
 The rest of the planner then treats each as one device. A device that finds no partners serves
 alone, and so do all if the model does not fit into groups. Partners have the same `--layers`.
+
+An offer is one device, and its `ranks` is the group size that its node's `--tp` asks for.
+`goal.waits` holds back new groups while stages are "loading" or the model is "busy".
 """
 
 from collections import Counter
@@ -31,6 +34,7 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
         return GroupingChoice(with_kept_context(basis))
     asking = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
     candidates = Candidates(inputs, asking, goal.without_backends)
+    # Keep the previous groups whose devices still ask for that size and for the same layers.
     before = (ranks_of(name) for placement in basis.previous for name, _, _ in placement)
     kept = (
         candidates.linked(ranks)
@@ -41,19 +45,22 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     groups: list[Group] = []
     free = dict(asking)
     for group in filter(None, kept):
-        _take(group, groups, free, goal)
+        _claim_group(group, groups, free, goal)
     serving = {offer for placement in basis.previous for offer, _, _ in placement}
     for alike in candidates.alike():
         for members in _partner_sets([offer for offer in alike if offer.id in free], candidates):
-            # A node that returns would have the others drop what they load, while nothing answers.
+            # Otherwise a returning node would make its partners drop the stages that they are
+            # loading, and prolong the outage.
             if goal.waits == "loading" and len({offer.node for offer in members}) > 1:
                 continue
+            # A busy model gets a group only as an extra pipeline: on unused devices, and if its
+            # number of pipelines is not limited.
             if goal.waits == "busy" and (
                 basis.max_pipelines or any(offer.id in serving for offer in members)
             ):
                 continue
             if new := candidates.of(members):
-                _take(new, groups, free, goal)
+                _claim_group(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
     why = _why_ungrouped(inputs, goal, [*free.values()]) if free else None
     if groups and holds_model(grouped):
@@ -63,7 +70,7 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     return GroupingChoice(with_kept_context(basis), why_no_group=why)
 
 
-def _take(
+def _claim_group(
     group: Group, groups: list[Group], free: dict[str, NodeOffer], goal: GroupingGoal
 ) -> None:
     """Add `group` to `groups` and claim its offers, unless one is taken or the group has failed."""
@@ -99,6 +106,7 @@ def _why_ungrouped(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOf
     units = sharding.units
     if units < 2:
         return NoGroup("unsharded", detail=sharding.refusal)
+    # The group sizes among which the model's heads can be divided.
     possible = [n for n in range(2, units + 1) if not (sharding.equal_only and units % n)]
     if ranks not in possible:
         return NoGroup("tp-heads", ranks=ranks, count=min(possible, key=lambda n: abs(n - ranks)))

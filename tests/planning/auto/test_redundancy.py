@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.exact_search import best_partitions
 from pxd.planning.auto.local_search import LocalSearch
 from pxd.planning.auto.problem import Problem
@@ -107,7 +107,7 @@ def test_the_search_makes_the_last_two_one_only_for_much(
     inputs: PlanInputs, pipelines: int
 ) -> None:
     problem = Problem(inputs)
-    apart = [as_cut(problem, placement) for placement in APART]
+    apart = [score_placement(problem, placement) for placement in APART]
     improved = LocalSearch(problem, range(2)).improve(apart, 10_000_000)
     assert len(improved) == pipelines
     assert pipelines == 2 or value_of(improved) * NEAR > value_of(apart)

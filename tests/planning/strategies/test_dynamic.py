@@ -87,7 +87,7 @@ def test_valid_independent_of_order_and_never_worse_than_greedy(
 
 def valid_groups(inputs: SortedNodes, groups: list[list[int]]) -> bool:
     """Equal layers: every group can be cut exactly where the counts say so."""
-    return all(inputs.cut(group) is not None for group in groups)
+    return all(inputs.place_layers(group) is not None for group in groups)
 
 
 @given(with_small_ends(most=EXACT_NODES))
