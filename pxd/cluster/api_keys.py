@@ -1,8 +1,8 @@
-"""Holds the cluster's API keys, as a map of `pxd.cluster.replicated`.
+"""Holds the cluster's API keys, in a table that the members exchange and merge.
 
-A key can only be revoked, never changed or restored. The `MAX_API_KEYS` keys that were made last
-count. So a key whose revocation is pushed out by newer keys does not return with a member that was
-away.
+A key can be revoked, but never changed or restored. The table keeps the `MAX_API_KEYS` newest keys,
+revoked or not. If revoked keys were evicted first, a member that had been away could bring one back
+as valid.
 """
 
 import hashlib
@@ -43,6 +43,8 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     no_load: bool = False
     """Whether it may use only models that are loaded."""
 
+    # The rest implements `replicated.Entry`, which merging needs.
+
     @property
     def key(self) -> bytes:
         return self.hash
@@ -53,9 +55,11 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def rank(self) -> tuple[bool, int]:
+        # Evict by age alone; the module's docstring says why.
         return True, self.created
 
     def later(self, other: "ApiKey") -> "ApiKey":
+        # `revoked` is the first field, so the revoked copy of a key is the greater one.
         return max(self, other)
 
 
@@ -90,7 +94,7 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
         return entries[0] if len(entries) == MAX_API_KEYS and _is_valid(entries[0], now) else None
 
     def merge(self, others: Iterable[ApiKey], max_stamp: int = MAX_COUNT) -> "ApiKeyTable":
-        """Return a new table that also has `others`; see `replicated.merge`."""
+        """Return a new table that also has `others`, except keys created after `max_stamp`."""
         return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
 
 

@@ -1,7 +1,8 @@
-"""Merges the members' lists of banned nodes. The order of merging does not matter.
+"""Holds the list of banned nodes, which the members exchange and merge.
 
-If two entries name the same peer, the greater (stamp, banned, by, name) counts. Tables that have
-heard the same entries are equal as long as no more than `MAX_BANS` peers were ever named.
+There is one entry per peer. To lift a ban, a newer entry with `banned=False`, a pardon, replaces
+it. An entry's stamp is a logical clock, and the greater one wins. The order of merging does not
+matter as long as at most `MAX_BANS` peers were ever named.
 """
 
 import hashlib
@@ -29,6 +30,7 @@ class Ban(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def order(self) -> tuple[int, bool, str, str]:
+        """Decides between two entries about one peer: the greater wins, so a ban wins a tie."""
         return self.stamp, self.banned, self.by, self.name
 
 
@@ -63,13 +65,13 @@ class BanTable:
         return self._bans.get(peer)
 
     def next(self, peer: str, *, banned: bool, by: str, name: str = "") -> Ban:
-        """Make an entry that replaces the present one about `peer`."""
+        """Return an entry that will replace the one about `peer` when it is merged."""
         return Ban(peer, min(self._max_stamp() + 1, MAX_COUNT), banned, by, name)
 
     def merge(self, others: Iterable[Ban], ceiling: int = MAX_COUNT) -> "BanTable":
         """Return a new table that also has `others`.
 
-        Entries with a stamp above `ceiling` are ignored; see `max_count`.
+        Stamps above `ceiling` are ignored, or a malicious member could use up all stamps.
         """
         merged = dict(self._bans)
         for ban in others:

@@ -1,4 +1,8 @@
-"""Defines why a model does not serve, or takes no images. `pxd/views/causes.py` has the words."""
+"""Defines the reasons why a model does not serve, or takes no images.
+
+A reason travels in the leader's plan as data, a `Cause`, so that code can act on it.
+`pxd/views/causes.py` turns it into a sentence.
+"""
 
 from typing import Annotated, Literal
 
@@ -8,6 +12,7 @@ from pxd.planning.model import Shortage
 from pxd.wire import Count, Name, Reason
 
 MAX_SOFTWARE = 64
+"""The maximum number of different software setups for which a model's support is listed."""
 MAX_NAMED = 16
 """How many models, pipelines, or stages of a pipeline a cause names."""
 
@@ -42,7 +47,11 @@ class StageStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Support(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Whether the nodes whose records name `software` run a model."""
+    """Whether the nodes with one software setup can run a model.
+
+    `software` identifies the setup: the installed executors, and whatever else decides which models
+    they run. `problem` is empty if the model runs fully.
+    """
 
     software: Annotated[str, msgspec.Meta(max_length=64)]
     problem: Literal["", "text-only", "refused", "other-cuts", "no-answer"] = ""
@@ -61,23 +70,22 @@ Supports = Annotated[tuple[Support, ...], msgspec.Meta(max_length=MAX_SOFTWARE)]
 Stages = Annotated[tuple[StageStatus, ...], msgspec.Meta(max_length=MAX_NAMED)]
 
 CauseCode = Literal[
-    # These pass by themselves. The leader is `planning` or `describing`; the model waits for its
-    # `turn` after `models`, or for their `unload`; it is being `replaced` by them.
-    "planning",
-    "describing",
-    "turn",
-    "unload",
-    "replaced",
-    # The `pipelines` are not ready.
+    # Temporary: these end by themselves.
+    "planning",  # The leader has yet to plan the model.
+    "describing",  # The leader waits for a node to report the model's sizes.
+    "turn",  # The model waits for its turn after `Cause.models`.
+    "unload",  # It waits for `Cause.models` to be unloaded.
+    "replaced",  # `Cause.models` are replacing it.
+    # The stages in `Cause.pipelines` are not ready.
     "stages",
-    # There is a `shortage`. A `crowded` model would fit without `models`; a model on demand
-    # has no `shortage` then, and these are the pinned ones.
+    # The model does not fit; `Cause.shortage` has the details.
     "no-executor",
     "no-memory",
+    # It would fit without `Cause.models`. For a model that is loaded on demand, those are the
+    # pinned models, and there is no `Cause.shortage`.
     "crowded",
-    # No node runs it, for the reasons in `support`; or its plan had the flaw in `detail`.
-    "unsupported",
-    "bad-plan",
+    "unsupported",  # No node can run it, for the reasons in `Cause.support`.
+    "bad-plan",  # Its plan was invalid, as `Cause.detail` explains.
     # Why it takes no images.
     "text-model",
     "vision-off",

@@ -1,7 +1,8 @@
-"""Tracks the demand for each model, from the members' records.
+"""Tracks which models are in use, so that the leader can load and unload them on demand.
 
-Nodes' clocks differ, so records have no timestamps. Each node times changes by its own clock. Times
-are in seconds.
+Each node gossips one `ModelDemand` per model that its own clients ask for. This module sums them up
+into one `ModelUse` per model. Demands have no timestamps, because the nodes' clocks differ: each
+tracker notes by its own clock, in seconds, when it saw a demand change.
 """
 
 import math
@@ -26,9 +27,9 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
     used_at: float = -math.inf
     """When a node last started or stopped having requests for the model."""
     keep_alive: float = 0.0
-    """The idle seconds before unloading that this node asked for; infinite for no limit."""
+    """Idle seconds before unloading, as the latest requests asked; infinite for no limit."""
     stops: frozenset[tuple[str, int]] = frozenset()
-    """The commands that have just stopped it, each by its node and number."""
+    """Recent commands to stop the model, as (node id, number of the command)."""
 
     @property
     def waiting(self) -> bool:
@@ -54,7 +55,7 @@ def _update_use(
         tokens=max((demand.tokens for demand in busy or demands.values()), default=0),
         stops=frozenset((node, demand.stop) for node, demand in demands.items() if demand.stop),
     )
-    # Requests also end when their node dies.
+    # Restart the idle time. `busy` can change without a changed demand, when a node dies.
     if changed or use.busy != before.busy:
         keep_alives = [
             math.inf if demand.keep_alive is None else demand.keep_alive for demand in changed
@@ -71,6 +72,7 @@ class DemandTracker:
     """
 
     def __init__(self) -> None:
+        # The demands at the last `observe`, by (node id, model name).
         self._seen: dict[tuple[str, str], ModelDemand] = {}
         self._uses: dict[str, ModelUse] = {}
 
@@ -89,7 +91,7 @@ class DemandTracker:
                 demand for node, demand in demands.items() if demand != self._seen.get((node, name))
             ]
             uses[name] = _update_use(uses.get(name, ModelUse()), demands, changed, now)
-        ranked = sorted(uses.items(), key=lambda pair: (pair[1].busy, pair[1].used_at))
+        ranked = sorted(uses, key=lambda name: (uses[name].busy, uses[name].used_at))
         self._seen = seen
-        self._uses = dict(ranked[-MAX_REMEMBERED:])
+        self._uses = {name: uses[name] for name in ranked[-MAX_REMEMBERED:]}
         return self._uses

@@ -2,6 +2,9 @@
 
 A plan lists the members that its leader could reach, and only those switch to it. When a partition
 heals, each side therefore keeps its plan until the leader has fetched and merged them all.
+
+Plans are ordered by their epoch: (term, leader, version). A member's `record.plan` is only the
+epoch of its plan. A member is `live` if its state is "alive" or "suspect".
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,21 +26,24 @@ def diverged_members(plan: Plan | None, members: Members) -> dict[str, Epoch]:
     listed = set(plan.members) if plan else set()
     diverged = {}
     for peer, member in members.items():
-        held = member.record.plan
-        if held is None or not member.live:
+        peer_epoch = member.record.plan
+        if peer_epoch is None or not member.live:
             continue
         is_left_out = member.state == "alive" and peer not in listed
-        if plan is None or held > plan.epoch or (held < plan.epoch and is_left_out):
-            diverged[peer] = held
+        # A member never goes back to an older plan, and takes a newer one only if it is listed.
+        if plan is None or peer_epoch > plan.epoch or (peer_epoch < plan.epoch and is_left_out):
+            diverged[peer] = peer_epoch
     return diverged
 
 
 def must_reissue(plan: Plan, next_epoch: Epoch, members: Members) -> bool:
     """Whether the leader has to publish a new plan even if no model changes."""
     live = {peer for peer, member in members.items() if member.live}
+    # The plan must list every reachable member, and none that has gone. Suspects are optional.
     if not set(reachable_members(members)) <= set(plan.members) <= live:
         return True
-    return any(held < next_epoch for held in diverged_members(plan, members).values())
+    # A new plan brings a diverged member back only if it is newer than that member's.
+    return any(peer_epoch < next_epoch for peer_epoch in diverged_members(plan, members).values())
 
 
 def can_merge(
@@ -50,15 +56,18 @@ def can_merge(
     """
     settings_digest = members[leader].record.access_digest
     for epoch in epochs:
+        # Wait for the plan itself, and for a term in which this leader's plans would beat it.
         if epoch not in fetched or (epoch.term, epoch.leader) > (term, leader):
             return False
         for peer in fetched[epoch].members:
             member = members.get(peer)
             if member is None:
                 return False
+            # Do not wait for a member that has left or whose process is known to have ended.
             if peer == leader or member.state == "left" or member.vanished:
                 continue
             record = member.record
+            # An older epoch suggests that the member's latest record has not arrived yet.
             is_stale = record.plan is not None and record.plan < epoch
             if member.state != "alive" or is_stale or record.access_digest != settings_digest:
                 return False

@@ -1,4 +1,9 @@
-"""Says what the drain of a node does to the models that need it."""
+"""Determines what draining a node does to the models that run on it.
+
+New plans leave out a drained node. Its pipelines become *retiring*: they serve until a replacement
+is ready, so a model that fits nowhere else blocks the drain. A *forced* drain stops the node's
+stages at once instead. Nodes are given by their peer ids.
+"""
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, Plan
@@ -18,7 +23,7 @@ def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
         # An on-demand model is soon unloaded if it does not fit.
         if not is_on_node or model.state == "stopped" or model.on_demand:
             continue
-        # An outgoing model stays until another one serves.
+        # An outgoing model is being replaced by other models, so any of them can take over.
         successors = models if model.state == "outgoing" else (model,)
         if not any(_gets_pipeline(successor, members) for successor in successors):
             blocking.append(model.name)
@@ -30,14 +35,18 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
     useless."""
     if model.all_pipelines or _gets_pipeline(model, members):
         return False
-    forced = {
+    force_drained = {
         node for node, member in members.items() if member.live and member.record.drain_forced
     }
+    # Find the nodes on which the model ran before.
     placements = model.basis.previous if model.basis else ()
     previous_nodes = {
-        node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
+        node_and_device(device_id)[0]
+        for placement in placements
+        for device_id in devices_of(placement)
     }
-    return bool(forced & previous_nodes if previous_nodes else forced)
+    # If it is not known to have run anywhere, any forced drain may be the cause.
+    return bool(force_drained & previous_nodes if previous_nodes else force_drained)
 
 
 def _gets_pipeline(model: ModelPlan, members: Members) -> bool:

@@ -1,4 +1,8 @@
-"""Lists the kinds of executor, and picks the one whose memory use a plan assumes on a device."""
+"""Lists the kinds of executor, and picks the one whose memory use a plan assumes on a device.
+
+An executor is the process that runs a stage, with one inference engine. A device lists its
+executors from the preferred one to the fallback.
+"""
 
 import msgspec
 
@@ -17,12 +21,12 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     title: str  # its name for people
     distribution: str = ""  # on PyPI, if that is not the kind's name
     preferred_on: tuple[str, ...] = ()
-    """Makes it an addition to the kind that measures a node: on these kinds of device it runs the
-    models that it can. See `pxd/executors/client/fallbacks.py`."""
-    uses_cpu_beside_gpus: bool = False  # whether it is fast enough there to do so unasked
+    """The kinds of device on which it is tried first. The node's main executor still measures the
+    device, and runs what this one cannot. See `pxd/executors/client/fallbacks.py`."""
+    uses_cpu_beside_gpus: bool = False  # whether a node with GPUs offers its CPU by default
     needs_torch: bool = True
     for_one_model: bool = False  # whether a process that has described a model can run no other
-    skips_layers: bool = True  # whether it supports `Engine.skip_to`
+    skips_layers: bool = True  # whether a loaded stage can skip its first layers
     gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
     expands_quantized: bool = False  # whether quantized weights take as much memory as plain ones
     offloads_experts: bool = False  # whether routed experts can stay in the memory of a GPU's host
@@ -76,15 +80,21 @@ def executors_for(device: Device, cost: ModelCost) -> tuple[str, ...]:
 
 
 def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCost) -> str:
-    """Return the executor whose memory use a plan assumes on a device; empty if there is none."""
+    """Return the executor whose memory use a plan assumes on a device; empty if there is none.
+
+    `device` is an index into `record.devices`, and `model` is the model's name.
+    """
     offered = record.devices[device]
+    # If all executors have refused the model, consider all that read its format.
     kinds = executors_for(offered, cost) or offered.executors_of(cost.gguf)
     running = {
         stage.executor for stage in record.stages if (stage.model, stage.device) == (model, device)
     }
     if not kinds:
         return ""
-    downgraded = kinds[-1] in running or any(
+    preferred = kinds[0]
+    fallback = kinds[-1]
+    downgraded = fallback in running or any(
         downgrade.model == model for downgrade in record.downgrades
     )
-    return kinds[-1 if downgraded else 0]
+    return fallback if downgraded else preferred

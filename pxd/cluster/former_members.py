@@ -1,9 +1,11 @@
 """Remembers the machines that have gone, long after membership has dropped them.
 
-Every record carries its node's list, and every node merges the lists of all members. So a node that
-joins later learns them, and a machine that is forgotten on one node is forgotten on all. Of two
-entries about one machine, the later incarnation counts, and then the greater `_RANK`. Clocks
-differ, so a node keeps the time that it noted first.
+Each node gossips its own list and merges those of all members, so a node that joins later learns of
+them too. A deleted entry would come back that way. To forget a machine, its entry is therefore
+replaced by a tombstone, with the state "forgotten".
+
+Of two entries about one machine, the later incarnation (run of its daemon) wins, and then the
+greater `_RANK`. Clocks differ, so times decide nothing.
 """
 
 import hashlib
@@ -29,6 +31,7 @@ def former_member(
     """Build the entry for a node that has gone, from its last record. `at` is Unix time."""
     device = record.devices[0] if record.devices else None
     described = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
+    # `runs` are the ranges of layers on its disk, so this leaves out models without weights.
     models = (
         FormerModel(held.name, held.source, held.whole) for held in record.models if held.runs
     )
@@ -53,11 +56,10 @@ def forgotten(member: FormerMember, now: float) -> FormerMember:
 def merge(
     known: Iterable[FormerMember], live: Sequence[NodeRecord], banned: Container[str], now: float
 ) -> tuple[FormerMember, ...]:
-    """Merge entries, of which the earlier ones win a tie; `now` is in seconds since the epoch.
+    """Return one entry per former member. Of equal entries in `known`, the first wins.
 
-    Machines that are `live` or `banned` have no entry. One that runs under a new identity is
-    forgotten. At most `MAX_FORMER_MEMBERS` machines are kept, the dead before those that were
-    stopped, and as many forgotten ones; the latest of each.
+    `live` are the current members' records and `banned` are peer ids; neither get an entry. `now`
+    is Unix time. At most `MAX_FORMER_MEMBERS` machines are kept, and as many tombstones.
     """
     live_ids = {record.id for record in live}
     merged: dict[str, FormerMember] = {}
@@ -66,14 +68,17 @@ def merge(
             continue
         current = merged.get(entry.id)
         if current is None or _order(entry) > _order(current):
+            # Another node's clock may be ahead.
             merged[entry.id] = entry if entry.at <= now else msgspec.structs.replace(entry, at=now)
     if not merged:
         return ()
+    # A member with the same name and addresses is the same machine under a new identity.
     live_machines = {_machine_digest(record) for record in live} - {""}
     entries = [
         forgotten(entry, now) if entry.machine in live_machines else entry
         for entry in merged.values()
     ]
+    # The front of the list is evicted: machines that left on purpose, then the oldest.
     entries.sort(key=lambda entry: (entry.state != "left", entry.at, entry.id))
     shown = [entry for entry in entries if entry.state != "forgotten"][-MAX_FORMER_MEMBERS:]
     hidden = [entry for entry in entries if entry.state == "forgotten"][-MAX_FORMER_MEMBERS:]

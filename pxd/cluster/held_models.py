@@ -1,4 +1,8 @@
-"""Checks whether the nodes' partial copies of a model add up to the whole model."""
+"""Checks whether the nodes' partial copies of a model add up to the whole model.
+
+A node may store only some layers of a model. A `HeldModel` describes one node's copy: `runs` are
+its ranges of layers [start, end), and `fingerprint` identifies the revision.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -30,4 +34,5 @@ def is_complete(model: HeldModel, copies: Iterable[HeldModel]) -> bool:
     for start, end in sorted(run for held in same_revision for run in held.runs):
         if start <= covered_until:
             covered_until = max(covered_until, end)
+    # A model whose number of layers is unknown (0) is never complete.
     return covered_until >= model.layers > 0

@@ -1,4 +1,10 @@
-"""Changes which models the cluster serves. Records carry the choice, and the latest counts."""
+"""Pins and unpins models. A pinned model stays loaded even without requests.
+
+A `ModelChoice` holds the pinned `names`, the `outgoing` models, which serve only until the pinned
+ones do, and `sources`: the path or hub id behind each name. It is immutable. Each change makes a
+copy with the next `stamp`, nodes gossip it, and the greatest stamp wins. `by` is the id of the node
+that makes the change.
+"""
 
 from collections.abc import Iterable
 
@@ -19,10 +25,10 @@ class ChoiceError(Exception):
 def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
     """Return the latest choice, or an empty one if nothing was ever pinned.
 
-    Choices with a stamp above `max_stamp` are ignored; see `max_count`.
+    Stamps above `max_stamp` are ignored, or a malicious member could use up all stamps.
     """
     credible = (choice for choice in choices if choice and choice.stamp <= max_stamp)
-    return max(credible, default=ModelChoice(0, "", ()))
+    return max(credible, default=ModelChoice(stamp=0, by="", names=()))
 
 
 def use(
@@ -41,6 +47,7 @@ def use(
         names = (name,)
     elif name not in before:
         names = (*before, name)
+    # Stamp 0 marks a choice made before joining. It loses to any other, so it needs a real stamp.
     if names == before and current.stamp > 0:
         return current
     if len(names) > MAX_CHOSEN:
@@ -62,6 +69,7 @@ def _with_models(
 
 def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
     """Note where a model comes from, unless that is known or empty."""
+    # A new name goes first, so sources are ordered newest first. An existing source wins.
     known = ({name: source} if source else {}) | dict(choice.sources)
     needed = {*choice.names, *choice.outgoing}
     # Forget the oldest of those that are not needed.
@@ -79,6 +87,7 @@ def stop(current: ModelChoice, by: str, name: str) -> ModelChoice:
         message = f"the cluster does not serve {name!r}; {suggest_names(name, served(current))}"
         raise ChoiceError("unknown_model", message)
     names = tuple(other for other in current.names if other != stopped)
+    # With no pinned model left, the outgoing ones have no successor to wait for.
     outgoing = tuple(other for other in current.outgoing if other != stopped) if names else ()
     return _with_models(current, by, names, outgoing)
 
@@ -90,7 +99,7 @@ def without_source(current: ModelChoice, by: str, name: str) -> ModelChoice:
         stamp=current.stamp + 1,
         by=by,
         outgoing=tuple(other for other in current.outgoing if other != name),
-        sources=tuple(pair for pair in current.sources if pair[0] != name),
+        sources=tuple((model, source) for model, source in current.sources if model != name),
     )
 
 

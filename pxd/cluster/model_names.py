@@ -3,6 +3,9 @@
 A model's source says where its files are: a directory, a GGUF file, Ollama's manifest of one, a
 Hugging Face id (with :TAG for a GGUF file), or `demo`. The source of a model with a LoRA adapter
 names both.
+
+A model's name is the end of its source: `Qwen/Qwen3-8B` is named `Qwen3-8B`, unless another model
+has that name. `asked` is always the text that a person or client gave.
 """
 
 import re
@@ -14,17 +17,21 @@ from pxd.settings import GGUF
 MAX_NEAREST = 3
 MAX_LISTED = 8
 MAX_COMPARED = 128
+"""Fuzzy matching looks only at this many characters of a name."""
 MIN_PART = 3
-MIN_LIKENESS, MAX_WORSE = 0.65, 0.5
-"""Likeness is from 0 to 1, and 1 more for each contained part. Names that are much worse than the
-best are left out."""
+"""The minimum characters for a match as a prefix or substring."""
+MIN_LIKENESS = 0.65
+"""The score that a suggestion needs: its similarity from 0 to 1, plus 1 per substring match."""
+MAX_WORSE = 0.5
+"""How far a suggestion's score may be below the best one."""
 
 _WITH_ADAPTER = " with adapter "
 _SNAPSHOT = re.compile(r"/.*/models--(.+)/snapshots/[^/]+")
-"""A directory in the cache of Hugging Face."""
+"""A directory in the cache of Hugging Face. Captures `OWNER--REPOSITORY`."""
 _GGUF = re.compile(rf"{_SNAPSHOT.pattern}/(?:.*/)?([^/]+)\{GGUF}")
+"""A GGUF file in such a directory. Also captures the file's stem."""
 _OLLAMA = re.compile(r"/.*/manifests/[^/]+\.[^/]+/([^/]+)/([^/]+)/([^/]+)")
-"""A manifest in the store of Ollama."""
+"""A manifest in the store of Ollama. Captures the owner, the name and the tag."""
 _FILE_END = re.compile(rf"(-00001-of-\d{{5}})?\{GGUF}$")
 """What the name of a GGUF file has after that of the model, also if it is in several parts."""
 _QUANTIZATION = re.compile(
@@ -39,13 +46,16 @@ _WEB_ADDRESS = re.compile(
     r"(?:/(?:blob|resolve|tree)/main(?:/(?P<path>[^?#]+?))?)?/?"
     r"(?:\?show_file_info=(?P<shown>[^&#]+).*|[?#].*)?"
 )
+"""The URL of a repository on the hub, or of a file in it, as copied from a browser."""
 _TAGGED = re.compile(r"[\w.-]+/[\w.-]+:.+")
+"""A hub id with a tag that selects a GGUF file, such as `Qwen/Qwen3-8B-GGUF:Q4_K_M`."""
 
 
 def without_affixes(asked: str) -> str:
     """Strip the hub's address and `:latest` from a name. A file's URL becomes `repo:file`."""
     if address := _WEB_ADDRESS.fullmatch(asked):
         file = address["shown"] or address["path"] or ""
+        # Decode the URL escapes from %20 to %7F.
         file = re.sub(r"%([2-7][0-9A-Fa-f])", lambda escape: chr(int(escape[1], 16)), file)
         return f"{address['repository']}:{file}".removesuffix(":")
     return _HUB.sub("", asked)
@@ -64,7 +74,7 @@ def is_quantization(text: str) -> bool:
 
 def may_be_gguf(asked: str) -> bool:
     """Whether a name that is no path looks like that of a GGUF file on the hub or in Ollama."""
-    return ":" in asked or GGUF[1:] in asked.lower()
+    return ":" in asked or GGUF.removeprefix(".") in asked.lower()
 
 
 def is_gguf_source(source: str) -> bool:
@@ -75,12 +85,14 @@ def is_gguf_source(source: str) -> bool:
 def gguf_commit(source: str) -> str:
     """Return the commit of a GGUF file in the cache of Hugging Face; empty for any other source."""
     is_cached = _GGUF.fullmatch(source)
+    # The path is .../snapshots/COMMIT/..., and a commit has 40 hex digits.
     return source.rpartition("/snapshots/")[2].partition("/")[0][:40] if is_cached else ""
 
 
 def full_name(source: str) -> str:
     """Return the name that the hub or Ollama uses for a cached model, or else the last part."""
     stored = any(form.fullmatch(source) for form in (_SNAPSHOT, _GGUF, _OLLAMA))
+    # "library" is Ollama's default owner, which it does not show.
     return "/".join(_parts(source)).removeprefix("library/") if stored else name_for(source)
 
 
@@ -126,14 +138,17 @@ def resolve_model_name(asked: str, models: Mapping[str, str]) -> str | None:
     told apart is never found by that part alone: it may have meant another model before.
     """
     wanted = without_affixes(asked.rstrip("/"))
+    # The first rule that matches decides: the exact name, the source, the name in any case.
     if wanted in models:
         return wanted
     matches = [name for name, source in models.items() if is_same_source(source, wanted)]
     matches = matches or [name for name in models if name.lower() == wanted.lower()]
     owner, _, last_part = wanted.lower().rpartition("/")
+    # Then `tiny` finds the hub's `ben/tiny`, if no other name ends that way.
     if not owner and not matches and len(may_mean(wanted, models)) < 2:
         from_hub = (name for name, source in models.items() if _owner(source))
         matches = [name for name in from_hub if name_for(models[name]).lower() == last_part]
+    # And `ben/tiny` finds a local `tiny`, whose owner is unknown, on the same condition.
     if owner and "/" not in owner and not matches:
         alike = may_mean(wanted, models)
         matches = [name for name in alike if name.lower() == last_part and not _owner(models[name])]
@@ -161,7 +176,7 @@ def nearest(asked: str, names: Iterable[str]) -> list[str]:
         letters = _letters(name[:MAX_COMPARED])
         score = SequenceMatcher(None, wanted, letters).ratio()
         if len(wanted) >= MIN_PART:
-            # A name may go on with a size, a variant or a quantization.
+            # A name may go on with a size or a variant, so its beginning gets 3/4 of the weight.
             prefix_score = SequenceMatcher(None, wanted, letters[: len(wanted)]).ratio()
             score = max(score, (score + 3 * prefix_score) / 4)
         contained = [part for part in (wanted, family) if len(part) >= MIN_PART and part in letters]
@@ -193,7 +208,8 @@ def _last(name: str) -> str:
 
 def _owner(source: str) -> str:
     """Return the owner in a hub id; empty for a directory, whose files may be anybody's."""
-    source = split_adapter(source)[1] or source
+    _, adapter = split_adapter(source)
+    source = adapter or source
     parts = _parts(source)
     from_hub = _SNAPSHOT.fullmatch(source) or _GGUF.fullmatch(source)
     has_owner = len(parts) == 2 and (source[:1] != "/" or from_hub)
@@ -202,10 +218,13 @@ def _owner(source: str) -> str:
 
 def _parts(source: str) -> list[str]:
     """Split a source into the components that model names are made of, the most specific last."""
-    source = split_adapter(source)[1] or source
+    # A model with an adapter is named after the adapter.
+    _, adapter = split_adapter(source)
+    source = adapter or source
     if match := _GGUF.fullmatch(source):
-        owner, _, name = match[1].partition("--")
-        return [owner, f"{name}:{quantization_of(match[2] + GGUF)}"]
+        repository, stem = match.groups()
+        owner, _, name = repository.partition("--")
+        return [owner, f"{name}:{quantization_of(stem + GGUF)}"]
     if _TAGGED.fullmatch(source):
         return source.split("/", 1)
     if match := _OLLAMA.fullmatch(source):

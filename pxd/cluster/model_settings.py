@@ -1,7 +1,11 @@
 """Holds what the members agree on about each model: its settings, its aliases and its revision.
 
-These are maps of `pxd.cluster.replicated`. Each field of a model's settings has a stamp of its own,
-so changes that were made at once on different nodes all survive, unless they concern the same one.
+Members exchange and merge whole tables, and the last writer wins. Each entry has what
+`replicated.merge` needs: a `key`, a `stamp` (milliseconds since the epoch), `later` to merge two
+versions, and a `rank`. A full table evicts the lowest rank first: emptied entries, then the oldest.
+
+Each field of a model's settings has its own stamp, so concurrent changes to different fields all
+survive.
 """
 
 from collections.abc import Callable, Mapping
@@ -108,7 +112,7 @@ class ModelSettings(
 
     @property
     def options(self) -> ModelOptions:
-        """The part that plans depend on."""
+        """The settings that plans depend on. There, 0 leaves a value to the planner."""
         return ModelOptions(
             context=self.context or 0,
             kv_bits=self.kv_bits or 16,
@@ -166,6 +170,7 @@ def checked_values(values: Mapping[str, Any], label: Callable[[str], str] = str)
             raise ValueError(f"there is no setting {field[:64]!r}; available: {', '.join(FIELDS)}")
         try:
             settings = msgspec.convert({field: value}, ModelSettings)
+            # Reject text that could not be sent to other members, such as a lone surrogate.
             msgspec.msgpack.encode(settings)
         except (msgspec.ValidationError, UnicodeError) as error:
             raise ValueError(f"{label(field)}: expected {FIELDS[field].allowed}") from error
@@ -202,6 +207,7 @@ class SettingsEntry(msgspec.Struct, frozen=True):
         stamps = {}
         for field in FIELDS:
             registers = self.register(field), other.register(field)
+            # Compare (stamp, tie-breaker) only: the values may not be comparable.
             stamp, _, value = max(registers, key=lambda register: register[:2])
             values[field] = value
             if stamp != UNTOUCHED:
@@ -217,7 +223,7 @@ class AliasEntry(msgspec.Struct, frozen=True, order=True):
 
     @property
     def key(self) -> str:
-        return _key(self.name)
+        return _normalize_alias(self.name)
 
     @property
     def rank(self) -> tuple[bool, int]:
@@ -295,7 +301,10 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     def alias_called(self, asked: str) -> str | None:
         """Return the alias that `asked` means. As with models, case and `:latest` do not matter."""
-        return next((alias for alias in self.targets if _key(alias) == _key(asked)), None)
+        return next(
+            (alias for alias in self.targets if _normalize_alias(alias) == _normalize_alias(asked)),
+            None,
+        )
 
     def changed(
         self, now: float, model: str, values: Mapping[str, Any], aliases: Mapping[str, str]
@@ -311,6 +320,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         entry = SettingsEntry(model, msgspec.structs.replace(old.values, **values), stamps)
         alias_entries = tuple(AliasEntry(stamp, alias, target) for alias, target in aliases.items())
         table = self.merge(SettingsTable((entry,), alias_entries))
+        # `merge` evicts silently. Refuse a change that would cost any model its settings.
         in_use = {name for name, settings in self.models.items() if settings != ModelSettings()}
         if any(value is not None for value in values.values()):
             in_use.add(model)
@@ -321,7 +331,10 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
                 f"the settings of all models may take {MAX_SETTINGS_BYTES >> 20} MiB, for at most "
                 f"{MAX_CONFIGURED} models"
             )
-        wanted = {_key(alias): target for alias, target in (self.targets | dict(aliases)).items()}
+        wanted = {
+            _normalize_alias(alias): target
+            for alias, target in (self.targets | dict(aliases)).items()
+        }
         if sum(1 for target in wanted.values() if target) > MAX_ALIASES:
             raise ValueError(f"at most {MAX_ALIASES} aliases are allowed")
         return table
@@ -329,6 +342,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def as_newcomer(self) -> "SettingsTable":
         """Return the table of a node that was alone and joins a cluster. It then counts only for
         models and aliases of which the cluster knows nothing."""
+        # `JOINED` is the lowest stamp. It loses even to a field that was never set.
         stamps = dict.fromkeys(FIELDS, JOINED)
         entries = tuple(msgspec.structs.replace(entry, stamps=stamps) for entry in self.entries)
         aliases = tuple(msgspec.structs.replace(entry, stamp=JOINED) for entry in self.aliases)
@@ -338,6 +352,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
         """Return both tables merged, within the limits; see `replicated.merge`."""
         entries = replicated.merge(self.entries, other.entries, MAX_CONFIGURED, max_stamp)
+        # Entries are in ascending rank. Keep as many from the end as fit into the size limit.
         sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in reversed(entries))
         num_evicted = sum(1 for size in sizes if size > MAX_SETTINGS_BYTES)
         return SettingsTable(
@@ -347,5 +362,5 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         )
 
 
-def _key(alias: str) -> str:
+def _normalize_alias(alias: str) -> str:
     return alias.lower().removesuffix(":latest")

@@ -1,4 +1,8 @@
-"""Defines all that planning and serving know of a model's files."""
+"""Defines all that planning and serving know of a model's files.
+
+To *describe* a model is to have an executor read its files and report a `ModelSpec`. Its *cost* is
+what the planner needs: the bytes of each layer's weights and KV cache, and where it can be split.
+"""
 
 from typing import Annotated
 
@@ -13,6 +17,7 @@ Digest = Annotated[str, msgspec.Meta(max_length=128)]
 NO_LAYERS = ModelCost(
     layer_bytes=(), embedding_bytes=0, lm_head_bytes=0, tied=False, kv_bytes_per_token=(), splits=()
 )
+"""The placeholder cost of a model that is not described yet, or that was refused."""
 
 
 class Revision(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -26,6 +31,7 @@ class Revision(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A digest of the weights and the tokenizer."""
 
     def matches(self, other: "Revision") -> bool:
+        """Return whether `other` has the files that this revision asks for. Not symmetric."""
         return self.files_digest in ("", other.files_digest)
 
 

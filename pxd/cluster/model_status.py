@@ -1,4 +1,12 @@
-"""Determines whether a model is serving, or why not: for the leader, requests and the status."""
+"""Determines whether a model is serving, or why not.
+
+The leader's plan says where a model should run, and the members gossip how far its stages are. This
+module combines both into one state, which the leader, requests and `pxd status` all use.
+
+A pipeline is one replica of the model. `ModelPlan.pipelines` are the *current* ones.
+`ModelPlan.all_pipelines` adds the *retiring* ones, which come from an earlier plan and serve until
+the current ones are ready.
+"""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -10,23 +18,28 @@ from pxd.cluster.pipeline_status import Members, PipelineStatus, pipeline_status
 from pxd.cluster.plans import ModelPlan, Plan
 
 ModelState = Literal[
-    "serving", "loading", "waiting", "interrupted", "no_memory", "failed", "stopping"
+    "serving",  # At least one pipeline is ready.
+    "loading",  # None is ready, but one is on its way.
+    "waiting",  # The model has no pipeline yet, and will get one.
+    "interrupted",  # Its pipelines have lost nodes, and it waits for a new plan.
+    "no_memory",  # It does not fit on the nodes that could run it.
+    "failed",  # Its stages have failed, no node supports it, or its plan was invalid.
+    "stopping",  # It takes no new requests.
 ]
-"""A `waiting` model has no pipeline yet, and will get one. An `interrupted` one has lost a node of
-each pipeline, and waits for a new plan. A `stopping` one takes no new requests."""
 
 
 class ModelStatus(msgspec.Struct, frozen=True):
     state: ModelState
     cause: Cause | None = None
-    """Why it does not serve. If it does, why only its retiring pipelines do."""
+    """Why the model does not serve. A serving model has a cause only if it has no current pipeline,
+    and runs on retiring ones."""
     pipelines: Mapping[str, PipelineStatus] = {}
     """By id, in the order of `ModelPlan.all_pipelines`."""
 
     @property
     def ready(self) -> list[str]:
         """The ids of the pipelines that can run requests."""
-        return [id for id, pipeline in self.pipelines.items() if pipeline.ready]
+        return [pipeline_id for pipeline_id, status in self.pipelines.items() if status.ready]
 
     @property
     def is_coming(self) -> bool:
@@ -35,35 +48,47 @@ class ModelStatus(msgspec.Struct, frozen=True):
 
 
 def model_status(model: ModelPlan, members: Members) -> ModelStatus:
-    """Return the status of a model of the plan in force."""
-    pipelines = {
+    """Return the status of a model in the current plan. `members` are all nodes, by peer id."""
+    status_by_id = {
         pipeline.id: pipeline_status(pipeline, members) for pipeline in model.all_pipelines
     }
-    statuses = pipelines.values()
+    statuses = status_by_id.values()
+    # This comes first, because a stopped model's pipelines stay ready for its last requests.
     if model.state == "stopped":
-        return ModelStatus("stopping", None, pipelines)
+        return ModelStatus("stopping", None, status_by_id)
+    # One ready pipeline is enough, even a retiring one.
     if any(status.ready for status in statuses):
-        return ModelStatus("serving", model.cause, pipelines)
+        return ModelStatus("serving", model.cause, status_by_id)
+    # The leader could not place the model, and its plan says why.
     if not model.pipelines and model.cause is not None:
-        state = _state_for(model.cause)
-        if state == "waiting" and pipelines:
+        state = _state_without_pipeline(model.cause)
+        had_pipelines = bool(model.retiring)
+        if state == "waiting" and had_pipelines:
             state = "interrupted"
-        return ModelStatus(state, model.cause, pipelines)
-    cause = Cause("stages", pipelines=tuple(status.unready for status in statuses)[:MAX_NAMED])
-    if not all(pipelines[pipeline.id].is_broken for pipeline in model.pipelines):
-        return ModelStatus("loading", cause, pipelines)
+        return ModelStatus(state, model.cause, status_by_id)
+    # The model is placed, but not ready, so the cause lies with its stages.
+    unready_stages = tuple(status.unready for status in statuses)
+    cause = Cause("stages", pipelines=unready_stages[:MAX_NAMED])
+    # A pipeline is broken if a stage has failed, or if it has lost a node or a GPU.
+    may_become_ready = any(not status_by_id[pipeline.id].is_broken for pipeline in model.pipelines)
+    if may_become_ready:
+        return ModelStatus("loading", cause, status_by_id)
+    # A new plan can make up for a lost node, so a loss is only an interruption.
     if all(status.has_failed and not status.lost for status in statuses):
-        return ModelStatus("failed", cause, pipelines)
-    return ModelStatus("interrupted", cause, pipelines)
+        return ModelStatus("failed", cause, status_by_id)
+    return ModelStatus("interrupted", cause, status_by_id)
 
 
 def unplanned_status(name: str, plan: Plan | None) -> ModelStatus:
     """Return the status of a model that is wanted, and that the plan in force does not have."""
+    # `pending` has the leader's reasons for not loading models. No entry means no decision yet.
     cause = (plan.pending.get(name) if plan else None) or Cause("planning")
-    return ModelStatus(_state_for(cause), cause)
+    return ModelStatus(_state_without_pipeline(cause), cause)
 
 
-def _state_for(cause: Cause) -> ModelState:
+def _state_without_pipeline(cause: Cause) -> ModelState:
+    """Return the state of a model that has no current pipeline because of `cause`."""
     if cause.code in NO_MEMORY:
         return "no_memory"
-    return "failed" if cause.code in ("stages", "unsupported", "bad-plan") else "waiting"
+    is_failure = cause.code in ("stages", "unsupported", "bad-plan")
+    return "failed" if is_failure else "waiting"

@@ -1,7 +1,12 @@
-"""Determines whether a pipeline can take requests, from the records of its nodes."""
+"""Determines whether a pipeline can take requests, from the records of its nodes.
+
+A pipeline is a chain of stages, and its *head* is the node of the first. A stage has one *rank* per
+device: several with tensor parallelism, otherwise one. Each node gossips a `StageReport` for each
+of its ranks. A pipeline is ready when all ranks are, and its head has run a self-test.
+"""
 
 from functools import partial
-from typing import get_args
+from typing import NamedTuple, get_args
 
 import msgspec
 
@@ -12,7 +17,7 @@ from pxd.cluster.records import NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
 _LOST = ("dead", "left", "drained")
-_STATES = get_args(StageCondition)
+_WORST_FIRST = get_args(StageCondition)
 
 
 class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,44 +73,54 @@ def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:
     return stage_report(head.record, pipeline.id, device) if head else None
 
 
+class _StageSummary(NamedTuple):
+    state: StageCondition
+    unready: list[StageStatus]
+    """The ranks to blame; empty if the stage is ready."""
+    reports: list[StageReport]
+    """The reports of all ranks; empty unless the stage is ready."""
+
+
 def _stage_state(
-    stage: StagePlan, pipeline: str, members: Members, *, tested: bool
-) -> tuple[StageCondition, list[StageStatus], list[StageReport]]:
-    """Return (state, the ranks to blame if it is not ready, the reports of all ranks if it is)."""
-    ranks = [_rank_state(stage, rank, pipeline, members, tested=tested) for rank in stage.ranks]
-    first, *others = (status for status, _ in ranks)
+    stage: StagePlan, pipeline_id: str, members: Members, *, tested: bool
+) -> _StageSummary:
+    """Combine the states of a stage's ranks. The worst one counts."""
+    ranks = [_rank_state(stage, rank, pipeline_id, members, tested=tested) for rank in stage.ranks]
+    rank0, *others = (status for status, _ in ranks)
     unready = [status for status in others if status.state != "ready"]
-    if not unready or first.state in (*_LOST, "failed"):
-        unready.append(first)  # Otherwise it may only be waiting for the others.
-    worst = min(unready, key=lambda status: _STATES.index(status.state))
+    # Rank 0 waits for the others. While they are not ready, blame it only for its own failure.
+    if not unready or rank0.state in (*_LOST, "failed"):
+        unready.append(rank0)
+    worst = min(unready, key=lambda status: _WORST_FIRST.index(status.state))
     if worst.state == "ready":
-        return "ready", [], [report for _, report in ranks if report]
-    # The first one's failure may be why the others load again.
-    is_cause = (first.state, worst.state) == ("restarting", "loading")
-    return worst.state, [first, worst] if is_cause else [worst], []
+        return _StageSummary("ready", unready=[], reports=[report for _, report in ranks if report])
+    # A restart of rank 0 may be why another rank loads again, so name both.
+    is_cause = (rank0.state, worst.state) == ("restarting", "loading")
+    return _StageSummary(worst.state, unready=[rank0, worst] if is_cause else [worst], reports=[])
 
 
 def _rank_state(
-    stage: StagePlan, rank: RankPlan, pipeline: str, members: Members, *, tested: bool
+    stage: StagePlan, rank: RankPlan, pipeline_id: str, members: Members, *, tested: bool
 ) -> tuple[StageStatus, StageReport | None]:
     """Return the status of one rank, and its report if the rank is ready."""
     member = members.get(rank.node)
     name = member.record.name if member else ""
-    status = partial(StageStatus, machine=name, start=stage.start, end=stage.end)
+    make_status = partial(StageStatus, machine=name, start=stage.start, end=stage.end)
     if member is None or not member.live:
-        return status("left" if member and member.state == "left" else "dead"), None
+        return make_status("left" if member and member.state == "left" else "dead"), None
     if member.record.drain_forced:
-        return status("drained"), None
-    report = stage_report(member.record, pipeline, rank.device)
+        return make_status("drained"), None
+    report = stage_report(member.record, pipeline_id, rank.device)
     if report is None:
-        return status("planned"), None
+        return make_status("planned"), None
     if report.state != "ready":
         detail = "compiling kernels" if report.compiling else report.reason
-        return status(report.state, progress=report.progress, detail=detail), None
+        return make_status(report.state, progress=report.progress, detail=detail), None
     if tested and report.untested:
-        failed = status("failed", detail=report.warning, self_test=True)
-        return failed if report.warning else status("testing"), None
-    return status("ready"), report
+        # The self-test has failed if it left a warning. Otherwise it is not over yet.
+        failed = make_status("failed", detail=report.warning, self_test=True)
+        return failed if report.warning else make_status("testing"), None
+    return make_status("ready"), report
 
 
 def _has_lost_gpu(pipeline: PipelinePlan, members: Members) -> bool:
@@ -122,16 +137,16 @@ def pipeline_status(
 ) -> PipelineStatus:
     """Return a pipeline's status. With `tested=False`, it can be ready before its self-test."""
     stages = [_stage_state(stage, pipeline.id, members, tested=tested) for stage in pipeline.stages]
-    states = tuple(state for state, *_ in stages)
-    reports = [report for *_, rank_reports in stages for report in rank_reports]
-    ready = all(rank_reports for *_, rank_reports in stages)  # Only a ready stage has reports here.
+    states = tuple(stage.state for stage in stages)
+    reports = [report for stage in stages for report in stage.reports]
+    ready = all(state == "ready" for state in states)
     has_lost_gpu = not ready and _has_lost_gpu(pipeline, members)
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return PipelineStatus(
         ready=ready,
         lost=any(state in _LOST for state in states) or has_lost_gpu,
         states=states,
-        unready=tuple(status for _, unready, _ in stages for status in unready)[:MAX_NAMED],
+        unready=tuple(status for stage in stages for status in stage.unready)[:MAX_NAMED],
         capabilities=_combine_capabilities(reports, pipeline, members) if ready else Capabilities(),
         warning="; ".join(warnings) if ready else "",
     )
@@ -148,11 +163,13 @@ def _combine_capabilities(
 
 def resumes(model: ModelPlan, before: ModelPlan | None, members: Members) -> bool:
     """Whether no pipeline of the model serves now, though one did under the plan `before`."""
+    # With other weights or options (`variant_id`), it counts as a new model.
     if before is None or before.variant_id != model.variant_id:
         return False
     if any(pipeline_status(pipeline, members).ready for pipeline in model.all_pipelines):
         return False
     reports = [head_report(pipeline, members) for pipeline in before.all_pipelines]
+    # It has served if it was resuming already, or if a head had loaded and passed its self-test.
     return before.resumes or any(
         report.state in ("ready", "relinking", "restarting") and not report.untested
         for report in filter(None, reports)

@@ -1,4 +1,10 @@
-"""Decides whether to accept a plan from another member."""
+"""Decides whether to accept a plan from another member, and from whom to fetch one.
+
+The leader pushes each new plan. Members also gossip the *epoch* of their plan, (term, leader,
+version), so a node that missed a push can fetch the plan from any of them. `held` is always the
+epoch of this node's plan, or None if it has none. Plans come from the network, so `flaw` validates
+their structure.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -10,13 +16,13 @@ Members = Mapping[str, Member]
 
 
 def is_credible(epoch: Epoch, own_id: str, leads: int, max_term: int) -> bool:
-    """Whether a plan of that epoch can come from another member. `leads` as in `NodeRecord`.
+    """Return whether a plan of this epoch, from another member, can be genuine.
 
-    A plan of a term above `max_term`, see `max_count`, could never be replaced. While this
-    node leads, no other node writes plans in its name.
+    `leads` is the term in which this node leads, or 0. While it leads, nobody else can have a new
+    plan in its name. A term above `max_term` is refused, since no later plan could replace it.
     """
-    made_up = epoch.leader == own_id and 0 < leads <= epoch.term
-    return epoch.term <= max_term and not made_up
+    is_forged = epoch.leader == own_id and 0 < leads <= epoch.term
+    return epoch.term <= max_term and not is_forged
 
 
 def may_push(peer: str, plan: Plan, members: Members) -> bool:
@@ -48,6 +54,7 @@ def later_source(
         if member.state not in ("alive", "suspect") or epoch is None or epoch == refused:
             continue
         if credible(epoch) and (held is None or epoch > held):
+            # The latest epoch wins, and among its holders any peer over the unreachable one.
             candidates.append((epoch, peer != unreachable, peer))
     if not candidates:
         return None
@@ -77,6 +84,7 @@ def model_flaw(model: ModelPlan) -> str:
     devices = [device for pipeline in model.pipelines for device in _devices(pipeline)]
     if len(set(devices)) < len(devices):
         return "a device has two stages"
+    # A spare is a loaded stage that no pipeline uses. `offer` is the id of its device.
     spares = [(spare.offer, spare.start, spare.end) for spare in model.spares]
     if len(set(spares)) < len(spares):
         return "a device has a spare twice"
@@ -93,6 +101,7 @@ def model_flaw(model: ModelPlan) -> str:
             return "a spare is a group"
         if not spare.start < spare.end <= model.layers:
             return f"a spare holds layers [{spare.start}, {spare.end}) of {model.layers}"
+    # Every table of per-layer sizes in the plan must match the model's layers.
     planned = model.basis.inputs.model if model.basis else None
     costs = model.spec.cost, model.spec.cost_with_vision, planned
     for cost in filter(None, costs if model.all_pipelines else ()):
@@ -114,6 +123,7 @@ def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
         return "a pipeline goes through a device twice"
     previous_ends = (0, *(stage.end for stage in stages))
     for previous_end, stage in zip(previous_ends, stages, strict=False):
+        # A tensor-parallel stage can neither offload experts nor overlap the stage before it.
         if stage.other_ranks and (stage.host_layers or stage.start != previous_end):
             return "a group skips layers, or leaves experts to its host"
     if pipeline.id != pipeline_id(model.name, model.variant_id, stages):

@@ -2,6 +2,11 @@
 
 A stage *reserves* KV for the context that it was planned for. What it gets beyond that, it gives
 back when another stage needs it.
+
+A *rank* is one device's part of a tensor-parallel stage; any other stage is its own single rank.
+`stage.offer` is the id of a device, and a `NodeOffer` is the planner's description of that device.
+`model.basis` holds the inputs from which the model was planned. `StageSizes` computes the bytes of
+a range of layers, and is None where those inputs are missing.
 """
 
 import math
@@ -85,12 +90,15 @@ def planned_context(model: ModelPlan) -> int:
 def planned_tokens(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
     """Yield each stage or rank of a pipeline, with the number of tokens that its KV cache holds."""
     for stage in pipeline.stages:
-        whole = sizes_of(model) if stage.other_ranks else None
-        for rank, sizes in rank_sizes(model, whole, stage):
+        unsharded = sizes_of(model) if stage.other_ranks else None
+        for rank, sizes in rank_sizes(model, unsharded, stage):
+            # Only llama.cpp stages have a fixed `context`. For the others it follows from the
+            # bytes.
             yield rank, rank.context or _kv_tokens(sizes.model if sizes else model.cost, rank)
 
 
 def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
+    """Return how many tokens a stage's KV cache holds; `MAX_CONTEXT` if it sets no known limit."""
     if cost is None or not stage.kv_bytes or cost.encoder:
         return MAX_CONTEXT
     layers = slice(stage.start, stage.end)
@@ -113,7 +121,7 @@ def overcommitted(plan: Plan, record: NodeRecord) -> bool:
 
 def reserved_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
     """Return the bytes of its KV cache that a stage or rank does not give back."""
-    if sizes is None or not _is_within(sizes, stage):
+    if sizes is None or not _has_valid_layers(sizes, stage):
         return stage.kv_bytes
     return min(stage.kv_bytes, sizes.min_kv(stage.start, stage.end))
 
@@ -130,12 +138,14 @@ def reservations_of(
     ranks = (rank for stage in stages for rank in rank_sizes(model, unsharded, stage))
     for stage, sizes in ranks:
         reservations[stage.offer] += stage.kv_bytes if whole_cache else reserved_kv(sizes, stage)
-        if model.basis is None or sizes is None or not _is_within(sizes, stage):
+        if model.basis is None or sizes is None or not _has_valid_layers(sizes, stage):
             continue
+        # A device that was not among the planner's inputs gets the default overheads.
         offer = offers.get(stage.offer) or NodeOffer(stage.offer, 0)
         weights = sizes.resident(stage.start, stage.end, offer.expansion, stage.host_layers)
         reservations[stage.offer] += weights + offer.overhead
         reservations[stage.offer] += model.basis.inputs.settings.working_bytes
+        # Experts that are offloaded from a GPU count against the memory of its host.
         if stage.host_layers and (host := offers.get(offer.host or "")):
             experts = sizes.experts(stage.start, stage.host_layers)
             reservations[host.id] += math.ceil(experts * host.expansion) + host.overhead
@@ -154,7 +164,10 @@ def all_reservations(models: Iterable[ModelPlan], *, whole_cache: bool = False) 
 
 
 def usable_bytes(records: Iterable[NodeRecord]) -> Reservations:
-    """Return how many bytes all stages on each device of these nodes may take together."""
+    """Return how many bytes all stages on each device of these nodes may take together.
+
+    That is what the device offers, in bytes, minus its share of the daemon's own memory.
+    """
     return Reservations(
         {
             offer_id(record.id, index): max(0, device.offer - record.reserved_on(index))
@@ -164,5 +177,5 @@ def usable_bytes(records: Iterable[NodeRecord]) -> Reservations:
     )
 
 
-def _is_within(sizes: StageSizes, stage: StagePlan) -> bool:
+def _has_valid_layers(sizes: StageSizes, stage: StagePlan) -> bool:
     return stage.start + stage.host_layers <= stage.end <= sizes.model.layers

@@ -1,4 +1,12 @@
-"""Defines plans: which node holds which decoder layers of which model."""
+"""Defines plans: which node holds which decoder layers of which model.
+
+The leader writes a `Plan`, and each node loads its part. A plan has a `ModelPlan` per model, that
+has a `PipelinePlan` per replica, and that has a `StagePlan` per range of layers. A stage runs on
+one device, or on a tensor-parallel *group*, whose devices are its *ranks*.
+
+`node` is always a peer id, and `device` an index into that node's devices. The planner joins both
+into one string, here called `offer`.
+"""
 
 import hashlib
 from collections.abc import Iterator, Sequence
@@ -46,7 +54,10 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class RankPlan(msgspec.Struct, frozen=True):
-    """One device of a group. It holds `share` of the model's `Sharding.units` in every layer."""
+    """One device of a tensor-parallel group.
+
+    Every layer is divided into equal units (`Sharding.units`), of which this rank holds `share`.
+    """
 
     node: Identifier
     device: DeviceIndex
@@ -74,10 +85,11 @@ class StagePlan(msgspec.Struct, frozen=True):
     host_layers: Count = 0
     """How many of its first layers have their routed experts in the host's memory."""
     share: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
-    """In a group, that of rank 0; see `RankPlan`."""
+    """The `RankPlan.share` of rank 0 in a group; 0 for a stage on a single device."""
     other_ranks: Annotated[tuple[RankPlan, ...], msgspec.Meta(max_length=MAX_RANKS - 1)] = ()
     """Ranks 1 and up, if it is a group. The head and the other stages do not see them."""
     collective: CollectiveKind = "tls"
+    """How the ranks of a group run their all-reduces."""
     context: Count = 0
     """On llama.cpp, the tokens for which it allocates its KV cache. `kv_bytes` are then a limit."""
 
@@ -142,10 +154,12 @@ class PipelinePlan(msgspec.Struct, frozen=True):
 
     @property
     def head(self) -> str:
+        """The node of the first stage."""
         return self.stages[0].node
 
     @property
     def tail(self) -> str:
+        """The node of the last stage."""
         return self.stages[-1].node
 
     @property
@@ -176,7 +190,7 @@ class Standby(msgspec.Struct, frozen=True, order=True):
 
 
 class GroupingPlan(msgspec.Struct, frozen=True):
-    """What was decided about TP groups: see `GroupingGoal` and `GroupingChoice`."""
+    """The tensor-parallel groups that have failed for a model, and why it has none, if so."""
 
     failures: Annotated[tuple[GroupFailure, ...], msgspec.Meta(max_length=MAX_FAILURES)] = ()
     why_no_group: NoGroup | None = None
@@ -248,6 +262,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def max_context(self) -> int:
         """The max tokens of a request, however much memory there is."""
+        # `scaled_context` and `options.context` are 0 unless they are set.
         limit = self.variant.scaled_context or self.spec.context
         return min(self.options.context or limit, limit, MAX_CONTEXT)
 
@@ -286,6 +301,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def placement_of(stages: tuple[StagePlan, ...]) -> Placement:
+    """Return (id of the device or group, start layer, end layer) for each stage."""
     return tuple((stage.holder, stage.start, stage.end) for stage in stages)
 
 

@@ -1,4 +1,13 @@
-"""Defines the record that a node gossips about itself. Only that node changes it."""
+"""Defines the record that a node gossips about itself. Only that node changes it.
+
+`NodeRecord`, near the end, is the whole record, and the other structs are its parts. Records come
+from the network, so every field is bounded. Structs with `array_like` are encoded by position, and
+those with `order` are compared field by field: do not reorder their fields.
+
+A *stage* is a range of a model's layers on one device, run by an *executor* process. A *pipeline*
+is a chain of stages, and its *head* is stage 0. A *group* is a stage that is sharded over several
+devices, its *ranks*, by tensor parallelism.
+"""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -92,6 +101,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(kind for kind in self.executors if (kind == LLAMA_CPP) == gguf)
 
     def runs(self, gguf: bool) -> bool:
+        """Return whether the device runs GGUF models or, with `gguf=False`, safetensors models."""
         return LLAMA_CPP in self.executors if gguf else self.executors != (LLAMA_CPP,)
 
     def overhead_of(self, gguf: bool) -> int:
@@ -353,7 +363,7 @@ class Quarantine(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class RejectedCut(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A cut that plans must avoid, since a node's executor has rejected a stage that has it."""
+    """A layer at which plans must not split a model, because an executor has rejected that."""
 
     files_digest: Annotated[str, msgspec.Meta(max_length=128)]
     layer: Count
@@ -461,7 +471,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=16)] = ()
     """Multiaddrs at which others can dial it."""
     devices: Annotated[tuple[Device, ...], msgspec.Meta(max_length=MAX_DEVICES)] = ()
-    """GPUs first. Those for safetensors have the same last executor. A mere endpoint has none."""
+    """GPUs first. Those for safetensors have the same last executor. Empty if API-only."""
     software: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """Its executors, and a digest of what else decides which models it can run."""
     reserved: Count = 0
@@ -474,7 +484,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """From `--tp`: its devices are to form groups of so many ranks, whether or not that pays. If it
     has fewer devices, it forms them with other nodes that ask for the same."""
     fixed_layers: tuple[_Layer, _Layer] | None = None
-    """The layers [start, end) that it is to hold of each pinned model; end 0 is the model's."""
+    """The layers [start, end) that it is to hold of each pinned model; end 0 means the last."""
     max_requests: Count = 0
     """How many requests may run at once in each pipeline that has a stage here; 0 for no limit."""
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] = 0
@@ -555,8 +565,11 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         return any(held.name == model and held.readable for held in self.models)
 
     def reserved_on(self, device: int) -> int:
-        """Return the part of a device's offer that is not for stages. The devices that use the
-        host's memory share `reserved`, and what the executors of the others take there."""
+        """Return the bytes of a device's offer that stages cannot use.
+
+        The daemon and each discrete GPU's executor take host memory. That is charged in equal parts
+        to the devices that use the host's memory.
+        """
         if self.devices[device].has_own_memory:
             return 0
         num_gpus = sum(1 for other in self.devices if other.has_own_memory)

@@ -18,6 +18,8 @@ and `UNTOUCHED` what nobody has set."""
 
 
 class Entry(Protocol):
+    """What `merge` needs from the entries of a map."""
+
     @property
     def key(self) -> Hashable: ...
 
@@ -41,7 +43,8 @@ def merge(
 ) -> tuple[EntryT, ...]:
     """Merge two maps, and return the `limit` entries with the highest rank, in ascending order.
 
-    Entries of `theirs` with a stamp above `max_stamp` are ignored; see `max_count`.
+    Entries of `theirs` with a stamp above `max_stamp` are ignored. Otherwise a malicious member
+    could write an entry that nothing can replace.
     """
     merged = {entry.key: entry for entry in ours}
     for entry in theirs:
@@ -53,6 +56,7 @@ def merge(
 def next_stamp(now: float, entries: Iterable[Entry]) -> int:
     """Return a stamp for a change at `now` (Unix time) that wins over all `entries`."""
     latest = max((entry.stamp for entry in entries), default=UNTOUCHED)
+    # Use the time in milliseconds, unless this clock is behind an existing stamp.
     return min(max(int(now * 1000), latest + 1, UNTOUCHED + 1), MAX_COUNT)
 
 

@@ -1,6 +1,11 @@
 """Synchronizes two members: they compare what they know and exchange only the differences.
 
-This follows the digest exchange of Cassandra's gossip. A digest takes about 80 bytes per node.
+As in Cassandra's gossip, there are three steps. One member sends `digests`: the version and state
+of each node that it knows, about 80 bytes per node. The other runs `compare`, and replies with
+`deltas`: what it has in a newer version, and which records it wants. The first then sends those.
+
+A *record* is a node's signed description of itself, ordered by (incarnation, version). A *claim*
+says that a node is suspect, dead or has left. Nodes are given by their peer ids.
 """
 
 from collections.abc import Iterable, Iterator
@@ -40,6 +45,7 @@ def digests(table: MemberTable) -> list[Digest]:
     """Summarize the whole table, in digests that each fit into a message."""
     nodes = sorted(table.members)
     parts = [nodes[start : start + ENTRIES] for start in range(0, len(nodes), ENTRIES)]
+    # Each digest covers a range of ids, which shows what the sender lacks. None is unbounded.
     bounds = [None, *(part[-1] for part in parts[:-1]), None]
     return [
         Digest(after=after, until=until, entries=tuple(_entry(table, node) for node in part))
@@ -55,6 +61,7 @@ def _entry(table: MemberTable, node: str) -> DigestEntry:
 def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
     """Compare a digest with the table. Neither side learns of dead nodes that it does not know."""
     difference = Difference()
+    # The nodes about whose state the sender is behind.
     to_claim: list[str] = []
     for entry in digest.entries:
         member = table.members.get(entry.node)
@@ -62,6 +69,7 @@ def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
             if entry.state in ("dead", "left"):
                 continue
             record_incarnation, _ = entry.record
+            # If the node is known to have gone since, correct the sender instead of asking.
             if table.is_buried(entry.node, record_incarnation):
                 to_claim.append(entry.node)
             elif not table.is_full:
@@ -74,10 +82,11 @@ def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
         if standing(member) > standing(entry):
             to_claim.append(entry.node)
         if entry.record > member.record.order:
-            # Also for this node itself: the signature shows whether it has to contradict.
+            # Even this node's own record: if a newer one is genuine, this node must refute it.
             difference.wants.append(entry.node)
         elif entry.record < member.record.order:
             difference.records.append(table.signed[entry.node])
+    # Add the live members that the sender does not know at all.
     listed = {entry.node for entry in digest.entries}
     for node, member in table.members.items():
         if node not in listed and member.live and _covers(digest, node):
@@ -98,11 +107,12 @@ def deltas(
     records: Iterable[SignedRecord], claims: list[Claim], wants: list[str]
 ) -> Iterator[GossipDelta]:
     """Pack updates into deltas within the size limit; always yields at least one."""
-    # A receiver ignores claims about a node whose record it does not have yet.
+    # Records go first: a receiver ignores claims about a node whose record it lacks.
     parts = [
         GossipDelta(updates=Updates(records=batch), is_reply=True)
         for batch in _split_into_batches(records)
     ]
+    # Even an empty reply is sent, since it tells the peer that it is in sync.
     min_parts = 0 if parts else 1
     for start in range(0, max(len(claims), len(wants), min_parts), ENTRIES):
         updates = Updates(claims=tuple(claims[start : start + ENTRIES]))

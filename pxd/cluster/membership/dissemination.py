@@ -1,4 +1,9 @@
-"""Spreads updates by gossip, and limits how often a node publishes its own."""
+"""Spreads updates by gossip, and limits how often a node publishes its own.
+
+An update is a *record*, which is a node's signed description of itself, or a *claim* that a node is
+suspect, dead or has left. A node refutes a claim about itself with a *denial*: a record with a
+greater incarnation number. Times are in seconds on a monotonic clock.
+"""
 
 import math
 from collections.abc import Sequence
@@ -63,10 +68,12 @@ class BroadcastQueue:
 
     def push_record(self, record: SignedRecord, *known_to: str) -> None:
         """Queue a record. The members `known_to` have it already, such as its sender."""
+        # Pop first, so that the dictionary stays in the order of arrival.
         self._records.pop(record.node, None)
         self._records[record.node] = _QueuedUpdate(record, (record.node, *known_to))
         claim = self._claims.get(record.node)
         if claim is not None and claim.content.incarnation < record.incarnation:
+            # The record has refuted the claim.
             del self._claims[record.node]
 
     def push_claim(self, claim: Claim, *known_to: str) -> None:
@@ -100,6 +107,7 @@ def _take(
     Items sent least often come first, and the latest first among equals.
     """
     taken: list[ItemT] = []
+    # log10(members + 1), where members include this node. It rounds up to at least 1.
     max_sends = RETRANSMISSIONS * math.ceil(math.log10(len(others) + 2))
     latest_first = list(items.items())[::-1]
     for node, item in sorted(latest_first, key=lambda entry: entry[1].sent):
@@ -117,6 +125,7 @@ class OwnUpdates:
     """Limits how often this node spreads changes and refutes reports that it is gone."""
 
     def __init__(self) -> None:
+        # The names of the record's fields that have changed since it was last spread.
         self._unpublished: set[str] = set()
         self._change_bucket = TokenBucket(RECORD_RATE, RECORD_BURST)
         self._accused_incarnation = -1
@@ -125,6 +134,7 @@ class OwnUpdates:
 
     def changed(self, fields: set[str], record: NodeRecord, num_members: int) -> None:
         """Note changes of this node's record, now `record`, that others do not know yet."""
+        # A new plan changes every node's record. In a large cluster, only its author gossips that.
         is_plan_author = record.plan is not None and record.plan.leader == record.id
         if is_plan_author or num_members <= FLAT_MEMBERS or not fields <= _ECHOED_FIELDS:
             self._unpublished |= fields
@@ -143,7 +153,10 @@ class OwnUpdates:
         self._accused_incarnation = max(self._accused_incarnation, incarnation)
 
     def denial(self, now: float, record: NodeRecord) -> NodeRecord | None:
-        """Return a record that refutes the pending report; None without one, or if rate-limited."""
+        """Take the pending report that this node is gone, and return a record that refutes it.
+
+        Returns None if there is no report, or if the rate limit makes it wait.
+        """
         if self._accused_incarnation < record.incarnation or not self._denial_bucket.take(now):
             return None
         incarnation = min(self._accused_incarnation + 1, MAX_COUNT)
@@ -155,6 +168,7 @@ class OwnUpdates:
         )
 
     def next_wakeup(self, record: NodeRecord) -> float:
+        """Return when a change or a denial may next be sent; infinity if none is pending."""
         return min(
             self._change_bucket.ready_at(self._tokens_needed) if self._unpublished else math.inf,
             self._denial_bucket.ready_at()

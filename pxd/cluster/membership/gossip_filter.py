@@ -1,6 +1,10 @@
 """Accepts gossip only if it is genuine and within the limits per peer and per node.
 
 The cheapest checks come first, so that a malicious member costs others little.
+
+Throughout, `peer` is the member that sent an update, and `node` is the one that the update is
+about. Each peer has a budget for the work that it causes, and each node one for how often its
+record changes. The checks spend these budgets, even those named `is_...`.
 """
 
 from typing import Literal, TypeVar
@@ -53,12 +57,13 @@ class GossipFilter:
         self._table = table
         self._signer = signer
         self._peers: dict[str, _Peer] = {}
+        # By node. Only verified records are charged, so a forger cannot silence another node.
         self._change_buckets: dict[str, TokenBucket] = {}
         self._ignored: list[IgnoredUpdate] = []
         self._full_warning_bucket = TokenBucket(1 / 60, 1.0)
 
     def open(self, now: float, peer: str, signed: SignedRecord) -> NodeRecord | None:
-        """Return another node's record if it is accepted and newer than the one in the table."""
+        """Verify and decode another node's record. Return None if it is old or is refused."""
         member = self._table.members.get(signed.node)
         if member is not None and signed.order <= member.record.order:
             return None
@@ -96,7 +101,8 @@ class GossipFilter:
         return self._penalize_if_forged(now, peer, claim.node, is_proven(claim, self._signer))
 
     def within_limit(self, now: float, peer: str, items: list[T]) -> list[T]:
-        """Return the requested items that the peer's limit allows."""
+        """Return as many of the requested items as the peer's budget allows, and charge for
+        them."""
         return items[: self._peer(peer).allowance.take_up_to(now, len(items))]
 
     def forget(self, node: str) -> None:
@@ -133,6 +139,7 @@ class GossipFilter:
             self._ignored.append(IgnoredUpdate(reason, peer, node))
 
     def _peer(self, peer: str) -> _Peer:
+        """Return a peer's budget. A new peer evicts the oldest one if there are too many."""
         if peer not in self._peers:
             if len(self._peers) >= _MAX_PEERS:
                 del self._peers[next(iter(self._peers))]

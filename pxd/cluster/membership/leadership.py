@@ -10,6 +10,10 @@ A silent leader gets some time to answer, and more if other members are silent t
 just changed: the network may be at fault, and with it the members' views. A node that hears from no
 one waits longest, since it is probably cut off itself. Two leaders for a moment are harmless: a
 plan carries its term, and only the derived leader keeps taking greater terms.
+
+A node has *settled* once it has had time to meet the others and has taken its seniority. The
+derived leader *takes office* by beginning a new *term*, a counter as in Raft. A member has
+*vanished* if its port refuses connections, so that it is certainly dead.
 """
 
 import math
@@ -86,6 +90,7 @@ class Leadership:
         self._leader_changed_at = -math.inf
         self._silent_since: float | None = None
         self._timeout = 0.0
+        """The seconds after `_silent_since` at which a silent leader is given up."""
         self._contested = False
 
     @property
@@ -111,7 +116,7 @@ class Leadership:
         synced: bool,
         max_term: int = MAX_COUNT,
     ) -> list[LeadershipEvent]:
-        """Update the leader from a view; `synced` as in `Membership`.
+        """Update the leader from a view; `synced` means that a member has sent all it knows.
 
         Ignores terms above `max_term`, see `max_count`: one absurd record must not use up all
         terms, nor make this node count up to them.
@@ -151,6 +156,7 @@ class Leadership:
         if self._waits_for_leader(now, previous, members):
             return []
         self._silent_since = None
+        # Only the loss of a leader that was in office counts as a sign of instability.
         if previous is not None and previous.record.leads:
             self._leader_changed_at = now
         is_gone = previous is not None and (
@@ -199,6 +205,7 @@ class Leadership:
                 return []
             self.leads = 0
             return [LeftOffice(self.leader, self.term)]
+        # A leader in office begins another term only to win over a rival's plans.
         if self.in_office:
             contested = self._is_contested(members)
             if contested and not self._contested:
@@ -241,6 +248,7 @@ class Leadership:
         leads = self.leads if is_self else record.leads
         if not member.live or record.leaving or seniority == 0:
             return None
+        # A greater term than `self.term` is one that `observe` has ignored as absurd.
         incumbency = leads if leads <= self.term else 0
         is_api_only = not record.devices
         return (-record.priority, is_api_only, -incumbency, seniority), record.id

@@ -3,6 +3,11 @@
 Records are ordered by (incarnation, version) and claims by incarnation. A claim holds until the
 node shows a greater incarnation, which only the node itself can do. Tables that have received the
 same updates therefore agree, whatever the order.
+
+A *record* is a node's signed description of itself, and a *claim* is a report that a node is
+suspect, dead or has left. A node goes in three steps. `bury` marks it as dead or left, but keeps it
+listed. Later it is *dropped*, which leaves only a tombstone. Finally the tombstone expires. Times
+are in seconds on a monotonic clock.
 """
 
 import math
@@ -22,6 +27,7 @@ TOMBSTONE_S = 3600.0
 """How long old updates about a dropped node are refused."""
 MAX_TOMBSTONES = 4096
 _RTT_GAIN = 0.2
+"""The weight of a new sample in the moving average of the round trip time."""
 _RANK: dict[MemberState, int] = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 
 EventKind = Literal[
@@ -92,7 +98,7 @@ class MemberTable:
         self.dropped: list[str] = []
         """Nodes that have left the table, for callers that keep data about members."""
         self._events: list[MemberEvent] = []
-        # In order of time, since every node stays equally long.
+        # When to drop each dead or departed member. All stay equally long, so the first is next.
         self._drop_times: dict[str, float] = {}
 
     @property
@@ -132,6 +138,7 @@ class MemberTable:
             if self.is_buried(node, record.incarnation):
                 return False
             self.tombstones.pop(node, None)
+            # Make space by dropping the member that has been gone longest.
             if len(self.members) >= MAX_MEMBERS and self._drop_times:
                 self._drop(now, next(iter(self._drop_times)))
         elif record.order <= member.record.order:
@@ -139,6 +146,7 @@ class MemberTable:
         if member is None or record.incarnation > member.incarnation:
             self._begin_incarnation(now, member, record)
         else:
+            # A new version alone does not revive a node; that takes a new incarnation.
             self._update_member(node, record=record)
             if member.live:
                 self._events.append(MemberEvent("updated", record))
@@ -166,8 +174,7 @@ class MemberTable:
         self._events.append(MemberEvent(kind, record))
 
     def is_buried(self, node: str, incarnation: int) -> bool:
-        """Return whether an incarnation of a node is known to have ended before the node was
-        dropped."""
+        """Return whether a dropped node's tombstone says that this incarnation has ended."""
         tombstone = self.tombstones.get(node)
         return tombstone is not None and incarnation <= tombstone.claim.incarnation
 

@@ -13,7 +13,9 @@ Each node signs its records and its goodbye. A malicious member can therefore fa
 another one is unresponsive, but it can forge nothing else.
 
 A *record* is a node's signed description of itself. A *claim* says that a node is suspect, dead or
-has left. A node *refutes* a claim by publishing a record with a greater *incarnation*.
+has left. A node *refutes* a claim by publishing a record with a greater *incarnation*. Its
+*counters* are the incarnation and term that it stores on disk. In arguments, `peer` is the id of
+the other end of a connection, and `node` that of the member that an update is about.
 """
 
 import math
@@ -59,6 +61,7 @@ LATE_S = 0.25
 """A timer this late means that this node itself was frozen, so others are not to blame."""
 
 _Evidence = Literal["refused", "silent"]
+"""Signs that a disconnected node is dead: its port refused a connection, or a probe failed."""
 
 
 class Membership:
@@ -86,11 +89,11 @@ class Membership:
         self._filter = GossipFilter(self._table, signer)
         self._suspicions: dict[str, Suspicion] = {}
         # Members that have not answered since their connection was lost, with the evidence so far.
-        self._lost: dict[str, set[_Evidence]] = {}
+        self._death_evidence: dict[str, set[_Evidence]] = {}
         self._expelled: frozenset[str] = frozenset()
         self._connected: set[str] = set()
         # Members whose connection was lost. They may have missed updates when they reconnect.
-        self._parted: set[str] = set()
+        self._needs_resync: set[str] = set()
         # Peers that were sent a digest and have not replied yet.
         self._awaiting_sync: set[str] = set()
         self._outbox: list[tuple[str, GossipMessage]] = []
@@ -129,10 +132,10 @@ class Membership:
     def connected(self, peer: str) -> None:
         """Note a new connection, and synchronize if one side may have missed something."""
         self._connected.add(peer)
-        self._lost.pop(peer, None)
+        self._death_evidence.pop(peer, None)
         member = self._table.members.get(peer)
-        needs_sync = member is None or not member.live or peer in self._parted
-        self._parted.discard(peer)
+        needs_sync = member is None or not member.live or peer in self._needs_resync
+        self._needs_resync.discard(peer)
         if not self.synced:
             # A starting node gets many connections at once, but a few peers can send it everything.
             needs_sync = len(self._awaiting_sync) < GOSSIP_FANOUT
@@ -147,9 +150,9 @@ class Membership:
         member = self._table.members.get(peer)
         if member is None:
             return
-        self._parted.add(peer)
+        self._needs_resync.add(peer)
         if self._running and member.live:
-            self._lost.setdefault(peer, set())
+            self._death_evidence.setdefault(peer, set())
             seq = self._prober.begin_urgent(now, peer, member.rtt or 0.0)
             if seq is not None:
                 self._ping(peer, seq)
@@ -188,7 +191,7 @@ class Membership:
         for node in self._expelled & self._table.members.keys():
             self._table.expel(now, node)
             self._suspicions.pop(node, None)
-            self._lost.pop(node, None)
+            self._death_evidence.pop(node, None)
             self._prober.forget(node)
         self._finish_call()
 
@@ -300,7 +303,7 @@ class Membership:
         while self._table.dropped:
             node = self._table.dropped.pop()
             self._queue.discard(node)
-            self._parted.discard(node)
+            self._needs_resync.discard(node)
             self._filter.forget(node)
         self._expected_wakeup = self.next_wakeup
 
@@ -353,6 +356,7 @@ class Membership:
                 self._refute_if_due(now)
             return None
         if table.is_buried(node, signed.incarnation):
+            # The node itself gets the claim anyway, from `_updates_for`.
             return table.claim_about(node) if peer != node else None
         record = self._filter.open(now, peer, signed)
         if record is not None and table.learn(now, record, signed):
@@ -360,7 +364,7 @@ class Membership:
                 self._suspicions.pop(node, None)
             is_new_incarnation = stored is None or signed.incarnation > stored.incarnation
             if is_new_incarnation:
-                self._lost.pop(node, None)
+                self._death_evidence.pop(node, None)
             # A large cluster does not gossip the replies to a sync: the others synchronize too,
             # and what is new to a newcomer is old to them.
             if (
@@ -384,6 +388,7 @@ class Membership:
                 self._mark_gone(now, claim)
                 self._queue.push_claim(claim, claim.by)
         elif claim.incarnation == member.record.incarnation and member.live:
+            # Even a claim that it is dead only raises a suspicion; see the module's docstring.
             self._suspect(now, member, claim.by)
 
     def _apply_claim_about_self(self, now: float, peer: str, claim: Claim) -> None:
@@ -403,6 +408,7 @@ class Membership:
         """Refute a pending claim about this node, if the rate limit allows it."""
         record = self._own_updates.denial(now, self._table.own)
         if record is not None:
+            # Being accused suggests that this node is slow, so it gives others more time.
             self._prober.worsen()
             self._set_own_record(record, "refuted")
             self._queue.push_record(self._table.signed[self.id])
@@ -431,16 +437,16 @@ class Membership:
 
         Only what this node has seen itself counts, and only right after a lost connection.
         """
-        if node in self._lost:
-            self._lost[node].add(evidence)
-            if self._lost[node] == {"refused", "silent"}:
+        if node in self._death_evidence:
+            self._death_evidence[node].add(evidence)
+            if self._death_evidence[node] == {"refused", "silent"}:
                 claim = Claim(node, "dead", self.members[node].incarnation, self.id)
                 self._mark_gone(now, claim, vanished=True)
 
     def _mark_gone(self, now: float, claim: Claim, *, vanished: bool = False) -> None:
         state: Literal["dead", "left"] = "left" if claim.state == "left" else "dead"
         self._table.bury(now, claim.node, state, claim.incarnation, claim.proof, vanished=vanished)
-        self._lost.pop(claim.node, None)
+        self._death_evidence.pop(claim.node, None)
         self._suspicions.pop(claim.node, None)
         self._prober.forget(claim.node)
 
@@ -453,6 +459,7 @@ class Membership:
             seq = self._prober.begin(now, target, timed=target in self._connected)
             self._ping(target, seq)
         elif not self._table.live_others:
+            # A node that is alone gets no acks, which would otherwise restore its health.
             self._prober.improve()
 
     def _ping(self, target: str, seq: int) -> None:
@@ -493,7 +500,7 @@ class Membership:
     def _on_ack(self, now: float, peer: str, seq: int) -> None:
         probe = self._prober.acknowledge(peer, seq)
         if probe is not None:
-            self._lost.pop(probe.target, None)
+            self._death_evidence.pop(probe.target, None)
             if probe.timed and peer == probe.target and peer in self._table.members:
                 self._table.measure(peer, now - probe.sent)
         elif (relay := self._prober.relayed(peer, seq)) is not None:
@@ -505,7 +512,7 @@ class Membership:
         member = self._table.members.get(target)
         if member is not None and member.live:
             self._suspect(now, member, self.id)
-            self._send_claim(target, target)
+            self._send_claim(peer=target, node=target)
             self._add_evidence(now, target, "silent")
 
     # Outgoing updates
@@ -555,6 +562,7 @@ class Membership:
         This heals a partition in which each side took the other for dead.
         """
         lost = self._table.lost()
+        # True with a probability of (dead nodes) / (other live members).
         if lost and self._rng.random() * len(self._table.live_others) < len(lost):
             self.join(sample(self._rng, lost, 1)[0])
 

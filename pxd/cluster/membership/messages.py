@@ -1,4 +1,8 @@
-"""Defines the messages between members. Each fits `MAX_MESSAGE`.
+"""Defines the messages of the SWIM membership protocol. Each fits `MAX_MESSAGE`.
+
+Pings and their replies detect failures, and carry gossip along. `Digest` and `GossipDelta` bring
+two members fully in sync. An *incarnation* is a counter that a node raises when it starts, and to
+refute a claim that it has gone.
 
 A receiver trusts only signatures and the peer id of the authenticated connection.
 """

@@ -1,4 +1,11 @@
-"""Schedules pings of other members and matches their acks. `Membership` draws the conclusions."""
+"""Schedules pings of other members and matches their acks. `Membership` draws the conclusions.
+
+A *probe* begins with a direct ping. If no ack comes, other members, the *helpers*, are asked to
+ping the target too. Each passes on the ack or reports silence with a *nack*. Without any ack by its
+deadline, the probe fails. A *relay* is such a ping from the helper's side.
+
+Nothing here sends messages. Times are in seconds on a monotonic clock.
+"""
 
 import math
 from collections.abc import Collection, Iterable, Sequence
@@ -57,6 +64,7 @@ class Probe(msgspec.Struct, eq=False):
         """How strongly a failure suggests that this node is at fault, not the target."""
         if self.urgent:
             return 0
+        # A helper that does not even send a nack points to a problem on this side.
         return len(self.silent) if self.helpers else 1
 
 
@@ -84,8 +92,10 @@ class Prober:
         """How many members to probe at once. Grows while probes fail, so that many dead members are
         found quickly."""
         self._rng = rng
+        # The members that have yet to be probed in this round.
         self._round: list[str] = []
         self._seq = 0
+        # Both by the sequence number of this node's ping.
         self._probes: dict[int, Probe] = {}
         self._relays: dict[int, _Relay] = {}
 
@@ -138,7 +148,7 @@ class Prober:
         return probe
 
     def deny(self, peer: str, seq: int) -> None:
-        """Note that the helper `peer` found the target silent."""
+        """Note a nack: the helper `peer` could not reach the target, but has itself answered."""
         if seq in self._probes:
             self._probes[seq].silent -= {peer}
 

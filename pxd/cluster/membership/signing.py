@@ -3,6 +3,9 @@
 No other member can change a node's record, say goodbye for it, or make it believe in incarnations
 that it never had. Every signed statement begins with its kind, so that it cannot pass for another
 kind, nor for anything else that the node's key signs.
+
+A *record* is a node's description of itself, and a *goodbye* says that it leaves. An *incarnation*
+is a counter that the node raises at each start, and to refute a report of its death.
 """
 
 import hashlib
@@ -66,7 +69,10 @@ def goodbye(node: str, incarnation: int, signer: Signer) -> bytes:
 
 
 def evidence(signed: SignedRecord) -> bytes:
-    """Prove, without the record's content, that the node has signed one of that incarnation."""
+    """Return a short proof that the node has signed a record of this incarnation.
+
+    It consists of the version, the content's digest and the signature. `is_proven` checks it.
+    """
     version = signed.version.to_bytes(_VERSION_BYTES)
     return version + _digest(signed.content) + signed.signature
 

@@ -1,6 +1,7 @@
 """Limits how often something may happen, with a token bucket."""
 
 _ROUNDING = 1e-6
+"""Tolerates floating-point error, so that `has` is true at the time that `ready_at` returns."""
 
 
 class TokenBucket:
@@ -12,13 +13,15 @@ class TokenBucket:
         self._tokens = burst
         self._refilled_at: float | None = None
 
+    def _refill(self, now: float) -> None:
+        if self._refilled_at is not None:
+            elapsed_s = max(0.0, now - self._refilled_at)
+            self._tokens = min(self._burst, self._tokens + elapsed_s * self.rate)
+        self._refilled_at = now
+
     def has(self, now: float, amount: float = 1.0) -> bool:
         """Refill the bucket up to `now`, and return whether it holds `amount` tokens."""
-        if self._refilled_at is not None:
-            self._tokens = min(
-                self._burst, self._tokens + max(0.0, now - self._refilled_at) * self.rate
-            )
-        self._refilled_at = now
+        self._refill(now)
         return self._tokens + _ROUNDING >= amount
 
     def take(self, now: float, amount: float = 1.0, *, reserve: float = 0.0) -> bool:
@@ -30,12 +33,12 @@ class TokenBucket:
 
     def charge(self, now: float, amount: float) -> None:
         """Take `amount` even if it is not there. `ready_at(0)` says when that debt is paid."""
-        self.has(now)
+        self._refill(now)
         self._tokens -= amount
 
     def take_up_to(self, now: float, amount: int) -> int:
         """Take as much of `amount` as there is; return how much that was."""
-        self.has(now)
+        self._refill(now)
         taken = min(amount, int(self._tokens + _ROUNDING))
         self._tokens -= taken
         return taken
@@ -44,5 +47,6 @@ class TokenBucket:
         """Return the time at which `amount` will be available if nothing is taken until then."""
         missing = amount - self._tokens
         if self._refilled_at is None or missing <= _ROUNDING:
+            # Available already: return a time in the past.
             return self._refilled_at or 0.0
         return self._refilled_at + missing / self.rate

@@ -266,7 +266,7 @@ def test_what_is_kept_about_peers_has_an_end() -> None:
         membership.disconnected(0.2, "a")
     membership.take_outbox()
     assert len(membership._awaiting_sync) <= 4096
-    assert len(membership._parted) == 1
+    assert len(membership._needs_resync) == 1
     assert len(membership._filter._peers) <= 1024
     assert len(membership._prober._probes) <= 2
 
