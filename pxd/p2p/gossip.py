@@ -1,4 +1,12 @@
-"""Runs membership and leadership over a `Network`, and stores their counters."""
+"""Runs membership and leadership over a `Network`, and stores their counters.
+
+`Membership` and `Leadership` are state machines without I/O. This module feeds them messages and
+the time. After each input, `_dispatch` sends their messages and reports their events.
+
+Two counters must survive a restart. The *incarnation* grows when this node starts or refutes a
+report of its death. The *term* grows when a leader takes office. A *record* is what a node gossips
+about itself.
+"""
 
 import logging
 import math
@@ -77,10 +85,12 @@ class Gossip:
         self._running = False
         self._dispatching = False
         self._synced = False
+        """The value of `Membership.synced` that leadership has last seen."""
         self._usable_term = term
         """The greatest term that this node has stored, or has tried to store."""
         self._changed = trio.Event()
         self._wake = trio.Event()
+        """Makes `_run_timers` compute its deadline again."""
         self._to_persist = trio.Event()
 
     @property
@@ -169,6 +179,7 @@ class Gossip:
         with trio.move_on_at(min(deadline, trio.current_time() + HAND_OVER_S)):
             await self._hand_over()
         self._membership.leave(trio.current_time())
+        # Take them before `_dispatch` does, which would not wait for their delivery.
         goodbyes = self._membership.take_outbox()
         self._dispatch()
         with trio.move_on_at(deadline):
@@ -251,6 +262,7 @@ class Gossip:
             stored = False
         previous_term = self._usable_term
         self._usable_term = term
+        # If the term in which this node leads has just become usable, report it now.
         if previous_term < self._leadership.leads <= term:
             self._emit(TookOffice(self._leadership.leader, self._leadership.leads))
         self._dispatch()
@@ -284,6 +296,7 @@ class Gossip:
         now = trio.current_time()
         if events or now >= leadership.next_wakeup or self._synced != membership.synced:
             self._synced = membership.synced
+            # A ceiling that grows with time, so that a malicious member cannot use up all terms.
             max_term = max_count(time.time())
             events += leadership.observe(
                 now, membership.members, synced=self._synced, max_term=max_term

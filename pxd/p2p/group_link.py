@@ -2,6 +2,9 @@
 
 The daemons of all ranks call `open_link` at about the same time. Each gets bare sockets and the
 certificates to expect on them, and passes both to its executor, where TLS begins.
+
+A *link* is the whole set of sockets: one between each pair of ranks and, for a ring all-reduce,
+another between each pair of neighbors.
 """
 
 import datetime
@@ -57,7 +60,7 @@ async def open_link(
 
     `nodes` has the peer id of each rank, and `names` its name in errors. Raises `NetworkError`.
     """
-    key, certificate = _new_certificate()
+    private_key, certificate = _new_certificate()
     num_ranks = len(nodes)
     names = names or [f"rank {number}" for number in range(num_ranks)]
     # The rank at the other end of each socket, and a label that both ends derive for the socket.
@@ -69,11 +72,13 @@ async def open_link(
     if ring:
         previous_rank = (rank - 1) % num_ranks
         next_rank = (rank + 1) % num_ranks
+        # A ring socket is labeled with the rank that it leaves, so two ranks still get two sockets.
         wanted += [(previous_rank, previous_rank), (next_rank, rank)]
     opened: dict[int, BareSocket] = {}
     errors: list[NetworkError] = []
 
     async def connect(index: int, other_rank: int, label: object) -> None:
+        # Both ends compute the same digest, by which `open_socket` pairs their calls.
         digest = hashlib.sha256(msgspec.msgpack.encode((link_id, nodes, label))).digest()
         try:
             opened[index] = await network.open_socket(nodes[other_rank], digest, certificate)
@@ -101,6 +106,7 @@ async def open_link(
     peers = tuple(
         LinkPeer(
             other_rank,
+            # Ranks on one node share a socket pair, and need no TLS.
             b"" if nodes[other_rank] == nodes[rank] else end.certificate,
             end.dialled,
             end.here,
@@ -109,7 +115,9 @@ async def open_link(
         )
         for (other_rank, _), end in zip(wanted, ends, strict=True)
     )
-    spec = LinkSpec(rank, key, certificate, peers[: num_ranks - 1], peers[num_ranks - 1 :])
+    mesh_peers = peers[: num_ranks - 1]
+    ring_peers = peers[num_ranks - 1 :]
+    spec = LinkSpec(rank, private_key, certificate, mesh_peers, ring_peers)
     return OpenLink(spec, tuple(end.socket for end in ends))
 
 

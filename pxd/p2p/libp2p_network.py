@@ -1,4 +1,11 @@
-"""Implements `Network` over libp2p connections and TLS data channels."""
+"""Implements `Network` over libp2p connections and TLS data channels.
+
+This module only wires the parts together. `Host` makes connections and checks the cluster key,
+`Sessions` groups them by peer, and `Dialer` connects on demand. A *call* is an RPC, and a *cast* is
+one whose result nobody waits for; both use libp2p. *Frames*, such as activations, use the data
+channels. Methods without a docstring are documented in `pxd.p2p.network.Network`. Times are in
+seconds.
+"""
 
 import logging
 from collections import Counter
@@ -57,6 +64,7 @@ CAST_TIMEOUT = 3.0
 HANG_UP_TIMEOUT = 3.0
 SAVE_INTERVAL = 1.0
 CIRCUIT_ADDRESSES = 4
+"""The maximum number of addresses through relays that this node gives out."""
 
 
 class Libp2pNetwork:
@@ -111,6 +119,7 @@ class Libp2pNetwork:
         self._inbox = FrameInbox(self.peer_id)
         self._casts_in_flight: Counter[str] = Counter()
 
+        # Public methods that one of the parts implements.
         self.peers = sessions.peers
         self.on_peer = sessions.on_peer
         self.on_vanished = sessions.on_vanished
@@ -165,6 +174,7 @@ class Libp2pNetwork:
             self._own.port = listeners[0].socket.getsockname()[1]
             data_listeners = await listen_beside(self._listen[0], self._own.port)
             self._own.data_port = data_listeners[0].socket.getsockname()[1]
+            # Keep TCP segments small, since some paths silently drop large packets.
             limit_segments((listener.socket for listener in listeners), SMALLEST)
             limit_segments((listener.socket for listener in data_listeners), COMMON)
             async with trio.open_nursery() as nursery:
@@ -250,6 +260,7 @@ class Libp2pNetwork:
         return tuple(
             f"{address}{SEPARATOR}{self.peer_id}"
             for relay in self._relay_client.towards(self.peer_id)
+            # Only the relay's first address, which is the one that worked last.
             for address in self._book.addresses(relay.peer)[:1]
         )[:CIRCUIT_ADDRESSES]
 
@@ -363,6 +374,8 @@ class Libp2pNetwork:
 
     async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""
+        # A rejected connection is closed first and then admitted, which releases those who wait for
+        # it. They find no session for it.
         if connection.peer in self._admission.banned:
             # It was banned after it proved the key, a moment ago.
             connection.muxer.abort("it was kicked out of the cluster")
@@ -391,6 +404,7 @@ class Libp2pNetwork:
     def _find_peers(self) -> None:
         for peer, addresses in self._join.items():
             if peer == self.peer_id:
+                # The address has this node's own id, so a copy of this node may run there.
                 self._start_soon(self._clones.check, self._host, addresses)
             else:
                 self._members.seek(peer, wanted=True)

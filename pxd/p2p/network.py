@@ -2,6 +2,10 @@
 
 `Network` hides libp2p and TLS, so tests of serving and gossip run on an in-memory network. Every
 peer id comes from the authenticated connection.
+
+A *call* is an RPC, and a *cast* is a message that may get lost. A *frame* is a header with a large
+body, such as activations; frames travel in order on a separate *data channel*. A peer is *admitted*
+once it has proved that it holds the cluster key.
 """
 
 import socket
@@ -66,6 +70,7 @@ class BareSocket(NamedTuple):
     """The certificate that the other end has announced."""
     here: LinkEnd
     there: LinkEnd
+    """The two ends of the path: whether each is wireless, and its address if it is trusted."""
 
 
 FrameHandler = Callable[[str, Frame, Buffer], Awaitable[None]]

@@ -31,9 +31,11 @@ BYTES_SERVED = 4 * MESSAGE_LIMIT
 """The maximum bytes that the running requests of one peer may hold."""
 
 MAX_TIMEOUT = 3600.0
+"""The longest that a handler may run, in seconds."""
 
 _LENGTH = struct.Struct(">I")
 ENVELOPE_LIMIT = MESSAGE_LIMIT + 4096
+"""The maximum bytes of a payload together with the struct around it."""
 
 _Payload = Annotated[bytes, msgspec.Meta(max_length=MESSAGE_LIMIT)]
 MessageT = TypeVar("MessageT")
@@ -133,6 +135,7 @@ async def call(
 
 
 async def _exchange(stream: YamuxStream, message: bytes) -> RpcResponse | RpcFailure:
+    """Send the protocol's name and the request in one write, and read the response."""
     try:
         # A busy peer may answer before it has read everything.
         with contextlib.suppress(StreamClosed):
@@ -185,6 +188,7 @@ class RpcServer:
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:
         """Answer the one call on a stream of `PROTOCOL`."""
+        # Keep the stream's receive window from growing, which limits what a peer can have buffered.
         stream.window = INITIAL_WINDOW
         peer = connection.peer
         size = await _read_size(stream)
@@ -206,4 +210,6 @@ class RpcServer:
         try:
             return RpcResponse(await self.dispatch(peer, request.method, request.payload))
         except CallFailed as error:
+            # Stay within the lengths of `Identifier` and `Reason`, or the caller could not decode
+            # this.
             return RpcFailure(error.code[:128] or "failed", error.message[:2000])

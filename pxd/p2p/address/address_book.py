@@ -1,4 +1,9 @@
-"""Remembers the addresses of peers, also on disk, and sorts them with the fastest route first."""
+"""Remembers the addresses of peers, also on disk, and sorts them with the fastest route first.
+
+`AddressBook` stores the addresses. The functions below it rank them by *nearness*: how fast the
+local interface is that leads there. A peer is *admitted* once it has proved the cluster key. A
+*zone* is the `%en0` that ties a link-local IPv6 address to an interface.
+"""
 
 import ipaddress
 import logging
@@ -18,6 +23,7 @@ from pxd.wire import DECODE_ERRORS
 log = logging.getLogger("pxd.p2p")
 
 PEERS = 1024
+"""The maximum number of peers that are remembered."""
 ADDRESSES_PER_PEER = 16
 REMEMBER_SECONDS = 30 * 86400.0
 
@@ -37,7 +43,7 @@ _File = Annotated[tuple[RememberedPeer, ...], msgspec.Meta(max_length=PEERS)]
 
 
 def has_met_others(path: Path) -> bool:
-    """Return whether any peer was ever admitted, as far as the address book's file shows."""
+    """Return whether the address book's file lists any peer. An unreadable file counts as yes."""
     try:
         return bool(msgspec.json.decode(path.read_bytes()))
     except FileNotFoundError:
@@ -63,8 +69,11 @@ class AddressBook:
         self._clock = clock
         self._addresses: Recent[str, tuple[Address, ...]] = Recent(PEERS)
         self._announced: Recent[str, frozenset[Address]] = Recent(PEERS)
+        """Each peer's last announcement, kept only to notice when it changes."""
         self._seen: Recent[str, float] = Recent(PEERS)
+        """When each peer was last admitted, in Unix time. Only these peers are saved."""
         self.changed = False
+        """Whether anything has changed since the last `snapshot` or `load`."""
 
     def load(self) -> None:
         """Read the peers of earlier runs; there are none without a usable file."""
@@ -111,6 +120,8 @@ class AddressBook:
         Returns whether they differ from the last announcement.
         """
         known = self._addresses.get(peer, ())
+        # The first address is the one that worked last. For a peer that was admitted before, keep
+        # it even if the peer does not announce it.
         kept: tuple[Address, ...] = ()
         if known and (known[0] in addresses or peer in self._seen):
             kept = known[:1]
@@ -139,16 +150,18 @@ class AddressBook:
         self.changed = True
 
 
-ZONES = 4
+MAX_ZONES = 4
 """The maximum number of interfaces on which to try a link-local IPv6 address."""
 
-ROUTES = 24
+MAX_ROUTES = 24
+"""The maximum number of addresses at which one peer is dialed."""
 
 Nearness = tuple[int, int]
-"""Ranks the path to an address by medium and speed; less is better."""
+"""Ranks the path to an address as (medium, negative speed in Mbit/s); less is better."""
 
 _BEYOND_ROUTER: Nearness = (Medium.WIRELESS + 1, 0)
 _FOREIGN_LINK_LOCAL: Nearness = (Medium.TUNNEL + 1, 0)
+"""The last resort: a link-local address on none of this machine's links."""
 
 
 def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple[Address, ...]:
@@ -157,7 +170,7 @@ def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple
     Addresses in a subnet of this machine come first, by the fastest interface, then those beyond a
     router. A link-local IPv6 address needs a zone, and another machine's zone means nothing here,
     so it is tried on each interface that has such an address itself. Equals keep their order, so
-    that what worked before is tried first. At most `ROUTES`.
+    that what worked before is tried first. At most `MAX_ROUTES`.
     """
     zones = sorted(
         {
@@ -173,13 +186,13 @@ def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple
         if ip and ip.version == 6 and ip.is_link_local:
             ranked += [
                 (near, True, address._replace(host=f"{address.host}%{interface}"))
-                for near, interface in zones[:ZONES]
+                for near, interface in zones[:MAX_ZONES]
             ]
         else:
             # A name may lead anywhere.
             ranked.append((nearness(address.host, among) or _BEYOND_ROUTER, False, address))
     ranked.sort(key=lambda item: item[:2])
-    return tuple(address for *_, address in ranked[:ROUTES])
+    return tuple(address for *_, address in ranked[:MAX_ROUTES])
 
 
 def nearness(host: str, among: Sequence[LocalAddress]) -> Nearness | None:
@@ -217,10 +230,12 @@ def faster_routes(
         return []
     remote_ip = remote.partition("%")[0]
     subnets = [subnet for subnet in among if not subnet.needs_zone and subnet.reaches(remote_ip)]
+    # If several interfaces share the peer's subnet, rate the one that is really in use.
     current = next(
         (_interface_nearness(subnet) for subnet in subnets if subnet.host == local), remote_nearness
     )
     ranks = {host: rank for rank, host in enumerate(preferred)}
+    # The hosts that the peer lists before the current one; none if it does not list that.
     preferred_to_remote = preferred[: ranks.get(remote, 0)]
 
     def is_faster(host: str) -> bool:

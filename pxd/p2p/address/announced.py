@@ -1,4 +1,7 @@
-"""Parses `--announce`: addresses at which others reach this node, though it does not have them."""
+"""Parses `--announce`: addresses at which others reach this node, though it does not have them.
+
+An example is the public address of a router that forwards a port to this machine.
+"""
 
 import ipaddress
 import re
@@ -50,12 +53,13 @@ def _parse(text: str) -> AnnouncedAddress:
         if ":" in host:
             host = f"[{host}]"
         endpoint = f"{host}:{port_text}" if port_text else host
+    # A missing port becomes 0. A missing host becomes "*", which is refused below.
     host, port = parse_endpoint(complete_endpoint(endpoint, "*:0"))
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
         host = host.lower().removesuffix(".")
-        # A mistyped IP address is no name.
+        # A numeric last label means a mistyped IP address, such as 10.0.0.300.
         is_usable = is_host_name(host) and not host.rpartition(".")[2].isdecimal()
     else:
         is_usable = not (ip.is_unspecified or ip.is_multicast or "%" in host)

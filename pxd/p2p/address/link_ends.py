@@ -1,4 +1,9 @@
-"""Describes this machine's end of a link: whether it is Wi-Fi, and whether its owner trusts it."""
+"""Describes this machine's end of a link: whether it is Wi-Fi, and whether its owner trusts it.
+
+A link connects two ranks of a tensor-parallel group. The owner can declare interfaces or subnets as
+trusted. If both ends do, the ranks may use an engine's own unencrypted backend, such as NCCL or
+MLX's JACCL. A `LinkEnd` has an address only if it is trusted: an empty `host` means that it is not.
+"""
 
 import ipaddress
 import re
@@ -25,6 +30,7 @@ def _parse(text: str) -> TrustedLink:
     try:
         if "/" in text:
             subnet = ipaddress.ip_network(text, strict=False)
+            # A /0 would trust every address.
             if subnet.prefixlen > 0:
                 return subnet
     except ValueError:
@@ -53,11 +59,12 @@ class LinkEnds:
         """Return whether traffic from this machine's address `host` to `remote` leaves it over
         Wi-Fi."""
         local = self._find_local(host)
+        # Traffic to another address of this machine never leaves it.
         if local is None or self._find_local(remote):
             return False
         if local.medium is not Medium.TUNNEL:
             return local.medium is Medium.WIRELESS
-        # A tunnel takes the best medium that leads anywhere.
+        # Assume that a tunnel runs over the fastest interface that leads to other networks.
         media = (
             address.medium
             for address in self._own.locals
@@ -94,6 +101,8 @@ class LinkEnds:
         return next((local for local in matches if zone in ("", local.interface)), None)
 
     def _trusts(self, local: LocalAddress, remote: str) -> bool:
+        """Return whether the path from `local` to the IP address `remote` is declared as
+        trusted."""
         try:
             ip = ipaddress.ip_address(remote)
         except ValueError:

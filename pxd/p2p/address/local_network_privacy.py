@@ -29,6 +29,7 @@ def is_denied() -> bool:
     on_mac = sys.platform == "darwin"
     if not on_mac:
         return False
+    # Probe only physical interfaces: no loopback, container bridges or VPNs.
     hosts = [
         local.host
         for local in local_addresses()

@@ -1,4 +1,7 @@
-"""Parses and writes node addresses as multiaddrs: ``/ip4/192.0.2.7/tcp/8471/p2p/12D3KooW...``."""
+"""Parses and writes node addresses as multiaddrs: ``/ip4/192.0.2.7/tcp/8471/p2p/12D3KooW...``.
+
+A *zone* is the `%en0` that ties a link-local IPv6 address to an interface of this machine.
+"""
 
 import ipaddress
 import re
@@ -40,9 +43,10 @@ class Address(NamedTuple):
 
 
 def for_tickets(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the addresses worth typing.
+    """Return the addresses to put into a ticket, the text with which a machine joins.
 
-    Link-local IPv6 ones, which multicast finds anyway, are included only if there are no others.
+    To keep it short, link-local IPv6 addresses are left out unless there are no others. mDNS finds
+    those anyway.
     """
     short = tuple(address for address in addresses if not address.startswith("/ip6/fe80:"))
     return short or addresses
@@ -52,6 +56,7 @@ def host_in(name: tuple[Any, ...]) -> str:
     """Return the IP address in a result of `getpeername` or `getsockname`, with its zone if it has
     one."""
     host = str(name[0])
+    # IPv4 gives (host, port), and IPv6 (host, port, flow info, interface index).
     scope = name[3] if len(name) == 4 else 0
     if not scope:
         return host
@@ -64,6 +69,7 @@ def host_in(name: tuple[Any, ...]) -> str:
 
 def parse_address(text: str) -> Address:
     """Parse ``/ip4|ip6|dns.../HOST/tcp/PORT/p2p/PEER``. Raises ValueError for anything else."""
+    # Expect ["", protocol, host, "tcp", port, "p2p", peer].
     parts = text.split("/")
     if len(parts) != 7 or parts[0] or parts[3] != "tcp" or parts[5] != "p2p":
         raise ValueError(f"{text!r} is not a multiaddr like /ip4/192.0.2.7/tcp/8471/p2p/PEER")
@@ -104,6 +110,8 @@ def _is_host(protocol: str, host: str) -> bool:
         return is_host_name(host)
     try:
         # `ip_address` accepts a zone, but it would be valid on one machine only.
-        return "%" not in host and ipaddress.ip_address(host).version == int(protocol[2:])
+        return "%" not in host and ipaddress.ip_address(host).version == int(
+            protocol.removeprefix("ip")
+        )
     except ValueError:
         return False

@@ -1,4 +1,8 @@
-"""Lists this machine's addresses, and chooses those to advertise."""
+"""Lists this machine's addresses, and chooses those to advertise.
+
+A *zone* is the `%en0` that ties a link-local IPv6 address to an interface. The machine has *moved*
+when its addresses have changed or it has woken from sleep.
+"""
 
 import fcntl
 import ipaddress
@@ -39,7 +43,8 @@ _IFREQ = struct.Struct("16sI12x")
 _FUNCTIONAL_WIFI = 3
 
 GLOBAL_V6_PER_INTERFACE = 2
-"""Privacy extensions give a machine a new address every day, and keep those of the last week."""
+"""How many global IPv6 addresses of one interface are advertised. Privacy extensions add a new one
+every day, and keep those of the last week."""
 
 
 class Medium(IntEnum):
@@ -78,7 +83,7 @@ class LocalAddress(msgspec.Struct, frozen=True):
 
     @property
     def inside(self) -> bool:
-        """Whether it belongs to a network that ends in this machine."""
+        """Whether its network exists only inside this machine, like loopback or a Docker bridge."""
         return bool(INSIDE.match(self.interface))
 
     def reaches(self, host: str) -> bool:
@@ -146,6 +151,7 @@ def _limit_global_ipv6(locals_: Sequence[LocalAddress]) -> list[LocalAddress]:
 
 
 def _reachability_order(local: LocalAddress) -> tuple[bool, bool, int, int]:
+    """Sort tunnels last and link-local addresses late, then IPv4 first, then by medium."""
     return local.medium is Medium.TUNNEL, local.ip.is_link_local, local.ip.version, local.medium
 
 

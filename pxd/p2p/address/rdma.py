@@ -1,4 +1,4 @@
-"""Finds the RDMA devices of a Mac's Thunderbolt ports, which MLX's JACCL uses."""
+"""Finds the RDMA devices of a Mac's Thunderbolt ports, for MLX's collective backend JACCL."""
 
 import re
 import subprocess
@@ -25,5 +25,6 @@ async def active_rdma_devices() -> dict[str, str]:
 
 def parse_devinfo(output: str) -> dict[str, str]:
     """Read what `ibv_devinfo` prints. The device of the interface en2 is rdma_en2."""
+    # Each device has a section that begins with a line like "hca_id: rdma_en2".
     sections = re.findall(r"hca_id:\s*(rdma_(\w{1,15}))\s(.*?)(?=hca_id:|\Z)", output, re.DOTALL)
     return {interface: device for device, interface, text in sections if "PORT_ACTIVE" in text}

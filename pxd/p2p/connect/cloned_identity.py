@@ -4,6 +4,9 @@ Both have the same key, so each new connection of one would replace those of the
 connected with both notifies the one that started later, which then takes a new identity. Two such
 nodes that meet directly find out by themselves. A restart does not count as a copy, because the
 earlier process no longer answers.
+
+An *instance* identifies one process of a node. It begins with the start time, so the greater
+instance is the one that started later.
 """
 
 import logging
@@ -24,10 +27,10 @@ PROTOCOL = "/pxd/copied/1"
 """Opening a stream of this protocol is the whole message."""
 
 PING_TIMEOUT = 2.0
-"""How many seconds an earlier incarnation has to prove that it continues."""
+"""Seconds in which the already connected process must answer, to show that it still runs."""
 
-FIRST_DELAY = 0.5
-MAX_DELAY = 30.0
+FIRST_RETRY_S = 0.5
+MAX_RETRY_S = 30.0
 
 
 class CloneDetector:
@@ -70,8 +73,12 @@ class CloneDetector:
         return later is connection
 
     async def check(self, host: Host, addresses: Sequence[Address]) -> None:
-        """Connect to `addresses`, where a node with this identity runs; `host` notices a copy."""
-        backoff = Backoff(FIRST_DELAY, MAX_DELAY, random.Random())
+        """Dial `addresses`, at which a node with this node's identity is said to run.
+
+        Such a dial always fails. But during its key proof, `host` compares the two instances, and
+        sets `found` if this node is the later one.
+        """
+        backoff = Backoff(FIRST_RETRY_S, MAX_RETRY_S, random.Random())
         remaining = list(addresses)
         while remaining:
             for address in tuple(remaining):
@@ -79,6 +86,7 @@ class CloneDetector:
                     await host.dial(address)
                 except DialFailed as error:
                     log.debug("checked who has this identity at %s: %s", address.host, error)
+                    # Something has answered, so this address needs no further try.
                     if error.reason not in ("unreachable", "nobody"):
                         remaining.remove(address)
             await trio.sleep(backoff.next())

@@ -1,6 +1,10 @@
 """Connects to a peer: tries its addresses, the best first, and then relays.
 
 All callers that want the same peer share one attempt.
+
+A dial succeeds when the peer is *admitted*, which means that both ends have proved the cluster key.
+`Host` then adds the connection to the peer's *session*, so nothing here returns a connection.
+Addresses are tried in parallel with staggered starts, and the first success cancels the rest.
 """
 
 import random
@@ -25,12 +29,15 @@ MAX_DIALS = 3
 """How often one caller dials a peer whose new connections end before they can be used."""
 
 FAILURE_CACHED = 1.0
+"""Seconds for which `reach` repeats a failure instead of dialing again."""
 ATTEMPTS_KEPT = 1024
 REFUSED = ("wrong-key", "old-key", "version", "banned")
 """The reasons of `DialFailed` that retrying will not fix."""
 
 
 class _Attempt:
+    """One dial of a peer. Once it is `done`, `failure` is None if it succeeded."""
+
     def __init__(self) -> None:
         self.done = trio.Event()
         self.failure: DialFailed | None = None
@@ -138,12 +145,14 @@ class Dialer:
             nursery.start_soon(directly)
             with trio.move_on_after(RELAY_AFTER):
                 await direct_done.wait()
+            # A peer that has rejected this node would do the same through a relay.
             if not _refusals(failures):
                 await self._try_relays(peer, relay_failures, nursery.cancel_scope)
         # A dial that succeeded is no failure to remember, even if its connection is gone again.
         was_admitted = nursery.cancel_scope.cancel_called
         if was_admitted or peer in self._sessions.peers():
             return None
+        # Report a rejection if there is one, and otherwise the first failure.
         failures += relay_failures or [DialFailed("unreachable", "no address of it is known")]
         return (_refusals(failures) or failures)[0]
 
@@ -155,7 +164,7 @@ class Dialer:
         # The peer has vanished if all addresses of its lost route refuse. A refusal at any other
         # address may come from a NAT, or from another machine.
         lost_route = self._sessions.lost_routes.get(peer)
-        decisive = {
+        yet_to_refuse = {
             address for address in addresses if lost_route and _leads_to(lost_route, address)
         }
 
@@ -167,9 +176,10 @@ class Dialer:
                 self._record_failure(endpoint, peer, error)
                 failures.append(DialFailed(error.reason, f"{endpoint}: {error}"))
                 failed.set()
-                if error.reason == "nobody" and address in decisive:
-                    decisive.remove(address)
-                    if not decisive:
+                # "nobody" is TCP's "connection refused". A vanished peer's process has ended.
+                if error.reason == "nobody" and address in yet_to_refuse:
+                    yet_to_refuse.remove(address)
+                    if not yet_to_refuse:
                         self._sessions.vanished(peer)
             else:
                 self._book.worked(address)
@@ -228,6 +238,7 @@ class Backoff:
 
     def next(self) -> float:
         """Return the seconds to wait: 50 to 100% of ``min(maximum, first * 2 ** failures)``."""
+        # The exponent is capped so that the power cannot overflow.
         delay = min(self._maximum, self._first * 2.0 ** min(self._failures, 32))
         self._failures += 1
         return delay * self._rng.uniform(0.5, 1.0)

@@ -4,7 +4,9 @@ A stranger can use a limited number of sockets for a limited time, and reaches n
 key proof. Each connection is admitted separately, even if its peer is already connected.
 
 A connection goes through the Noise handshake (`dial_over` or `accept`), then the key proof
-(`_has_proved`), and is then passed to the `attend` callback, which admits it.
+(`_run_key_proof`), and is then passed to the `attend` callback, which admits it.
+
+A *stranger* is any peer that has not proved the key yet. All timeouts are in seconds.
 """
 
 import logging
@@ -36,7 +38,7 @@ RELAYED_ADMISSION_TIMEOUT = 15.0
 
 STREAM_TIMEOUT = 5.0
 CALLS_IN_FLIGHT = 32
-"""The maximum number of calls to one peer at a time. Casts have a limit of their own."""
+"""The maximum number of calls to one peer at a time. One-way casts are counted separately."""
 STREAMS_PER_MEMBER = 4 * CALLS_IN_FLIGHT
 """Enough for calls and casts, for those just ending, and for everything else that members do."""
 
@@ -94,12 +96,14 @@ class Connection:
     def __init__(self, secured: NoiseConnection, route: Route, *, dialled: bool) -> None:
         self.peer = secured.peer
         self.binding = secured.binding
+        """The hash of the Noise handshake, which ties the key proof to this connection."""
         self.local_host = secured.local_host
         self.route = route
         self.host = route.host
         self.relay = route.relay
         self.address = route.address
         self.dialled = dialled
+        """Whether this node opened the connection."""
         self.instance = b""
         """Identifies the peer's process; known after the key proof."""
         self.admitted = trio.Event()
@@ -292,6 +296,7 @@ class Host:
         `peer` is the announced peer id, if known. Any other peer is dropped.
         """
         connection = None
+        # Limits apply per IP address, or per peer id for a relayed connection, which has none.
         caller = route.host or peer
         if not self._handshake_limiter.allows(caller, trio.current_time()):
             self.refusals.warn(caller, "", "too-many-failures", _TOO_MANY_FAILURES.format(caller))
@@ -303,6 +308,7 @@ class Host:
                 invitation_protocols = [invitation.protocol] if invitation else []
                 protocol = await accept_protocol([NOISE, *invitation_protocols], transport)
                 if protocol != NOISE and invitation:
+                    # A machine that is joining has no cluster key yet, and comes to get it.
                     await invitation.serve(transport, caller)
                     return
                 secured = await self._identity.secure_inbound(transport)
@@ -333,6 +339,8 @@ class Host:
     def _start_connection(
         self, secured: NoiseConnection, route: Route, *, dialled: bool
     ) -> Connection:
+        """Return a new connection, and start its key proof in the background. Wait for
+        `decided`."""
         connection = Connection(secured, route, dialled=dialled)
         if self._stopping or len(self._connections) >= connections_allowed(CONNECTION_LIMIT):
             connection.muxer.abort("too many connections")
@@ -348,7 +356,7 @@ class Host:
                 # Shielded, so that it keeps working while `_close_all` closes it properly.
                 nursery.cancel_scope.shield = True
                 nursery.start_soon(self._run_muxer, connection, nursery.cancel_scope)
-                if await self._has_proved(connection):
+                if await self._run_key_proof(connection):
                     await self._attend(connection)
         except Exception:
             log.exception("the connection with %s failed", connection.address)
@@ -364,7 +372,7 @@ class Host:
         await connection.muxer.run(partial(self._on_stream, connection))
         scope.cancel()
 
-    async def _has_proved(self, connection: Connection) -> bool:
+    async def _run_key_proof(self, connection: Connection) -> bool:
         """Run the key proof and return whether the peer may be admitted. If not, disconnect."""
         try:
             with trio.move_on_after(connection.route.admission_timeout):
@@ -386,6 +394,7 @@ class Host:
 
     async def _close_own_identity(self, connection: Connection) -> None:
         """Close a connection that leads to this node itself, or to a copy of it."""
+        # Instances sort by start time, and the later of two copies gives up the identity.
         if connection.instance < self._proof.instance:
             self._copied.set()
         if connection.dialled:
@@ -396,6 +405,8 @@ class Host:
     async def _on_stream(self, connection: Connection, stream: YamuxStream) -> None:
         try:
             if connection.awaits_proof:
+                # `Connection.prove` uses the stream in another task. Returning early would reset
+                # it.
                 await connection.offer_proof(stream)
                 await connection.decided.wait()
                 return

@@ -1,12 +1,13 @@
-"""Gives the cluster's ticket to a machine whose user knows a short code.
+"""Gives the cluster's ticket, which has its key and addresses, to a machine that knows a code.
 
-A member keeps an `Invitation` open for some minutes, and the new machine shows it the code with
-`redeem`. They run SPAKE2 on the member's port: both get the same key if both have the same code.
-Whoever listens learns nothing about either, and whoever takes part can test one guess. The new
-machine proves first that it has the key. The member then sends the ticket, encrypted with it.
+A member keeps an `Invitation` open for some minutes, and the new machine calls `redeem`. They run
+SPAKE2, a password-authenticated key exchange: each sends one message, its *share*, and both derive
+the same key if they have the same code. An eavesdropper learns nothing, and a participant can test
+one guess. The new machine proves that it has the derived key. The member then sends the ticket,
+encrypted with that key.
 
-The code begins with a prefix, which is no secret: a member checks only codes with its own prefix,
-so that a code for another member costs it no try. The other digits are the secret.
+The code's first digits are public. A member checks only codes with its own prefix, so a code for
+another member does not count as a wrong guess. The other digits are the secret.
 """
 
 import hmac
@@ -38,6 +39,7 @@ many machines."""
 
 SHARE_BYTES = 33
 PROOF_BYTES = 32
+_LENGTH_BYTES = 2
 _NONCE = bytes(12)
 """A fixed nonce is safe, because each key encrypts only one message."""
 
@@ -47,7 +49,13 @@ Reason = Literal["used", "void", "expired", "wrong", "unknown"]
 # Each message of the member begins with a tag. Its SPAKE2 share begins with "B" anyway.
 _SHARE_TAG = b"B"
 _TICKET_TAG = b"T"
-_REFUSAL_TAGS: dict[bytes, Reason] = {b"u": "used", b"v": "void", b"e": "expired", b"w": "wrong"}
+_WRONG_TAG = b"w"
+_REFUSAL_TAGS: dict[bytes, Reason] = {
+    b"u": "used",
+    b"v": "void",
+    b"e": "expired",
+    _WRONG_TAG: "wrong",
+}
 
 
 class InvitationRefused(Exception):
@@ -72,6 +80,7 @@ class Invitation:
         self._ticket = ticket
         self._expires_at = trio.current_time() + LASTS_S
         self._used_by = ""
+        """The address of the machine that got the ticket; empty until one has."""
         self._wrong_callers: tuple[str, ...] = ()
 
     def state(self) -> InvitationState:
@@ -96,14 +105,15 @@ class Invitation:
         await stream.write(await trio.to_thread.run_sync(spake.start))
         key = await _derive_key(spake, await stream.read(SHARE_BYTES))
         proof = await stream.read(PROOF_BYTES)
-        # Another machine may have been faster. Nothing waits from here to the verdict.
+        # Another machine may have been faster. There must be no `await` between this check and
+        # recording the outcome, or parallel callers would get extra guesses.
         if self.state() != "open":
             await self._refuse(stream, caller)
         elif hmac.compare_digest(proof, _proof(key)):
             self._used_by = caller
             log.warning("%s sent a valid invitation code and received the cluster key", caller)
             sealed = ChaCha20Poly1305(key).encrypt(_NONCE, self._ticket().encode(), None)
-            await stream.write(_TICKET_TAG + len(sealed).to_bytes(2, "big") + sealed)
+            await stream.write(_TICKET_TAG + len(sealed).to_bytes(_LENGTH_BYTES, "big") + sealed)
         else:
             self._wrong_callers = (*self._wrong_callers, caller)
             tries_left = TRIES - len(self._wrong_callers)
@@ -113,7 +123,7 @@ class Invitation:
                 else "the code is now invalid"
             )
             log.warning("refused %s, which sent a wrong code; %s", caller, outlook)
-            await stream.write(b"w")
+            await stream.write(_WRONG_TAG)
 
     async def _refuse(self, stream: Transport, caller: str) -> None:
         state = self.state()
@@ -123,7 +133,7 @@ class Invitation:
 
 
 class CodeAttempts:
-    """Counts the machines that were shown a code and did not know it."""
+    """Counts how many more machines may be shown the code. Parallel `redeem` calls share it."""
 
     def __init__(self) -> None:
         self.left = TRIES
@@ -149,7 +159,7 @@ async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
     attempts.left -= 1
     await stream.write(own_share + _proof(key))
     await _expect_tag(_TICKET_TAG, stream)
-    size = int.from_bytes(await stream.read(2), "big")
+    size = int.from_bytes(await stream.read(_LENGTH_BYTES), "big")
     try:
         return ChaCha20Poly1305(key).decrypt(_NONCE, await stream.read(size), None).decode()
     except (InvalidTag, ValueError) as error:

@@ -43,12 +43,16 @@ class Admission:
 
 MAC_BYTES = 32
 KEYS_LIMIT = 2
+"""How many keys a dialer may try. After a key rotation, more than one can be valid."""
 REFUSAL_GRACE = 1.0
+"""Seconds that a refused peer gets to read the reason and close the stream."""
 
 Role = Literal["dialer", "listener"]
 
 _DOMAIN = b"pxd cluster key proof 2"
 _HELLO = struct.Struct(">32s16sH")
+"""The fields of `Hello`: nonce, instance and version."""
+# The listener's verdicts, padded with dots to the same length.
 _OK = b"ok......"
 _STATUS_BYTES = len(_OK)
 _REFUSALS = {
@@ -85,7 +89,7 @@ class Hello(NamedTuple):
 
     nonce: bytes
     instance: bytes
-    """Identifies this incarnation of the sender."""
+    """Identifies the sender's process: its start time, then random bytes."""
     version: int = PROTOCOL_VERSION
 
     @classmethod
@@ -118,6 +122,7 @@ class ProofTranscript:
     def prover(self, macs: list[bytes], keys: tuple[bytes, ...], role: Role) -> bytes | None:
         """Return the first of `keys` with which `role` made one of `macs`, or None."""
         matching_key = None
+        # Reversed, so that the first matching key is the last to be assigned.
         for key in reversed(keys):
             expected = self.mac(key, role)
             if any(hmac.compare_digest(mac, expected) for mac in macs):

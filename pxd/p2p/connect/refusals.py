@@ -16,14 +16,14 @@ QUIET_SECONDS = 600.0
 
 log = logging.getLogger("pxd.p2p")
 
-_FRESH_KEY = (
+_INVITE_AGAIN = (
     "if it is meant to join, run `pxd invite` on a member, and `pxd join CODE` on the other "
     "one; `pxd doctor` has details"
 )
 REMEDIES = {
-    "wrong-key": _FRESH_KEY,
-    "old-key": _FRESH_KEY,
-    "protocol": _FRESH_KEY,
+    "wrong-key": _INVITE_AGAIN,
+    "old-key": _INVITE_AGAIN,
+    "protocol": _INVITE_AGAIN,
     "version": "run the same release of pxd on both machines",
     "banned": "any member can let it back in with `pxd kick --undo`",
 }
@@ -52,7 +52,9 @@ class Refusals:
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
         self._latest: Recent[tuple[str, str], Refusal] = Recent(CAPACITY)
+        """By (address, peer id)."""
         self._warned: Recent[tuple[str, str], float] = Recent(CAPACITY)
+        """When each (address, reason) was last logged."""
 
     def latest(self) -> tuple[Refusal, ...]:
         """Return the remembered refusals, oldest first."""

@@ -1,6 +1,8 @@
 """Keeps one session per connected peer, across all connections with it.
 
-A peer that restarts gets a new session.
+Two nodes can have several connections for a while: if both dial at once, or if a better path
+appears. A session hides that, so the rest of pxd sees a peer come up once and go down once. A peer
+that restarts has a new `instance`, the id of its process, and gets a new session.
 """
 
 import logging
@@ -17,7 +19,9 @@ from pxd.p2p.recent import Recent
 log = logging.getLogger("pxd.p2p")
 
 SURPLUS_GRACE = 10.0
+"""Seconds for both ends to settle on one connection before the others are closed."""
 SURPLUS_POLL = 1.0
+"""Seconds between checks for surplus connections that have become idle."""
 CONNECTIONS_PER_PEER = 4
 CHECK_TIMEOUT = 4.0
 """How many seconds an unconfirmed connection has to prove that it works. Another one is used until
@@ -55,6 +59,7 @@ class Session:
         candidates = [conn for conn in candidates if not conn.relay] or candidates
         candidates = [conn for conn in candidates if not conn.muxer.unconfirmed] or candidates
         candidates = [conn for conn in candidates if conn.dialled == has_lesser_id] or candidates
+        # Of equally good connections, take the newest.
         return candidates[-1]
 
     @property
@@ -134,7 +139,7 @@ class Sessions:
             session = Session(connection.peer, connection.instance, self.own_id)
             session.add(connection)
             self._sessions[session.peer] = session
-            self._notify(session.peer, True)
+            self._notify(session.peer, up=True)
         else:
             session.add(connection)
             if len(session.connections) > CONNECTIONS_PER_PEER:
@@ -145,7 +150,7 @@ class Sessions:
         """Remove a closed connection, and end the session if that was its last one."""
         session.connections.remove(connection)
         if not connection.muxer.orderly:
-            # Others on the same path may be broken too, which TCP would notice only much later.
+            # It broke. Data channels on that path may have too, which TCP would notice much later.
             session.close_streams()
         if not session.connections:
             self.lost_routes[session.peer] = connection.route
@@ -187,11 +192,12 @@ class Sessions:
             await trio.sleep(SURPLUS_POLL)
 
     def _end(self, session: Session) -> None:
+        """End a session and notify the handlers, unless it has ended already."""
         if self._sessions.get(session.peer) is session:
             session.ended.set()
             session.close_streams()
             del self._sessions[session.peer]
-            self._notify(session.peer, False)
+            self._notify(session.peer, up=False)
 
     def _notify(self, peer: str, up: bool) -> None:
         for handler in self._handlers:

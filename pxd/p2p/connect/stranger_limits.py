@@ -17,7 +17,9 @@ from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.recent import Recent
 
 CAPACITY = 4096
+"""How many addresses have a bucket, among strangers and among members each."""
 
+# The failed handshakes that an address is allowed: at once, and on average.
 BURST = 20.0
 PER_SECOND = 0.5
 TRUSTED_BURST = 400.0
@@ -33,6 +35,7 @@ class HandshakeLimiter:
         self._strangers: Recent[str, TokenBucket] = Recent(capacity)
         # Kept separately, so that no number of strangers can displace a member's address.
         self._trusted: Recent[str, tuple[TokenBucket, float]] = Recent(capacity)
+        """By network: its bucket, and the time until which it is trusted."""
 
     def allows(self, host: str, now: float) -> bool:
         """Return whether a connection from `host` may try to be admitted."""
@@ -75,6 +78,7 @@ def _subscriber_network(host: str) -> str:
     return str(ipaddress.ip_network((address, 64), strict=False))
 
 
+# The maximum numbers of connections that wait for admission.
 PER_ADDRESS = 32
 TOTAL = 128
 
@@ -90,13 +94,17 @@ class PendingConnections:
         self._per_address = per_address
         self._total = total
         self._scopes: dict[trio.CancelScope, str] = {}
+        """The remote address of each pending connection, oldest first."""
 
     def __len__(self) -> int:
         return len(self._scopes)
 
     @contextmanager
     def admit(self, address: str, *, within: float) -> Iterator[trio.CancelScope]:
-        """Cancel the block after `within` seconds, or earlier if its slot is needed."""
+        """Hold a slot for a handshake during a `with` block, evicting another one if necessary.
+
+        The block is cancelled after `within` seconds, or earlier if it is evicted in turn.
+        """
         if self._count(address) >= self._per_address:
             self._evict(address)
         elif len(self._scopes) >= self._total:

@@ -3,6 +3,10 @@
 Such a connection begins like a data channel: on the data port, with TLS, a pinned certificate and a
 secret that admits the caller once. This keeps strangers out. Both ends then describe themselves and
 drop TLS, which leaves a socket that another process can take over.
+
+Both nodes call `open` with the same `key`, which is only a label that pairs the two calls. The node
+with the lesser id then sends the RPC `OPEN`, and dials the port in the response. The `certificate`
+that each passes is its executor's, for the TLS session that the executors begin later.
 """
 
 import socket
@@ -24,6 +28,8 @@ from pxd.wire import DECODE_ERRORS, Certificate, LinkEnd
 WAIT_S = 15.0
 """How much later than its peer a node may ask for the socket."""
 DIAL_S = 2 * CONNECT_TIMEOUT + 1
+"""The time limit for connecting and exchanging hellos."""
+_LENGTH_BYTES = 2
 
 
 class SocketRequest(msgspec.Struct, frozen=True):
@@ -68,13 +74,17 @@ class BareSockets:
         self._open_called = trio.Event()
 
     async def open(self, session: Session, key: bytes, certificate: bytes) -> BareSocket:
-        """See `Network.open_socket`."""
+        """Return a socket to the session's peer, once that has called this with the same `key`.
+
+        The caller sets the deadline. Raises `NetworkError`.
+        """
         if session.connection.route.path != "direct":
             raise PeerUnreachable(f"there is no direct path to {session.peer}")
         if (session.peer, key) in self._pending_opens:
             raise NetworkError("this link is being opened already")
         pending = _PendingOpen(certificate)
         self._pending_opens[session.peer, key] = pending
+        # Wake `on_open`, in case the peer's request has arrived first.
         self._open_called.set()
         self._open_called = trio.Event()
         try:
@@ -92,7 +102,10 @@ class BareSockets:
         return pending.result
 
     async def on_open(self, peer: str, request: SocketRequest) -> DataPort | None:
-        """Serve `OPEN`. Only the peer for which this node waits gets an answer."""
+        """Serve `OPEN`: return where to dial, or None after dialing back as the peer has asked.
+
+        Raises `CallFailed` unless this node calls `open` for that peer and key within `WAIT_S`.
+        """
         with trio.move_on_after(WAIT_S):
             while (peer, request.key) not in self._pending_opens:
                 await self._open_called.wait()
@@ -122,21 +135,22 @@ class BareSockets:
             )
 
     def _expect(self, peer: str, pending: _PendingOpen) -> DataPort:
+        """Let `peer` connect to this node's data port once, and return what it needs for that."""
         return self._channels.expect(
-            peer, pending, partial(self._greet_and_detach, pending, False), pending.done
+            peer, pending, partial(self._greet_and_detach, pending, dialled=False), pending.done
         )
 
     async def _dial(self, peer: str, data_port: DataPort, pending: _PendingOpen) -> None:
         try:
             with trio.fail_after(DIAL_S):
                 stream = await self._channels.dial(peer, data_port, self._ends.is_trusted_peer)
-                await self._greet_and_detach(pending, True, stream)
+                await self._greet_and_detach(pending, stream, dialled=True)
         except (OSError, StreamClosed, trio.TooSlowError) as error:
             reason = str(error) or "no answer"
             raise PeerUnreachable(f"cannot connect to the data port of {peer}: {reason}") from error
 
     async def _greet_and_detach(
-        self, pending: _PendingOpen, dialled: bool, stream: TlsStream
+        self, pending: _PendingOpen, stream: TlsStream, *, dialled: bool
     ) -> None:
         """Exchange hellos, drop TLS, and complete `pending` with the socket.
 
@@ -147,10 +161,10 @@ class BareSockets:
             with trio.move_on_after(CONNECT_TIMEOUT) as scope:
                 own_end = await self._ends.describe(*stream.hosts())
                 hello = msgspec.msgpack.encode(_Hello(pending.certificate, own_end))
-                frame = len(hello).to_bytes(2), hello
+                frame = len(hello).to_bytes(_LENGTH_BYTES), hello
                 if dialled:
                     await stream.write(*frame)
-                hello_size = int.from_bytes(await stream.read(2))
+                hello_size = int.from_bytes(await stream.read(_LENGTH_BYTES))
                 peer_hello = _decode_hello(await stream.read(hello_size))
                 if not dialled:
                     await stream.write(*frame)
@@ -162,6 +176,7 @@ class BareSockets:
             pending.result = BareSocket(bare, dialled, peer_hello.certificate, here, there)
             pending.done.set()
         finally:
+            # After `detach`, this leaves the socket open.
             stream.close()
 
 

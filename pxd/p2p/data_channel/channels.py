@@ -3,6 +3,11 @@
 A channel is a direct TLS connection to a port that the peer names in a call, together with its
 certificate and a secret that admits the caller. If no direct connection is possible, for example
 through a relay, it is a stream of the libp2p connection.
+
+Channels carry *frames*: activations, tokens and weights. To open one, the sender calls `OPEN` over
+the authenticated libp2p connection, dials the `DataPort` in the response, checks the certificate,
+and sends the *greeting*, a MAC made with the secret. The greeting tells the listener who is
+calling. Timeouts are in seconds.
 """
 
 import hmac
@@ -67,6 +72,7 @@ class DataPort(msgspec.Struct, frozen=True):
         forwarded = dict(self.announced)
         interface_hosts = [host for host in known if host not in forwarded]
         direct = [(host, self.port) for host in (connected, *interface_hosts)]
+        # Begin with the kind of path that the libp2p connection took: direct or forwarded.
         if connected in interface_hosts:
             ordered = (*direct, *self.announced)
         else:
@@ -115,6 +121,7 @@ class DataChannels:
         self._outbox = FrameOutbox(start_soon, self._open, sessions.frames_lost)
         self.send = self._outbox.send
         self._expected: dict[bytes, _Expected] = {}
+        """The callers that may connect, by the greeting that they will send."""
         self._pending = PendingConnections()
 
     async def listen(self, listeners: list[trio.SocketListener]) -> None:
@@ -145,6 +152,7 @@ class DataChannels:
         )
         _, certificate = server_context()
         data_port = DataPort(own_addresses.data_port, certificate, secret, announced)
+        # Revoke this owner's previous secret, and drop those that have expired.
         self._expected = {
             greeting: other
             for greeting, other in self._expected.items()
@@ -175,6 +183,7 @@ class DataChannels:
                 context, _ = server_context()
                 stream = TlsStream(transport, context, server=True)
                 await stream.handshake()
+                # A greeting is an HMAC-SHA256, which is as long as the secret.
                 greeting = bytes(await stream.read(SECRET_BYTES))
                 expected = self._expected.pop(greeting, None)
             if expected is not None and not expected.ended.is_set():

@@ -1,4 +1,12 @@
-"""Passes incoming frames to one handler, one at a time and in order per peer."""
+"""Passes incoming frames to one handler, one at a time and in order per peer.
+
+A frame is a header with a body, such as activations. A peer sends frames on one channel at a time,
+and a new channel replaces the old one. The handler may then still be busy with a frame of the old
+channel. So each channel holds its peer's lock for as long as it is read, and the next one waits for
+that.
+
+Frames that a node sends to itself need no channel, and are ordered by `_own_lock`.
+"""
 
 import logging
 from functools import partial
@@ -26,6 +34,7 @@ class FrameInbox:
         self._handler: FrameHandler | None = None
         self._wants: FrameFilter = lambda *_: True
         self._streams: dict[str, FrameStream] = {}
+        """Each peer's latest channel."""
         self._waiting: dict[str, trio.CancelScope] = {}
         """By peer, the scope in which its latest channel waits for the peer's lock."""
         # A lock lives as long as a task uses it: the handler may outlive a channel.
@@ -36,8 +45,10 @@ class FrameInbox:
         )
         self._own_lock = trio.Lock()
         self._num_own_frames = 0
+        """How many frames to this node itself are queued or being handled."""
 
     def on_frame(self, handler: FrameHandler, wants: FrameFilter = lambda *_: True) -> None:
+        """Set the handler. If `wants(peer, frame)` is false, the handler gets an empty body."""
         self._handler = handler
         self._wants = wants
 
@@ -45,8 +56,9 @@ class FrameInbox:
         """Handle a frame at once, or leave it to `run` if others come before it."""
         self._num_own_frames += 1
         if self._num_own_frames == 1:
+            # This is the only frame, so the lock is free.
             self._own_lock.acquire_nowait()
-            await self._handle_own(frame, body)
+            await self._deliver_own_and_unlock(frame, body)
         else:
             self._to_self.send_nowait((frame, body))
             await trio.lowlevel.checkpoint()
@@ -54,9 +66,10 @@ class FrameInbox:
     async def run(self) -> None:
         async for frame, body in self._from_self:
             await self._own_lock.acquire()
-            await self._handle_own(frame, body)
+            await self._deliver_own_and_unlock(frame, body)
 
-    async def _handle_own(self, frame: wire.Frame, body: wire.Buffer) -> None:
+    async def _deliver_own_and_unlock(self, frame: wire.Frame, body: wire.Buffer) -> None:
+        """Deliver a frame from this node. The caller acquires `_own_lock`, and this releases it."""
         try:
             await self._deliver(self._own_id, frame, body)
         except Exception:
@@ -107,5 +120,6 @@ class FrameInbox:
                 )
                 await self._deliver(peer, frame, body)
         finally:
+            # If a newer channel cancelled the wait above, this task never got the lock.
             if lock.statistics().owner is trio.lowlevel.current_task():
                 lock.release()

@@ -23,11 +23,15 @@ QUIET = 5.0
 
 
 class _Channel:
+    """The sending side for one peer. It outlives its streams, which break or are replaced."""
+
     def __init__(self) -> None:
         self.send_lock = trio.Lock()
-        """Makes senders write in the order in which they came."""
+        """Held while a sender opens the stream and writes one frame. It is fair, so frames keep
+        their order."""
         self.stream: FrameStream | None = None
         self.host = ""
+        """The peer's IP address when `stream` was opened, to notice a change of path."""
         self.ended = trio.Event()
         """Set when the peer has read all of `stream`, or `stream` has broken."""
         self.used_at = float("-inf")
@@ -75,12 +79,14 @@ class FrameOutbox:
     def _drop_broken_stream(self, peer: str, channel: _Channel) -> None:
         if channel.stream:
             channel.stream.close()
+            # Only a stream that was open can have lost frames, and that is reported once.
             channel.stream = None
             self._on_lost(peer)
 
     async def _ensure_stream(self, session: Session, channel: _Channel) -> FrameStream:
         """Return the channel's stream. Open a new one if there is none or the path has changed."""
         stream = channel.stream
+        # Leave a relay as soon as there is a direct connection.
         if isinstance(stream, Libp2pFrames) and stream.connection.relay and session.direct:
             # Frames on the new path must not overtake those on the old one.
             channel.leaving = True
@@ -89,6 +95,7 @@ class FrameOutbox:
             if stream.connection.muxer.closed.is_set():
                 raise StreamClosed("lost the relay")
         elif stream:
+            # Keep any other stream, unless it is idle and the session has moved to another path.
             quiet = trio.current_time() > channel.used_at + QUIET
             if not quiet or session.connection.host == channel.host:
                 return stream
@@ -108,7 +115,10 @@ class FrameOutbox:
     async def _watch(
         self, session: Session, channel: _Channel, stream: FrameStream, ended: trio.Event
     ) -> None:
-        """Wait for the stream's end, which an idle writer would miss. Nothing else arrives."""
+        """Notice the stream's end, which an idle writer would miss.
+
+        The peer never writes on this stream, so the read blocks until the stream ends.
+        """
         try:
             await stream.read(1)
         except StreamClosed as error:

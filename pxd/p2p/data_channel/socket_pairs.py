@@ -1,4 +1,9 @@
-"""Joins two tasks of one process that ask for a socket with the same key."""
+"""Connects two tasks of one process with a socket pair.
+
+Two ranks of a tensor-parallel group may be on the same node. Both ask for a socket with the same
+key. The first waits, and the second creates the pair. Each gets the other's certificate and
+`LinkEnd`, as if they had met over the network.
+"""
 
 import socket
 from collections.abc import Hashable
@@ -46,6 +51,7 @@ class SocketPairs:
             await first.joined.wait()
         except BaseException:
             self._waiting.pop(key, None)
+            # The second caller may have come just as this one was cancelled.
             if first.result:
                 first.result.socket.close()
             raise

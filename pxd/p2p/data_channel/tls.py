@@ -1,4 +1,8 @@
-"""Carries frames over TLS 1.3, or over a libp2p stream."""
+"""Provides the byte streams under a data channel: TLS 1.3, or else a libp2p stream.
+
+Certificates are self-signed. A client learns the server's certificate beforehand, over the
+authenticated libp2p connection, and compares it after the handshake.
+"""
 
 import functools
 import os
@@ -18,6 +22,7 @@ from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from pxd.wire import Buffer
 
 CHUNK = 256 * 1024
+"""How many bytes are encrypted, or read from the socket, at a time."""
 RECORD = 16 * 1024
 """The maximum bytes in a TLS record. Parts that fit into one are encrypted together."""
 
@@ -77,6 +82,7 @@ class TlsStream:
         self, transport: trio.SocketStream, context: ssl.SSLContext, *, server: bool
     ) -> None:
         self._transport = transport
+        # All three hold encrypted bytes. `_unsent` has left `_outgoing`, but is not sent yet.
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._unsent = memoryview(b"")
@@ -103,17 +109,18 @@ class TlsStream:
                 return self._tls.getpeercert(binary_form=True) or b""
 
     async def write(self, *parts: Buffer) -> None:
-        await self._flush()
-        records = self._encrypt(parts)
+        await self._flush()  # What a cancelled write has left.
+        # A generator: each step encrypts one more chunk into `_outgoing`.
+        encryption_steps = self._encrypt(parts)
         try:
-            for _ in records:
+            for _ in encryption_steps:
                 if self._outgoing.pending >= CHUNK:
                     await self._flush()
                     await trio.lowlevel.checkpoint()
             await self._flush()
         except trio.Cancelled:
             # The peer cannot use half a frame. Encrypt the rest, which the next write sends first.
-            for _ in records:
+            for _ in encryption_steps:
                 pass
             raise
 
@@ -176,6 +183,8 @@ class TlsStream:
         self._incoming.write(data)
 
     async def _flush(self) -> None:
+        """Send all encrypted bytes. If this is cancelled, the next call continues where it
+        stopped."""
         while self._unsent or self._outgoing.pending:
             self._unsent = self._unsent or memoryview(self._outgoing.read())
             try:

@@ -1,7 +1,8 @@
 """Finds the member that made an invitation code, and gets the cluster's ticket from it.
 
-Anybody on the network can claim to have made the code. So all machines are asked at once, each of
-them once, and the first valid reply counts. No more than `TRIES` of them get to test a guess.
+The ticket has the cluster's key and addresses. Anybody on the network can claim to have made the
+code, so all machines that mDNS finds are asked in parallel, and the first valid reply counts. Each
+exchange lets the other side test one guess of the code, so `CodeAttempts` allows only a few.
 """
 
 import trio
@@ -36,6 +37,9 @@ class NoTicket(Exception):
 
 
 class _Search:
+    """The results of asking machines. `ticket` is empty until one gives it, which cancels
+    `done`."""
+
     def __init__(self, code: str, done: trio.CancelScope) -> None:
         self.ticket = ""
         self.refused: dict[str, Reason] = {}
@@ -67,6 +71,8 @@ class _Search:
             self._done.cancel()
         except InvitationRefused as error:
             self.refused[host] = error.reason
+            # "unknown" means that the machine did not make this code. Any other refusal probably
+            # comes from the inviter, so there is little point in searching on.
             if error.reason != "unknown":
                 soon = trio.current_time() + AFTER_REFUSAL_S
                 self._done.deadline = min(self._done.deadline, soon)
@@ -76,6 +82,7 @@ class _Search:
             stream.reset()
 
     def explain_failure(self, multicast_error: str) -> str:
+        """Return the most specific reason for having no ticket. `multicast_error` may be empty."""
         for reason, text in _REASONS.items():
             hosts = [host for host, refusal in self.refused.items() if refusal == reason]
             if hosts:
@@ -88,6 +95,7 @@ class _Search:
                 f"already; if that machine is elsewhere, {advice}"
             )
         reasons = [f"cannot connect to {host}: {why}" for host, why in self.silent.items()]
+        # macOS may be blocking this process from the local network.
         if is_denied():
             reasons.append(f"{DENIED}: {REMEDY}")
         if reasons:
@@ -118,12 +126,12 @@ async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str
 
 
 async def _ask_all(search: _Search, nursery: trio.Nursery) -> None:
-    among = local_addresses()
+    own_addresses = local_addresses()
     asked = set[str]()
 
     def on_found(announcement: Announcement) -> None:
         if announcement.addresses and announcement.peer not in asked:
             asked.add(announcement.peer)
-            nursery.start_soon(search.ask, routes(announcement.addresses, among))
+            nursery.start_soon(search.ask, routes(announcement.addresses, own_addresses))
 
     await browse_lan(on_found)

@@ -1,4 +1,8 @@
-"""Stays connected with every known member."""
+"""Stays connected with every known member.
+
+Each peer has a task that dials it with exponential backoff, waits while it is connected, and starts
+again when the connection is lost. Delays are in seconds.
+"""
 
 import logging
 import random
@@ -19,7 +23,7 @@ REFUSED_DELAY = 60.0
 SPREAD = 0.01
 """Seconds per known peer over which simultaneous attempts to all of them are spread."""
 
-TARGETS = 1024
+MAX_TARGETS = 1024
 
 
 class _Target:
@@ -28,11 +32,13 @@ class _Target:
     def __init__(self, peer: str, *, wanted: bool) -> None:
         self.peer = peer
         self.wanted = wanted
+        """Whether a person asked for this peer, so that a failure is logged as a warning."""
         self.retry_now = trio.Event()
         """Set if there is a reason to try at once."""
         self.resets_backoff = False
         """Whether earlier failures no longer matter, because this machine has moved."""
         self.refused = False
+        """Whether the last dial was rejected, for a wrong key or version or a ban."""
         self.state: str | None = None
         """The last problem that was logged; empty once connected, None before any attempt."""
 
@@ -63,7 +69,7 @@ class KeepConnected:
         if target:
             if not target.refused:
                 target.retry_now.set()
-        elif len(self._targets) < TARGETS:
+        elif len(self._targets) < MAX_TARGETS:
             target = self._targets[peer] = _Target(peer, wanted=wanted)
             self._start_soon(self._keep_connected, target)
 
@@ -92,7 +98,7 @@ class KeepConnected:
             session = self._sessions.get(target.peer)
             if session:
                 target.refused = False
-                self._report(target, "")
+                self._report(target, problem="")
                 backoff.reset()
                 await session.ended.wait()
                 # Both ends notice the loss at once. Random delays make them dial once, not twice.
@@ -116,7 +122,7 @@ class KeepConnected:
                 await target.retry_now.wait()
 
     def _report(self, target: _Target, problem: str) -> None:
-        """Log the state if it has changed."""
+        """Log `problem` unless it was the last one logged. An empty one means connected."""
         if problem == target.state:
             return
         had_problem = bool(target.state)

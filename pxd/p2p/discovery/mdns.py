@@ -3,6 +3,9 @@
 Each node announces its peer id, its port and a short keyed digest of the peer id. Only a holder of
 the cluster key can tell from the digest that the node belongs to its cluster, and the digest does
 not reveal the key. A forged announcement leads to a connection that fails the key proof.
+
+That digest is the *badge*. A node with another cluster's badge is a *stranger*, or *foreign*. The
+zeroconf library blocks and has its own threads; `_announcements` bridges them to trio.
 """
 
 import concurrent.futures
@@ -37,8 +40,10 @@ log = logging.getLogger("pxd.p2p")
 SERVICE = "_pxd._tcp.local."
 LOOKUP_TIMEOUT_MS = 3000
 FOUND_QUEUE = 256
+"""How many announcements may wait for trio. Further ones are dropped."""
 CLOSE_TRIES = 3
 CAPACITY = 256
+"""How many members, and how many strangers, are remembered."""
 RETRY_AFTER = 5.0
 """Seconds until a failed search is retried, and between checks for a new key."""
 
@@ -114,6 +119,7 @@ class LanDiscovery:
         self._own = own_addresses
         self._warned_of_foreign = False
         self._problem = ""
+        """Why multicast does not work; empty while it does."""
         self._members: _Seen = Recent(CAPACITY)
         self._foreign: _Seen = Recent(CAPACITY)
 
@@ -126,7 +132,7 @@ class LanDiscovery:
         """Call `on_found` with announcements of members, and of other nodes with this peer id."""
         while True:
             hosts = self._own.hosts()
-            key = self._admission.keys()[0]
+            key = self._admission.keys()[0]  # The newest.
             moved = self._own.moved
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce_and_browse, hosts, on_found)
@@ -134,6 +140,7 @@ class LanDiscovery:
                 while not moved.is_set() and self._admission.keys()[0] == key:
                     with trio.move_on_after(RETRY_AFTER):
                         await moved.wait()
+                    # Multicast has failed, so start over.
                     if self._problem:
                         break
                 nursery.cancel_scope.cancel()
@@ -152,6 +159,7 @@ class LanDiscovery:
     async def _report_failure(self, problem: str) -> None:
         """Record and log that multicast failed, unless a network change soon explains it."""
         moved = self._own.moved
+        # Wait for two polls of this machine's addresses.
         with trio.move_on_after(2 * INTERVAL):
             # Most likely an interface is just going away.
             await moved.wait()
@@ -227,6 +235,7 @@ async def browse_lan(on_found: Callable[[Announcement], None]) -> None:
         service = open_multicast(
             interfaces_to_use(reachable_hosts(("0.0.0.0", "::"), among), among)
         )
+        # Without keys, every node is reported as a stranger.
         _browse(service, hand_over, keys=lambda: (), own_name="")
         return service
 
@@ -274,6 +283,7 @@ def _browse(
 
     def changed(name: str, state_change: ServiceStateChange, **_: object) -> None:
         if state_change is ServiceStateChange.Removed:
+            # A service is named PEER_ID-SUFFIX; see `LanDiscovery._name`.
             peer = name.removesuffix(f".{SERVICE}").partition("-")[0]
             hand_over(Announcement("gone", peer))
         elif name != f"{own_name}.{SERVICE}":

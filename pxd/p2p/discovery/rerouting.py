@@ -1,4 +1,8 @@
-"""Switches to a faster path to a peer when one appears."""
+"""Switches to a faster path to a peer when one appears.
+
+It only dials the faster address. The peer's session then prefers the newer connection, and closes
+the old one.
+"""
 
 import logging
 
@@ -35,7 +39,9 @@ class Rerouting:
         self._book = book
         self._own = own_addresses
         self._checking: set[str] = set()
+        """The peers for which `check` is running."""
         self._pending: set[str] = set()
+        """The peers for which a check was requested. A running check then starts over."""
         self._preferred: Recent[str, tuple[str, ...]] = Recent(PEERS)
 
     def prefers(self, peer: str, hosts: tuple[str, ...]) -> bool:
@@ -58,7 +64,10 @@ class Rerouting:
                 self._pending.discard(peer)
                 for delay in DELAYS:
                     await trio.sleep(delay)
-                    if peer in self._pending or not await self._try_faster_routes(peer):
+                    if peer in self._pending:
+                        break
+                    should_retry = await self._try_faster_routes(peer)
+                    if not should_retry:
                         break
         finally:
             self._checking.discard(peer)

@@ -39,8 +39,10 @@ FROM_ALL_S = 5.0
 
 PEERS_KEPT = 1024
 _MIN_S = 1e-5
+"""A lower bound on a round's duration, which avoids a division by zero."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
+"""The id of a measurement, which its sender chooses."""
 _RoundIndex = Annotated[int, msgspec.Meta(ge=0, lt=len(ROUNDS))]
 
 
@@ -99,6 +101,7 @@ class _Incoming:
 
     def running(self, now: float) -> bool:
         """Return whether more rounds of this measurement may arrive."""
+        # The sender does not announce the end, so apply the rule by which it stops.
         complete = [index for index, event in enumerate(self.complete) if event.is_set()]
         over = self.complete[-1].is_set() or any(
             self.took(index) >= LONG_ENOUGH_S for index in complete
@@ -120,7 +123,7 @@ class BandwidthProber:
         self._measuring = False
         self._incoming: _Incoming | None = None
         self._granted_at: Recent[str, float] = Recent(PEERS_KEPT)
-        self._allowance = TokenBucket(1 / FROM_ALL_S, 2.0)
+        self._allowance = TokenBucket(1 / FROM_ALL_S, burst=2.0)
         network.serve(BEGIN, self._on_begin)
         network.serve(SENT, self._on_sent)
 
@@ -144,9 +147,10 @@ class BandwidthProber:
         self._filler = self._filler or os.urandom(ROUNDS[-1] // FRAMES)
         number = next(self._numbers)
         await self._network.call(peer, BEGIN, BeginMeasurement(number), timeout=REPLY_TIMEOUT_S)
-        rate = 0.0
-        for index, size in enumerate(ROUNDS):
-            body = memoryview(self._filler)[: size // FRAMES]
+        gb_per_s = 0.0
+        for index, round_bytes in enumerate(ROUNDS):
+            body = memoryview(self._filler)[: round_bytes // FRAMES]
+            # A frame's body must be described as a tensor. The type does not matter here.
             tensor = wire.Tensor("i32", (len(body) // wire.DTYPE_BYTES["i32"],))
             frame = wire.Filler(number=number, round=index, tensor=tensor)
             for _ in range(FRAMES):
@@ -156,10 +160,10 @@ class BandwidthProber:
             sent = RoundSent(number, index)
             duration = await self._network.call(peer, SENT, sent, timeout=REPLY_TIMEOUT_S)
             # The time that the first frame took is unknown.
-            rate = len(body) * (FRAMES - 1) / max(duration.seconds, _MIN_S) / 1e9
+            gb_per_s = len(body) * (FRAMES - 1) / max(duration.seconds, _MIN_S) / 1e9
             if duration.seconds >= LONG_ENOUGH_S:
                 break
-        return rate
+        return gb_per_s
 
     def arrived(self, peer: str, frame: wire.Filler) -> None:
         """Record a filler frame. Raises `wire.WireError` if no accepted measurement expects it."""

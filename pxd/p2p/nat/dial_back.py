@@ -28,10 +28,12 @@ log = logging.getLogger("pxd.p2p")
 
 MAX_ADDRESSES = 16
 PROBE_TIMEOUT = 3.0
-AT_ONCE = 4
+"""In seconds."""
+MAX_CONCURRENT_REQUESTS = 4
+# A peer may ask `BURST` times in a row, and then once per `REFILL_SECONDS`.
 BURST = 5
 REFILL_SECONDS = 10.0
-REQUESTERS = 1024
+MAX_REQUESTERS = 1024
 
 Outcome = Literal["ok", "refused", "timeout", "unreachable", "other", "unknown-name", "skipped"]
 """The result of a connection attempt. `other`: a different node or program answers there.
@@ -42,6 +44,7 @@ class DialBack(msgspec.Struct, frozen=True):
     """Asks for connections to all addresses in the caller's record, and to its data port there."""
 
     data_port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    """The port for activations and weights; 0 to leave it unchecked."""
     listen_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     """Addresses with another port are forwarded ones; see `data_port_at`."""
 
@@ -103,7 +106,7 @@ class DialBackService:
         self._addresses_of = addresses_of
         self._host_of = host_of
         self._num_running = 0
-        self._allowance: Recent[str, TokenBucket] = Recent(REQUESTERS)
+        self._allowance: Recent[str, TokenBucket] = Recent(MAX_REQUESTERS)
 
     async def serve(self, peer: str, request: DialBack) -> DialBackResponse:
         """Probe the addresses in the peer's record, and return the outcome for each.
@@ -115,7 +118,7 @@ class DialBackService:
         addresses = list(dict.fromkeys(parsed))[:MAX_ADDRESSES]
         if not addresses:
             raise CallFailed("no-address", "the record known here names no address")
-        if self._num_running >= AT_ONCE:
+        if self._num_running >= MAX_CONCURRENT_REQUESTS:
             raise CallFailed("busy", "this node dials back for others; ask again in some seconds")
         self._check_rate_limit(peer)
         peer_ip = _parse_ip(self._host_of(peer) or "")
@@ -129,8 +132,9 @@ class DialBackService:
     async def _dial(
         self, addresses: list[Address], request: DialBack, loopback: bool
     ) -> DialBackResponse:
-        listen: dict[Address, Outcome] = {}
-        data: dict[Address, Outcome] = {}
+        """Probe both ports at all addresses in parallel. `loopback` allows loopback addresses."""
+        listen_outcomes: dict[Address, Outcome] = {}
+        data_outcomes: dict[Address, Outcome] = {}
         own_addresses = local_addresses()
 
         async def dial(
@@ -144,15 +148,23 @@ class DialBackService:
         async def dial_both(address: Address) -> None:
             hosts = await _look_up(address.host) if address.is_name else [address.host]
             if not hosts:
-                listen[address] = "unknown-name"
+                listen_outcomes[address] = "unknown-name"
             allowed = (host for host in hosts if may_dial(host, loopback=loopback))
             data_port = data_port_at(address.port, request.listen_port, request.data_port)
+            # A link-local address has a route per interface. At the listen port, check who answers;
+            # at the data port, only that something does.
             for route in routes([address._replace(host=host) for host in allowed], own_addresses):
                 nursery.start_soon(
-                    dial, listen, address, route.host, route.port, route.peer, self._identity
+                    dial,
+                    listen_outcomes,
+                    address,
+                    route.host,
+                    route.port,
+                    route.peer,
+                    self._identity,
                 )
                 if request.data_port:
-                    nursery.start_soon(dial, data, address, route.host, data_port)
+                    nursery.start_soon(dial, data_outcomes, address, route.host, data_port)
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
@@ -160,7 +172,9 @@ class DialBackService:
         return DialBackResponse(
             tuple(
                 DialResult(
-                    str(address), listen.get(address, "skipped"), data.get(address, "skipped")
+                    str(address),
+                    listen_outcomes.get(address, "skipped"),
+                    data_outcomes.get(address, "skipped"),
                 )
                 for address in addresses
             )

@@ -6,6 +6,10 @@ attempt looks like the reply to the other. Each round uses a new port instead of
 because routers keep the number of a port that no other machine uses.
 
 This fails behind a router that gives every connection another port. The relay then stays.
+
+The end that accepted the relayed connection leads: it runs `_punch`, and is the listener in the new
+handshake. The end that dialed it responds in `serve`, and is the dialer again. Times are in
+seconds.
 """
 
 import logging
@@ -27,7 +31,8 @@ from pxd.p2p.transport.tcp import SMALLEST, limit_segments
 
 log = logging.getLogger("pxd.p2p")
 
-HOSTS = 4
+MAX_HOSTS = 4
+"""How many peers are asked for this node's public address, and so how many it may have."""
 ROUNDS = 3
 ROUND_TIMEOUT = 5.0
 CALL_TIMEOUT = 5.0
@@ -50,7 +55,7 @@ _Host = Annotated[str, msgspec.Meta(max_length=64, pattern=r"^[^%]*$")]
 class Punch(msgspec.Struct, frozen=True):
     """Says that the sender dials from `port`, and that others see it at one of `hosts`."""
 
-    hosts: Annotated[tuple[_Host, ...], msgspec.Meta(max_length=HOSTS)]
+    hosts: Annotated[tuple[_Host, ...], msgspec.Meta(max_length=MAX_HOSTS)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     response_delay: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT)] = 0.0
     """Seconds until the sender has the response and dials. Some routers reject a SYN that comes
@@ -73,6 +78,7 @@ class HolePuncher:
         self._sessions = sessions
         self._dialer = dialer
         self._answering: set[str] = set()
+        """The peers for which `serve` has a round running."""
 
     async def run(self, session: Session, connection: Connection) -> None:
         """Try until there is a direct connection to the peer of this relayed one."""
@@ -100,11 +106,12 @@ class HolePuncher:
         hosts = await self._own_hosts(connection)
         try:
             for _ in range(ROUNDS):
+                # Time a ping. The peer waits half a round trip, so that both ends dial at once.
                 began = trio.current_time()
                 await connection.muxer.answers(CALL_TIMEOUT)
                 response_delay = (trio.current_time() - began) / 2
-                with await _reserve_port() as port_holder:
-                    own_punch = Punch(hosts, port_holder.getsockname()[1], response_delay)
+                with await _reserve_port() as port_reservation:
+                    own_punch = Punch(hosts, _port_of(port_reservation), response_delay)
                     peer_punch = await rpc_calls.call(connection, PUNCH, own_punch, CALL_TIMEOUT)
                     if hosts and peer_punch.hosts:
                         await self._round(session, own_punch.port, peer_punch, accept=True)
@@ -126,20 +133,20 @@ class HolePuncher:
         self._answering.add(peer)
         try:
             hosts = await self._own_hosts(session.connection)
-            port_holder = await _reserve_port()
-            self._start_soon(self._answer, session, port_holder, peer_punch)
+            port_reservation = await _reserve_port()
+            self._start_soon(self._answer, session, port_reservation, peer_punch)
         except BaseException:
             self._answering.discard(peer)
             raise
-        return Punch(hosts, port_holder.getsockname()[1])
+        return Punch(hosts, _port_of(port_reservation))
 
     async def _answer(
-        self, session: Session, port_holder: trio.socket.SocketType, peer_punch: Punch
+        self, session: Session, port_reservation: trio.socket.SocketType, peer_punch: Punch
     ) -> None:
         try:
-            with port_holder:
+            with port_reservation:
                 await trio.sleep(peer_punch.response_delay)
-                await self._round(session, port_holder.getsockname()[1], peer_punch, accept=False)
+                await self._round(session, _port_of(port_reservation), peer_punch, accept=False)
         finally:
             self._answering.discard(session.peer)
 
@@ -160,7 +167,7 @@ class HolePuncher:
         sessions = [self._sessions.get(peer) for peer in peers]
         direct_sessions = [session for session in sessions if session and session.direct]
         async with trio.open_nursery() as nursery:
-            for session in direct_sessions[:HOSTS]:
+            for session in direct_sessions[:MAX_HOSTS]:
                 nursery.start_soon(ask, session.connection)
         return tuple(observed_hosts)
 
@@ -170,7 +177,10 @@ class HolePuncher:
         return session.connection.host.partition("%")[0] if session and session.alive else ""
 
     async def _round(self, session: Session, port: int, peer_punch: Punch, *, accept: bool) -> None:
-        """Dial the other end from `port` until there is a direct connection."""
+        """Dial the other end from `port` until there is a direct connection, or time runs out.
+
+        Both ends dial, so `accept` says which of them is the listener in the Noise handshake.
+        """
 
         async def call(host: str) -> None:
             stream = TcpStream(await _connect_from(port, host, peer_punch.port))
@@ -199,6 +209,10 @@ def _new_reusable_socket(family: int) -> trio.socket.SocketType:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     limit_segments([sock], SMALLEST)
     return sock
+
+
+def _port_of(sock: trio.socket.SocketType) -> int:
+    return int(sock.getsockname()[1])
 
 
 async def _reserve_port() -> trio.socket.SocketType:

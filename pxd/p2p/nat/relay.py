@@ -7,6 +7,9 @@ what, and cannot impersonate anybody.
 
 A relay buffers at most a window of bytes per direction, waits for a slow end, and never uses
 another relay, so there are no chains and no loops.
+
+One relayed connection is a *circuit*. `RelayClient` is both of its ends, and `RelayServer` the
+middle. `Connection.relay` is set if that connection is itself relayed. Timeouts are in seconds.
 """
 
 import contextlib
@@ -34,6 +37,7 @@ STOP = "/pxd/relay/stop/1"
 
 HANDSHAKE_TIMEOUT = 5.0
 MESSAGE_LIMIT = 256
+"""The maximum bytes of a handshake message: a peer id or an `Outcome`."""
 WINDOW = 256 * 1024
 """The maximum bytes that each end of a circuit buffers, and the relay in each direction."""
 
@@ -101,7 +105,7 @@ class RelayClient:
             raise DialFailed("unreachable", "it does not relay traffic") from error
         outcome: Outcome = "silent"
         try:
-            # The relay itself has this long to reach the other end.
+            # The relay may itself take one `HANDSHAKE_TIMEOUT` to reach the other end.
             with trio.move_on_after(2 * HANDSHAKE_TIMEOUT):
                 outcome = await _ask(stream, peer)
         except StreamClosed as error:
@@ -134,12 +138,14 @@ def split_circuit(text: str) -> tuple[Address, str]:
     """
     relay, separator, peer = text.partition(SEPARATOR)
     address = parse_address(relay)
+    # The dummy address only serves to validate the peer id.
     if not separator or parse_address(f"/ip4/0.0.0.0/tcp/1/p2p/{peer}").peer == address.peer:
         raise ValueError(f"{text!r} does not lead through a relay to another node")
     return address, peer
 
 
 CIRCUITS = 128
+"""The maximum number of circuits through one relay."""
 CIRCUITS_PER_MEMBER = 16
 """The maximum number of circuits of which a member is either end."""
 
@@ -147,6 +153,7 @@ IDLE_TIMEOUT = 30.0
 """Seconds without a byte in either direction. Live nodes ping each other far more often."""
 
 CHUNK = 64 * 1024
+"""How many bytes a relay copies at a time."""
 
 
 class RelayServer:
@@ -175,10 +182,12 @@ class RelayServer:
             finally:
                 self._ends.subtract((caller, peer))
                 self._ends += Counter()  # Drops the zero counts.
+        # `_connect` has already reported a success, before it began to relay.
         if outcome != "connected":
             await stream.write(pack(outcome))
 
     def _has_capacity(self, caller: str, peer: str) -> bool:
+        # Each circuit has two ends.
         if self._ends.total() >= 2 * CIRCUITS:
             return False
         return all(self._ends[end] < CIRCUITS_PER_MEMBER for end in (caller, peer))

@@ -1,4 +1,9 @@
-"""Negotiates the protocol of a stream with multistream-select."""
+"""Negotiates the protocol of a stream with multistream-select.
+
+Each side first sends the line `/multistream/1.0.0`. The opener then names a protocol, and the other
+side echoes it to agree, or replies "na". A line is a length byte, the text and a newline. A
+`stream` is anything with async `read(count)` and `write(data)`.
+"""
 
 from collections.abc import Collection
 from typing import Any

@@ -2,6 +2,10 @@
 
 The wire format and the cryptography are libp2p's. Its Swarm and BasicHost are not used, because
 their defaults and their error handling cannot be made safe from outside.
+
+The two ends agree on Noise with multistream-select. Its handshake authenticates both peer ids and
+starts encryption. They then agree on Yamux, which multiplexes streams. A `session` here is
+py-libp2p's untyped Noise session.
 """
 
 import logging

@@ -24,10 +24,10 @@ COMMON = 1220
 """Payload of a 1280-byte packet, which IPv6 and so all tunnels carry (RFC 8200, 5). It is used for
 data, and costs 1 % on Ethernet."""
 
-SHORT = 16 * 1024
+SHORT_MESSAGE_BYTES = 16 * 1024
 """Bytes in a short message. Sending longer ones packet by packet would take much longer."""
 
-MANY = 50
+HEAVY_LOSS_ONE_IN = 50
 """One lost packet in this many counts as heavy loss."""
 
 # Byte ranges in Linux' tcp_info, whose fields never move.
@@ -50,8 +50,11 @@ async def send_some(sock: trio.socket.SocketType, data: memoryview, size: int) -
 
     With heavy packet loss, a short message is passed on one packet at a time. Some paths treat data
     that the system or the network card splits later as one large packet.
+
+    `size` is the payload of one packet, in bytes.
     """
-    if len(data) <= SHORT and _has_heavy_loss(sock):
+    if len(data) <= SHORT_MESSAGE_BYTES and _has_heavy_loss(sock):
+        # MSG_EOR keeps the kernel from merging this data with the next write.
         return await sock.send(data[:size], socket.MSG_EOR)
     while True:
         try:
@@ -68,7 +71,7 @@ def _has_heavy_loss(sock: trio.socket.SocketType) -> bool:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_OUT.stop)
     num_retransmits = int.from_bytes(info[_RETRANSMITS], sys.byteorder)
     num_segments = int.from_bytes(info[_SEGMENTS_OUT], sys.byteorder)
-    return num_retransmits * MANY > num_segments
+    return num_retransmits * HEAVY_LOSS_ONE_IN > num_segments
 
 
 def cause_of(error: BaseException) -> BaseException:
@@ -90,7 +93,7 @@ def endpoint(wanted: str | None, default: str) -> tuple[str, int]:
         try:
             probe.bind(("" if host == "*" else host, port))
         except OSError:
-            return host, 0
+            return host, 0  # Port 0 lets the system choose.
     return host, port
 
 
@@ -104,6 +107,7 @@ async def listen(host: str, port: int) -> list[trio.SocketListener]:
         if host != "*":
             return await _listen(host, port)
         try:
+            # None means both IPv4 and IPv6. If that fails, IPv4 alone may still work.
             return await _listen(None, port)
         except OSError:
             return await _listen("0.0.0.0", port)

@@ -7,6 +7,10 @@ cancelled write, deadlocks under bulk in both directions and does not notice a s
 One task writes to the connection: control frames first, then the streams' data, round-robin. One
 task reads, and never waits for a stream, because the receive window bounds what a stream buffers.
 So a slow or cancelled stream cannot block or corrupt the others.
+
+A *window* is how many more bytes a side may send on a stream. Sending shrinks it, and the receiver
+grants *credit* to widen it again as its application reads. Sizes are in bytes, and times in
+seconds.
 """
 
 import itertools
@@ -20,9 +24,14 @@ import trio
 
 log = logging.getLogger("pxd.p2p")
 
+_VERSION = 0
+_CONNECTION_ID = 0
+"""The stream id of frames that concern the whole connection."""
+
 # Frame types
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
-# Flags
+# Flags. A WINDOW_UPDATE without credit serves to send a flag alone.
+_NO_FLAGS = 0
 SYN = 1
 ACK = 2
 FIN = 4
@@ -31,7 +40,9 @@ _HEADER = struct.Struct(">BBHII")
 """Version, frame type, flags, stream id, and a value: the length, credit or ping id."""
 
 INITIAL_WINDOW = 256 * 1024
+"""The window with which every stream begins, as the specification requires."""
 WINDOW = 1 << 20
+"""The largest window that this end grants."""
 QUANTUM = 32 * 1024
 """The bytes that a stream may send before the next stream gets its turn."""
 COALESCE = 4 * 1024
@@ -89,9 +100,11 @@ class YamuxStream:
         self._send_ended = False
         self._outgoing: deque[memoryview] = deque()
         self._write_started = False
+        """Whether part of the current write has been sent, so that it cannot be taken back."""
         self._sent = trio.Event()
         self._reset = False
         self._write_aborted = False
+        """Whether a reset has discarded data that was waiting to be sent."""
         self.scope = trio.CancelScope()
         """Runs the task that serves the stream, until the stream is reset."""
 
@@ -235,7 +248,7 @@ class YamuxStream:
             return
         if credit >= window // 2 and not self._receive_ended and not self._reset:
             self._receive_window += credit
-            self._muxer.control(WINDOW_UPDATE, 0, self.id, credit)
+            self._muxer.control(WINDOW_UPDATE, _NO_FLAGS, self.id, credit)
 
     def _forget_if_done(self) -> None:
         if self._send_ended and self._receive_ended:
@@ -255,9 +268,11 @@ class Yamux:
         self.unconfirmed = False
         self.window = INITIAL_WINDOW
         self.inbound_limit = 4
+        """How many streams the peer may have open at once."""
         self.receive_limit: int | None = None
         """How many bytes the peer may still send; None for no limit."""
         self._secured = secured
+        # The initiator's streams have odd ids, and the other side's even ones.
         self._next_id = 1 if initiator else 2
         self._peer_parity = 0 if initiator else 1
         self._streams: dict[int, YamuxStream] = {}
@@ -265,6 +280,7 @@ class Yamux:
         self._num_serving_tasks = 0
         self._control: deque[bytes] = deque()
         self._ready: deque[YamuxStream] = deque()
+        """The streams that have both data and window, in the order of their turns."""
         self._has_output = trio.Event()
         self._flushed = trio.Event()
         self._received_since_ping = False
@@ -274,6 +290,7 @@ class Yamux:
         self._buffer = bytearray()
         self._partial_frame: tuple[YamuxStream | None, int, int] | None = None
         """The data frame being received: its stream (None if closed), flags, and missing bytes."""
+        # Until `run` replaces this, inbound streams are refused.
         self._on_stream: Callable[[YamuxStream], None] = YamuxStream.reset
 
     async def run(self, on_stream: Callable[[YamuxStream], Awaitable[None]]) -> None:
@@ -337,7 +354,7 @@ class Yamux:
         if not self.closed.is_set():
             self.orderly = True
             self._flushed = trio.Event()
-            self.control(GO_AWAY, 0, 0)
+            self.control(GO_AWAY, _NO_FLAGS, _CONNECTION_ID)
             with trio.move_on_after(grace):
                 await self._flushed.wait()
         self.abort(reason)
@@ -351,7 +368,7 @@ class Yamux:
             return
         self.unconfirmed = True
         activity = self._activity = trio.Event()
-        self.control(PING, SYN, 0, 0)
+        self.control(PING, SYN, _CONNECTION_ID, 0)
         with trio.move_on_after(within):
             await activity.wait()
         self.unconfirmed = False
@@ -363,7 +380,7 @@ class Yamux:
         ping_id = next(self._ping_ids)
         answer = trio.Event()
         self._ping_acks[ping_id] = answer
-        self.control(PING, SYN, 0, ping_id)
+        self.control(PING, SYN, _CONNECTION_ID, ping_id)
         with trio.move_on_after(within):
             await answer.wait()
         del self._ping_acks[ping_id]
@@ -380,7 +397,7 @@ class Yamux:
         if len(self._control) >= CONTROL_LIMIT:
             self.abort("the peer makes more work than it reads answers")
             return
-        self._control.append(_HEADER.pack(0, kind, flags, stream_id, value))
+        self._control.append(_HEADER.pack(_VERSION, kind, flags, stream_id, value))
         self._has_output.set()
 
     def forget(self, stream: YamuxStream) -> None:
@@ -417,7 +434,7 @@ class Yamux:
             chunk = stream.next_chunk()
             if not len(chunk):
                 continue
-            parts += (_HEADER.pack(0, DATA, 0, stream.id, len(chunk)), chunk)
+            parts += (_HEADER.pack(_VERSION, DATA, _NO_FLAGS, stream.id, len(chunk)), chunk)
             size += len(chunk)
             streams.append(stream)
             if stream.can_send:
@@ -432,7 +449,7 @@ class Yamux:
         while missed < MISSED_PINGS:
             self._received_since_ping = False
             ping_id = (ping_id + 1) % _FIRST_AWAITED_PING
-            self.control(PING, SYN, 0, ping_id)
+            self.control(PING, SYN, _CONNECTION_ID, ping_id)
             await trio.sleep(PING_INTERVAL)
             missed = 0 if self._received_since_ping else missed + 1
         self.abort(f"the peer has been silent for {PING_INTERVAL * MISSED_PINGS:g} s")
@@ -480,11 +497,11 @@ class Yamux:
         del buffer[:offset]
 
     def _on_header(self, version: int, kind: int, flags: int, stream_id: int, value: int) -> None:
-        if version != 0 or kind > GO_AWAY:
+        if version != _VERSION or kind > GO_AWAY:
             raise ProtocolViolation(f"version {version}, frame type {kind}")
         if kind == PING:
             if flags & SYN:
-                self.control(PING, ACK, 0, value)
+                self.control(PING, ACK, _CONNECTION_ID, value)
             elif value in self._ping_acks:
                 self._ping_acks[value].set()
         elif kind == GO_AWAY:
@@ -492,6 +509,7 @@ class Yamux:
             self.abort("the peer closed the connection")
         else:
             stream = self._accept(stream_id) if flags & SYN else self._streams.get(stream_id)
+            # Data may still arrive for a stream that this end has closed. `_parse` skips it.
             if kind == DATA:
                 if stream:
                     stream.announce(value)

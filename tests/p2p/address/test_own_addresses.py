@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.p2p.address.address_book import ROUTES, ZONES, faster_routes, nearness, routes
+from pxd.p2p.address.address_book import MAX_ROUTES, MAX_ZONES, faster_routes, nearness, routes
 from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import (
     LocalAddress,
@@ -108,10 +108,10 @@ def test_routes_are_bounded_and_each_is_somewhere_that_was_announced(
     among = [LocalAddress("fe80::1", f"eth{n}", "fe80::/64", Medium.WIRED, n) for n in range(count)]
     addresses = _at(*map(str, told), "fe80::2")
     ways = routes(addresses, among)
-    assert len(ways) <= ROUTES
+    assert len(ways) <= MAX_ROUTES
     assert {way.without_zone() for way in ways} <= set(addresses)
     zones = [way.host for way in ways if way.host.startswith("fe80::2%")]
-    assert len(set(zones)) == min(count, ZONES) == len(zones)
+    assert len(set(zones)) == min(count, MAX_ZONES) == len(zones)
 
 
 def test_a_cable_is_nearer_than_the_air_and_a_name_is_nowhere(

@@ -127,7 +127,7 @@ async def test_a_peer_may_not_ask_often(nodes: Nodes, autojump_clock: object) ->
 async def test_who_asks_too_often_is_remembered_among_many(
     nodes: Nodes, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dial_back, "REQUESTERS", 2)
+    monkeypatch.setattr(dial_back, "MAX_REQUESTERS", 2)
     service = DialBackService(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
     for letter in "BCDEFG":
         await service.serve("12D3KooW" + letter * 44, DialBack(0))
@@ -144,7 +144,7 @@ async def test_only_so_many_at_once(
         await gate.wait()
         return "ok"
 
-    monkeypatch.setattr(dial_back, "AT_ONCE", 1)
+    monkeypatch.setattr(dial_back, "MAX_CONCURRENT_REQUESTS", 1)
     monkeypatch.setattr(dial_back, "probe", wait)
     service = DialBackService(
         _identity(nodes), lambda peer: (address(peer),), lambda peer: "127.0.0.1"
