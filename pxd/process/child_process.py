@@ -1,4 +1,8 @@
-"""Runs a child process that is connected by a socket: starts it, logs its output, and ends it."""
+"""Runs a child process that is connected by a socket: starts it, logs its output, and ends it.
+
+Messages travel on the socket. The child's stdout and stderr share one pipe, whose lines go to the
+daemon's log. The last of them are kept, to explain a crash.
+"""
 
 import array
 import logging
@@ -25,7 +29,7 @@ log = logging.getLogger("pxd.executors")
 PACKAGE_ROOT = Path(pxd.__file__).resolve().parent.parent
 EXIT_GRACE_S = 2.0
 REAP_TIMEOUT_S = 10.0
-READ_AHEAD = 64 << 10
+READ_AHEAD_BYTES = 64 << 10
 STDERR_LINES = 20
 STDERR_LINE_CHARACTERS = 1000
 
@@ -43,6 +47,7 @@ class ChildProcess:
 
     def __init__(self, process: trio.Process, connection: socket.socket, label: str) -> None:
         self.pid = process.pid
+        # `socket` and `stream` are the same connection: the plain socket, and trio's wrapper.
         self.socket = connection
         self._process = process
         self.stream = trio.SocketStream(trio.socket.from_stdlib_socket(connection))
@@ -90,10 +95,10 @@ class ChildProcess:
 
     async def read_exactly(self, size: int) -> bytearray:
         """Read `size` bytes, and more in advance to save system calls. Raises `EOFError`."""
-        while len(self._read_buffer) < min(size, READ_AHEAD):
+        while len(self._read_buffer) < min(size, READ_AHEAD_BYTES):
             await trio.lowlevel.wait_readable(self.socket)
             with suppress(BlockingIOError):
-                chunk = self.socket.recv(READ_AHEAD)
+                chunk = self.socket.recv(READ_AHEAD_BYTES)
                 if not chunk:
                     raise EOFError
                 self._read_buffer += chunk
@@ -134,6 +139,7 @@ class ChildProcess:
     @property
     def signal(self) -> int:
         """The number of the signal that ended the process; 0 if none did."""
+        # A process that signal N has ended has the return code -N.
         return max(0, -(self._process.returncode or 0))
 
     @property
@@ -186,6 +192,7 @@ class _LineTail:
         self._lines: deque[str] = deque(maxlen=STDERR_LINES)
         self._last_activity = ""
         self._is_dumping = False
+        """Whether a stack dump has begun. No later line is kept."""
 
     def add(self, data: bytes | bytearray) -> None:
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
@@ -206,6 +213,7 @@ class _LineTail:
         if self._is_dumping or _STACK_DUMP.match(text):
             self._is_dumping = True
         elif text.startswith(("INFO ", "WARNING ")):
+            # The process was still working, so earlier output does not explain its end.
             self._last_activity = text
             self._lines.clear()
         else:
@@ -224,6 +232,7 @@ class _LineTail:
 
     def finish(self) -> list[str]:
         """Return the lines that may explain the exit, or else the last routine line."""
+        # Complete a last line that has no newline.
         self.add(b"\n")
         if self._last_activity and not self._lines:
             return [self._last_activity]

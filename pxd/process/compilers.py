@@ -1,4 +1,9 @@
-"""Watches and limits the compilers that an executor starts for its kernels."""
+"""Watches and limits the compilers that an executor starts for its kernels.
+
+GPU engines compile kernels when they first need them. That takes much memory, and makes the
+executor process look hung. `limit_jobs` bounds the memory, and `CompilerWatch` shows that there is
+progress.
+"""
 
 import os
 from contextlib import suppress
@@ -14,6 +19,7 @@ _COMPILER_NAMES = frozenset(
 )
 _JOBS_VARIABLE = "MAX_JOBS"
 _USERS_JOBS = os.environ.get(_JOBS_VARIABLE)
+"""Read at import, before `limit_jobs` overwrites the variable."""
 
 
 def limit_jobs(coming: int = 0) -> None:
@@ -33,6 +39,7 @@ class CompilerWatch:
         self._pid = pid
         self._descendants: list[psutil.Process] = []
         self._cpu_seconds: dict[int, float] = {}
+        """The CPU time of each compiler at the last check, by process id."""
 
     def have_worked(self) -> bool:
         """Return whether a compiler has started or used CPU time since the last call."""

@@ -3,6 +3,8 @@
 A fork server loads what the work needs once. Its workers share that memory and start within
 milliseconds, so one that exceeds its limits can simply be killed. The client sends the server one
 end of a socket, and gets back the process id of the worker that reads from it.
+
+`ForkServer` is the client's side. The server's module calls `serve_forks`.
 """
 
 import gc
@@ -31,17 +33,19 @@ def serve_forks(connection: socket.socket, work: Callable[[socket.socket], None]
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # The system then reaps the workers.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    # Lift any limit on CPU time, since the server runs indefinitely.
     limit_time(None)
     # A collection in a worker would copy every page that holds an object.
     gc.freeze()
     with suppress(ConnectionError):
         while True:
-            _, descriptors, _, _ = socket.recv_fds(connection, 1, 1)
+            _, descriptors, _, _ = socket.recv_fds(connection, bufsize=1, maxfds=1)
             if not descriptors:
                 break
             with socket.socket(fileno=descriptors[0]) as theirs:
                 pid = os.fork()
                 if pid == 0:
+                    # This is the worker. `_run_worker` exits the process, and never returns.
                     os.close(connection.detach())
                     _run_worker(work, theirs)
             connection.sendall(PID.pack(pid))
@@ -82,7 +86,9 @@ class ForkServer:
                 env=worker_environment(),
             )
         self._end = weakref.finalize(self, _end, self._process, self.connection)
+        """Kills the server: when called, when this object is collected, or at exit."""
         self._fork_lock = threading.Lock()
+        """Held from a request to its reply, so that threads do not read each other's replies."""
 
     @property
     def ended(self) -> bool:
@@ -95,6 +101,7 @@ class ForkServer:
         # macOS loses a socket that is closed before it has been received.
         with theirs, self._fork_lock:
             try:
+                # A descriptor must travel with at least one byte, whose value does not matter.
                 socket.send_fds(self.connection, [b"f"], [theirs.fileno()])
                 if not self.connection.recv(PID.size):
                     raise ConnectionError("the fork server has ended")

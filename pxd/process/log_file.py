@@ -2,6 +2,9 @@
 
 A full file is copied to `NAME.1` and emptied, as by logrotate's `copytruncate`. Renaming it would
 not do: a daemon in the background and its children have it open as their stderr.
+
+A reader follows the log by passing the `end` of each chunk to its next query. A position names its
+file by content rather than by path, so it stays valid when that content moves to `NAME.1`.
 """
 
 import contextlib
@@ -54,6 +57,7 @@ class LogFileHandler(logging.Handler):
                 file.truncate(0)
             size = file.seek(0, os.SEEK_END)
             if file.write(data) < len(data):
+                # Leave no partial line.
                 file.truncate(size)
                 raise OSError("the disk is full")
 
@@ -61,7 +65,8 @@ class LogFileHandler(logging.Handler):
 class LogPosition(msgspec.Struct, frozen=True):
     """A position in the log.
 
-    `file` identifies the file by a checksum of its first line, which survives a rotation.
+    `file` identifies the file by a checksum of its first line, which survives a rotation. It is 0
+    for an empty or missing file. `offset` is in bytes.
     """
 
     file: int = 0
@@ -92,10 +97,12 @@ def read_log(path: Path, query: LogQuery) -> LogChunk:
         and start.file != current_file_id
         and start.file == _read_file_id(_rotated_path(path))
     ):
+        # The position is in the rotated copy. Finish that, then go on with the current file.
         chunk = _read_chunk(_rotated_path(path), start)
         end = chunk.end if chunk.more else LogPosition(current_file_id)
         return LogChunk(chunk.text, end, more=True)
     if start.file != current_file_id:
+        # The position's file no longer exists, so start at the top of the current one.
         start = LogPosition(current_file_id)
     return _read_chunk(path, start)
 
@@ -130,9 +137,11 @@ def _find_last_lines(path: Path, num_lines: int) -> LogPosition:
     for file_path in (path, _rotated_path(path)):
         offset, data = _read_tail(file_path)
         if data:
+            # N lines begin after the (N + 1)th newline from the end, since each ends with one.
             before, *tail_lines = data.rsplit(b"\n", num_lines + 1)
             if len(tail_lines) > num_lines:
                 return LogPosition(_read_file_id(file_path), offset + len(before) + 1)
+            # This file has too few lines. Take all of it, and the rest from the older one.
             start = LogPosition(_read_file_id(file_path), offset)
             num_lines -= len(tail_lines)
     return start

@@ -23,13 +23,18 @@ REQUESTS = "pxd.requests"
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
 _EPOCH_LEADER = re.compile(r"(?<=\d@)\w{6}\b")
+"""In a plan's epoch, such as `3.1@a1B2c3`, the last six characters of the leader's peer id."""
 # Nothing logs these on purpose, but the error of a library may quote them.
 _SECRET = re.compile(
-    r"\bpxd1[\w-]{40,}|(?<![\w/-])pxd-[\w-]{43}(?![\w-])|\bhf_[A-Za-z0-9]{30,}"
-    r"|(?<=://)[^\s/@]+(?=@)|(?<=[?&])[\w-]{0,32}(?i:signature|token|credential)=[^\s&'\"]+"
+    r"\bpxd1[\w-]{40,}"  # a ticket, which contains the cluster key
+    r"|(?<![\w/-])pxd-[\w-]{43}(?![\w-])"  # an API key
+    r"|\bhf_[A-Za-z0-9]{30,}"  # a Hugging Face token
+    r"|(?<=://)[^\s/@]+(?=@)"  # user:password in a URL
+    r"|(?<=[?&])[\w-]{0,32}(?i:signature|token|credential)=[^\s&'\"]+"  # in a URL's query
 )
 
 _node_names: Callable[[], Mapping[str, str]] = dict
+"""Returns the nodes' names by peer id; none until `name_nodes` is called."""
 
 
 def name_nodes(names: Callable[[], Mapping[str, str]]) -> None:
@@ -108,6 +113,7 @@ class _Outputs(logging.Handler):
         self.setFormatter(TextFormatter())
         self.file: logging.Handler | None = None
         self.stderr_is_file = False
+        """Whether stderr is the log file itself, so that writing to both would double each line."""
         self._stderr = logging.StreamHandler(sys.stderr)
         self._stderr.setFormatter(TextFormatter(watched=sys.stderr.isatty()))
         self._in_launchd = os.environ.get("XPC_SERVICE_NAME") == LAUNCHD_LABEL

@@ -1,4 +1,8 @@
-"""Measures the memory of this process, and returns to the system what it no longer needs."""
+"""Measures the memory of this process, and returns to the system what it no longer needs.
+
+glibc's malloc keeps freed blocks in its heap for reuse, here called the *pool*. Blocks that it got
+with mmap go back to the system at once. Most of this module does nothing with another C library.
+"""
 
 import ctypes
 import gc
@@ -12,10 +16,10 @@ import psutil
 
 _LIBC = ctypes.CDLL(None)
 _IS_GLIBC = hasattr(_LIBC, "malloc_trim")
-# from malloc.h
-_M_TRIM_THRESHOLD = -1
-_M_MMAP_THRESHOLD = -3
-_M_MMAP_MAX = -4
+# Options of mallopt, from malloc.h.
+_M_TRIM_THRESHOLD = -1  # Shrink the heap once this many bytes at its top are free; -1 for never.
+_M_MMAP_THRESHOLD = -3  # Use mmap for blocks of at least this many bytes.
+_M_MMAP_MAX = -4  # Use mmap for at most this many blocks.
 _POOLED = {_M_TRIM_THRESHOLD: 64 << 20, _M_MMAP_THRESHOLD: 32 << 20, _M_MMAP_MAX: 1 << 16}
 """The options that glibc converges on by itself in a process that frees large blocks."""
 
@@ -24,7 +28,8 @@ _UNCHANGED_LIBRARY = re.compile(
     rb"Anonymous: +0 kB\n(?:[A-Z].*\n)*?Swap: +0 kB$",
     re.MULTILINE,
 )
-"""In smaps, a read-only mapping of a library that has no page of its own."""
+"""Matches a read-only mapping of a library in smaps, and captures its start and end address. With
+no anonymous or swapped pages it equals the file, so dropping its pages loses nothing."""
 
 
 def resident() -> int:
@@ -78,6 +83,8 @@ def peak_bytes(run: Callable[[], None]) -> int:
 
 @contextmanager
 def _malloc_options(options: Mapping[int, int]) -> Iterator[None]:
+    """Set `options` within a `with` block, and `_POOLED` after it: glibc cannot report old
+    values."""
     _set_malloc_options(options)
     try:
         yield

@@ -17,11 +17,12 @@ log = logging.getLogger("pxd.node")
 
 
 def notify(state: str) -> bool:
-    """Send `state`, for example ``READY=1``; return False if no service manager listens."""
+    """Send `state`, such as ``READY=1``, as systemd's sd_notify does; False if nobody listens."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address or address[0] not in "@/":
         return False
     if address[0] == "@":
+        # "@" stands for Linux's abstract socket namespace, whose names begin with a NUL.
         address = "\0" + address[1:]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
         channel.connect(address)

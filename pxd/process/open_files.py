@@ -8,6 +8,8 @@ MACOS_MAX = 10240
 
 RESERVED = 96
 """Descriptors set aside for the daemon itself: libraries, state, executors, listening sockets."""
+MIN_CONNECTIONS = 8
+"""Each kind gets this many connections, however low the limit is."""
 ALL_CONNECTIONS = 5120
 """The maxima of HTTP, libp2p and data channels together."""
 
@@ -18,6 +20,7 @@ def raise_limit() -> None:
     Child processes inherit it.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # Stop at the first limit that the system accepts.
     for limit in (WANTED, MACOS_MAX):
         wanted = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
         if soft == resource.RLIM_INFINITY or soft >= wanted:
@@ -38,4 +41,4 @@ def connections_allowed(maximum: int) -> int:
     if soft == resource.RLIM_INFINITY:
         return maximum
     share = (soft - RESERVED) * maximum // ALL_CONNECTIONS
-    return min(maximum, max(8, share))
+    return min(maximum, max(MIN_CONNECTIONS, share))

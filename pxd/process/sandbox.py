@@ -1,7 +1,11 @@
 """Restricts the files that a process which reads a model can open, with Linux's Landlock.
 
-A restriction cannot be lifted, and child processes inherit it. It covers the calling thread and
-all later ones; from Landlock's ABI 8 on, also those that already run.
+A restriction cannot be lifted, and child processes inherit it. It covers the calling thread and all
+later ones; from Landlock's ABI 8 on, also those that already run.
+
+`confine` creates a ruleset that denies all file access, adds a rule for each allowed path and what
+is beneath it, and applies the ruleset. Python has no binding for Landlock, hence the raw system
+calls.
 """
 
 import ctypes
@@ -83,7 +87,7 @@ def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool 
     version = 0 if is_turned_off() else landlock_version()
     if not version:
         return
-    # Once nothing is writable, the search for this directory would fail.
+    # Have `tempfile` cache its directory now. It finds one by writing, which will be denied.
     with suppress(OSError):
         tempfile.gettempdir()
     writable = list(write)
@@ -93,18 +97,21 @@ def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool 
         # Whoever needs the directory reports that it is missing.
         with suppress(OSError):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # ABI 2 added moving files between directories, and ABI 3 truncating them.
+    # Each right is one bit. ABI 1 has 13, ABI 2 adds moving files, and ABI 3 truncating them.
     num_rights = 12 + min(version, 3)
     full_access = (1 << num_rights) - 1
     rules = [
+        # Imports list the directory that contains pxd. Its other files stay unreadable.
         (_PACKAGE.parent, _READ_DIR),
         *((path, _READ) for path in (*system_paths(), *read)),
         *((path, full_access) for path in (Path(os.devnull), *writable)),
     ]
-    ruleset = _syscall(_CREATE_RULESET, struct.pack("=Q", full_access), 8, 0)
+    ruleset_attr = struct.pack("=Q", full_access)  # The rights to deny unless a rule grants them.
+    ruleset = _syscall(_CREATE_RULESET, ruleset_attr, len(ruleset_attr), 0)
     try:
         for path, access in rules:
             _allow(ruleset, path, access)
+        # Landlock requires that the process can gain no privileges, for example through setuid.
         ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         _syscall(_RESTRICT_SELF, ruleset, _ALL_THREADS if version >= 8 else 0)
     finally:
@@ -151,6 +158,7 @@ def _prepare_executor_paths() -> Iterator[Path]:
     if os.environ.get(scratch.VARIABLE):
         # The data directory may accept no new files.
         with suppress(OSError):
+            # TMPDIR is about to change. The link lets MLX still find its kernels in $TMPDIR/mlx.
             (scratch.own_directory() / "mlx").symlink_to(mlx_cache)
             temporary = scratch.own_directory()
             yield temporary
@@ -158,6 +166,7 @@ def _prepare_executor_paths() -> Iterator[Path]:
 
 
 def _allow(ruleset: int, path: Path, access: int) -> None:
+    """Add a rule that grants the rights in the bit mask `access` on `path` and all beneath it."""
     flags = os.O_CLOEXEC
     if sys.platform == "linux":
         flags |= os.O_PATH
@@ -168,6 +177,7 @@ def _allow(ruleset: int, path: Path, access: int) -> None:
     try:
         if not stat.S_ISDIR(os.fstat(descriptor).st_mode):
             access &= _FILE_ACCESS
+        # The packed bytes are a `struct landlock_path_beneath_attr`.
         _syscall(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", access, descriptor), 0)
     finally:
         os.close(descriptor)

@@ -12,7 +12,8 @@ from typing import NoReturn
 from pxd.settings import StartupError
 
 PURPOSE = "PXD_RESTART"
-"""The variable that tells `pxd start` that it is part of a restart."""
+"""The environment variable that tells `pxd start` that it is part of a restart. Its value is "run"
+for the restart itself, or `CHECK`."""
 CHECK = "check"
 """The value of `PURPOSE` for a dry run. It fails if no node could start, and otherwise prints the
 saved options that are overridden."""

@@ -18,5 +18,6 @@ async def stop_on_signal(stop: Callable[[bool], None]) -> None:
             num_signals += 1
             if num_signals > 2 and signum == signal.SIGINT:
                 # Executor processes see their pipe close and end by themselves.
-                os._exit(130)
-            stop(num_signals > 1)
+                os._exit(128 + signal.SIGINT)  # The exit code that shells use for a signal.
+            at_once = num_signals > 1
+            stop(at_once)

@@ -1,4 +1,9 @@
-"""Sends frames between an executor's processes, and ends a process when its parent is gone."""
+"""A worker process's side of the socket to its parent. Everything here blocks.
+
+`FrameSocket` exchanges *frames*: a prefix with two sizes, a msgpack header and a binary body. Open
+sockets can arrive along with a frame. `limit_time` and `exit_with_parent` make sure that a worker
+neither computes forever nor outlives its parent.
+"""
 
 import array
 import itertools
@@ -19,8 +24,8 @@ from pxd.wire import MAX_RANKS, PREFIX_SIZE, Buffer, Limits, decode_header, deco
 
 HeaderT = TypeVar("HeaderT")
 
-CHECK_MS = 1000
-READ_AHEAD = 64 << 10
+PARENT_CHECK_MS = 1000
+READ_AHEAD_BYTES = 64 << 10
 COALESCE = 16 << 10
 """A body of up to this many bytes is sent in one system call with its header."""
 
@@ -28,6 +33,7 @@ SOCKET_BUFFERS = (4 << 20, 1 << 20, 256 << 10)
 """Sizes to try. Linux cuts one down to its limit; macOS refuses one above kern.ipc.maxsockbuf."""
 
 _ANCILLARY_BYTES = socket.CMSG_SPACE(2 * MAX_RANKS * array.array("i").itemsize)
+"""Space for the descriptors that come with one frame: a rank's sockets to the other ranks."""
 _HANGUP_EVENTS = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
@@ -52,7 +58,7 @@ def enlarge_buffers(*ends: socket.socket) -> None:
 
 
 class _CountingReader(RawIOBase):
-    """Reads a socket. `BufferedReader` can then `tell` how much it has read ahead."""
+    """Reads a socket, counts the bytes, and collects any `sockets` that are passed along."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -87,9 +93,10 @@ class FrameSocket(Generic[HeaderT]):
         self._connection = connection
         self._decoder = decoder
         self._reader = _CountingReader(connection)
-        self._incoming = BufferedReader(self._reader, READ_AHEAD)
+        self._incoming = BufferedReader(self._reader, READ_AHEAD_BYTES)
         self._limits = limits or Limits()
         self._send_lock = threading.Lock()
+        """Keeps the frames of several threads from interleaving. Only one thread may receive."""
 
     def receive(self) -> tuple[HeaderT, Buffer]:
         """Block until a frame arrives, and return its header and body.
@@ -108,6 +115,7 @@ class FrameSocket(Generic[HeaderT]):
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`; return whether data has arrived or the other end has closed."""
+        # Bytes that were read ahead are in the buffer, where `poll` would not see them.
         if self._incoming.tell() < self._incoming.raw.tell():
             return True
         poller = select.poll()
@@ -139,11 +147,10 @@ class FrameSocket(Generic[HeaderT]):
 
 
 def limit_time(seconds: int | None) -> None:
-    """Make the system end this process with SIGXCPU after `seconds` more of processor time; None
-    lifts the limit.
+    """Have the system end this process with SIGXCPU after `seconds` more of CPU time.
 
-    A thread could not do this: Python runs no other thread while it computes a power of integers.
-    Then not even the daemon's closing its end would end this process.
+    None lifts the limit. A watchdog thread could not do this: one long operation, such as a huge
+    integer power, holds the GIL throughout. That also stalls `exit_with_parent`.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_CPU)
     soft = hard
@@ -162,8 +169,9 @@ def exit_with_parent(connection: socket.socket) -> None:
     def run() -> None:
         poller = select.poll()
         poller.register(connection, 0)  # hang-up is always reported
+        # When the parent dies, this process gets another one.
         while os.getppid() == parent:
-            if any(events & _HANGUP_EVENTS for _, events in poller.poll(CHECK_MS)):
+            if any(events & _HANGUP_EVENTS for _, events in poller.poll(PARENT_CHECK_MS)):
                 break
         os._exit(0)
 
