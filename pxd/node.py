@@ -169,7 +169,7 @@ class Node:
         # The lambdas below refer to parts that are built later.
         converter = Converter(
             cluster,
-            lambda: self.data_plane.stages.shrunk(),
+            lambda: self.data_plane.stages.wait_until_shrunk(),
             executors.expect_model,
             limited=bool(settings.memory) and not first_device.has_own_memory,
         )
@@ -431,7 +431,7 @@ class Node:
     async def join(self, ticket: identity.Ticket) -> None:
         """Move this running node to the ticket's cluster."""
         alone = not has_met_others(self.settings.files.peers)
-        await self.access.move(ticket, alone=alone and not self.network.peers())
+        await self.access.adopt_ticket(ticket, alone=alone and not self.network.peers())
         self.network.join(ticket.addresses)
 
     def status(self) -> ClusterStatus:

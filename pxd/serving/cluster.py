@@ -124,15 +124,13 @@ class Cluster:
     def choice(self) -> ModelChoice:
         """The models that people have pinned."""
         choices = (member.record.choice for member in self.members.values())
-        return latest_choice(choices, self.greatest_stamp)
+        return latest_choice(choices, self.max_stamp)
 
     @property
     def last_used(self) -> LastUsed:
         """The chat model that was used last, at any node."""
         known = (member.record.last_used for member in self.members.values())
-        return max(
-            (entry for entry in known if entry.stamp <= self.greatest_stamp), default=LastUsed()
-        )
+        return max((entry for entry in known if entry.stamp <= self.max_stamp), default=LastUsed())
 
     def note_used(self, name: str) -> None:
         """Publish that this chat model is the most recently used one."""
@@ -185,7 +183,7 @@ class Cluster:
         return self._clock()
 
     @property
-    def greatest_stamp(self) -> int:
+    def max_stamp(self) -> int:
         """The greatest stamp accepted now; see `max_count`."""
         return max_count(self.now())
 
@@ -236,7 +234,7 @@ class Cluster:
         self._frame_at = trio.current_time()
 
     @property
-    def works(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether this node is busy with requests, so that transfers and measurements must wait."""
         has_recent_frame = trio.current_time() < self._frame_at + QUIET_S
         return self.record.running > 0 or self.record.waiting > 0 or has_recent_frame

@@ -112,8 +112,8 @@ class DataPlane:
             case Step():
                 await self.stages.feed(peer, frame, body)
             case Sampled() | CopyDone() | OffloadedBlocks() | Nack():
-                self.heads.take(peer, frame)
+                self.heads.receive_frame(peer, frame)
             case Output():
-                self.ingress.dispatch.output(peer, frame)
+                self.ingress.dispatch.receive_output(peer, frame)
             case Cancel():
                 self.heads.cancel(peer, frame)

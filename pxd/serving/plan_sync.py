@@ -109,7 +109,7 @@ class PlanSync:
 
     def _is_credible(self, epoch: Epoch) -> bool:
         cluster = self._cluster
-        return is_credible(epoch, cluster.me, cluster.leads, cluster.greatest_stamp)
+        return is_credible(epoch, cluster.me, cluster.leads, cluster.max_stamp)
 
     async def fetch_diverged(self) -> tuple[Plan, ...]:
         """Fetch the plans that the leader has to merge with its own, and wait for the records of

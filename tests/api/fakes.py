@@ -155,7 +155,7 @@ class FakeIngress:
     def image_refusal(self, asked: str | None, *, may_load: bool) -> str:
         return "" if self.sees else "demo cannot see images"
 
-    async def count(
+    async def count_tokens(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant
     ) -> int:
         return len((await self.generate(model, prompt, generation)).prompt.split())
@@ -321,7 +321,7 @@ class FakeAccessControl:
             node=node, banned=True, confirmations=self.confirmations, rotation=rotation
         )
 
-    async def pardon(self, wanted: str) -> KickResult:
+    async def unban(self, wanted: str) -> KickResult:
         node = resolve_fake(wanted)
         self.bans.clear()
         return KickResult(node=node, banned=False, confirmations=self.confirmations)
@@ -372,7 +372,7 @@ class FakeChoices:
         self.choice = ModelChoice(1, "a", ("demo",))
         self.asked: list[tuple[str, bool]] = []
 
-    async def use(
+    async def pin(
         self,
         name: str,
         *,

@@ -392,7 +392,9 @@ async def test_answers_that_nobody_asked_for_cost_little(clock: MockClock) -> No
         cluster.hub.cut("a", "x")
         before = trio.lowlevel.current_statistics().tasks_living
         for number in range(5000):
-            cluster.nodes["a"].ingress.dispatch.output("x", Output(request=f"r{number}", index=0))
+            cluster.nodes["a"].ingress.dispatch.receive_output(
+                "x", Output(request=f"r{number}", index=0)
+            )
         assert trio.lowlevel.current_statistics().tasks_living < before + 100
         assert (await ask(cluster.nodes["b"], "fine"))[0] == expected("fine", 20, 3)
 

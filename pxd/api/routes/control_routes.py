@@ -201,7 +201,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         return daemon.sharing.status()
 
     async def use(body: UseBody) -> object:
-        return await daemon.operations.served_models.use(
+        return await daemon.operations.served_models.pin(
             resolve(body.model),
             only=body.only,
             trust_code=body.trust_remote_code,
@@ -270,7 +270,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         change("sharing/off", EmptyBody, lambda _: daemon.sharing.stop()),
         change("kick", KickBody, lambda body: daemon.access.kick(body.node, rotate=body.rotate)),
         change("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
-        change("pardon", NodeBody, lambda body: daemon.access.pardon(body.node)),
+        change("pardon", NodeBody, lambda body: daemon.access.unban(body.node)),
         change("drain", DrainBody, drain),
         change(
             "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))

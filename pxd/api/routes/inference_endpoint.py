@@ -145,7 +145,7 @@ class InferenceEndpoint:
         [prompt] = parsed.prompts
         daemon = self._daemon
         async with daemon.loader.use(model, WaitNotice(), may_load=caller.may_load) as lease:
-            return await daemon.ingress.count(
+            return await daemon.ingress.count_tokens(
                 lease.model, prompt, parsed.generation, caller.tenant()
             )
 

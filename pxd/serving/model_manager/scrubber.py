@@ -91,7 +91,7 @@ class Scrubber:
         model has been removed."""
         await trio.sleep(seconds)
         cluster = self._cluster
-        while cluster.works or any(stage.state == "loading" for stage in cluster.record.stages):
+        while cluster.is_busy or any(stage.state == "loading" for stage in cluster.record.stages):
             await trio.sleep(BUSY_PAUSE_S)
         # An open file would keep its space on the disk.
         if not cluster.record.offers(model.name):

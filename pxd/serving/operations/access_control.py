@@ -138,7 +138,7 @@ class AccessControl:
         async with self._command_lock:
             return await self._rotate(grace)
 
-    async def move(self, ticket: Ticket, *, alone: bool) -> None:
+    async def adopt_ticket(self, ticket: Ticket, *, alone: bool) -> None:
         """Adopt the ticket's cluster key. Raises `AccessError`.
 
         It must be a later key of the same cluster, unless this node has always been `alone`.
@@ -176,7 +176,7 @@ class AccessControl:
         bans = (ban for ban in self.bans.entries if ban.banned)
         return sorted(bans, key=lambda ban: ban.order, reverse=True)
 
-    async def pardon(self, wanted: str) -> KickResult:
+    async def unban(self, wanted: str) -> KickResult:
         """Let a banned node in again. Raises `AccessError`."""
         async with self._command_lock:
             banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
@@ -403,7 +403,7 @@ class AccessControl:
 
         Returns False if some entries are too far ahead of our clock, and must be pulled again.
         """
-        max_stamp = self._cluster.greatest_stamp
+        max_stamp = self._cluster.max_stamp
         ring = Keyring(
             key=state.key,
             generation=state.generation,

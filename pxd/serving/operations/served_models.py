@@ -132,7 +132,7 @@ class ServedModels:
     def _source(self, name: str) -> str:
         return known_sources(self._cluster).get(name, "")
 
-    async def use(
+    async def pin(
         self,
         asked: str,
         *,

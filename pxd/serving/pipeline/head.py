@@ -6,7 +6,7 @@ stages forget a session when they see the next one. Resizing their KV caches doe
 rebuilding one does.
 
 One task runs the loop in `_run_steps`, and only that task sends steps. The other entry points
-(`submit`, `cancel`, `take`, `on_change`) are synchronous: they change the state and set `_wake`.
+(`submit`, `cancel`, `receive_frame`, `on_change`) are synchronous: they change the state and set `_wake`.
 So a session can end at any `await`, after which `_scheduler` is None or another object.
 
 A request has two identifiers. Its ingress gives it a name, and the head a small integer id, which
@@ -221,7 +221,7 @@ class Head:
             timings.encoding_until = trio.current_time()
             self._wake.set()
 
-    def take(self, peer: str, frame: ToHead) -> None:
+    def receive_frame(self, peer: str, frame: ToHead) -> None:
         """Queue a frame about a step from the stage on `peer`, for `run` to handle."""
         self._frames.append((peer, frame))
         self._wake.set()

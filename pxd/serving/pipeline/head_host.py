@@ -106,7 +106,7 @@ class HeadHost:
         for head in self._heads.values():
             head.cancel(peer, frame.request)
 
-    def take(self, peer: str, frame: ToHead) -> None:
+    def receive_frame(self, peer: str, frame: ToHead) -> None:
         """Hand a frame to its head, if it comes from a stage of that pipeline."""
         head = self._heads.get(frame.pipeline)
         if head is None:
@@ -115,4 +115,4 @@ class HeadHost:
         if isinstance(frame, Sampled):
             senders = senders[-1:]  # Only the last stage samples.
         if peer in senders:
-            head.take(peer, frame)
+            head.receive_frame(peer, frame)

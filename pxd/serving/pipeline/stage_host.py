@@ -166,7 +166,7 @@ class StageHost(StageContext):
                     self._reconciled = plan
                     self._progressed.notify()
 
-    async def shrunk(self) -> None:
+    async def wait_until_shrunk(self) -> None:
         """Wait until no stage holds more memory than the plan in force gives it."""
         while self._reconciled is not self.cluster.plan:
             await self._progressed.event.wait()

@@ -103,7 +103,7 @@ class Dispatch:
             await self._network.call(attempt.head, SUBMIT, submission, timeout=SUBMIT_TIMEOUT_S)
         return not attempt.submitting.cancelled_caught
 
-    def output(self, peer: str, frame: Output) -> None:
+    def receive_output(self, peer: str, frame: Output) -> None:
         """Receive tokens from a head."""
         attempt = self.attempts.get(frame.request)
         if attempt is not None and attempt.head == peer:

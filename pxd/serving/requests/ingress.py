@@ -181,7 +181,7 @@ class ChatIngress:
         assert model is not None, "a model that serves is in the plan"
         return model
 
-    async def count(
+    async def count_tokens(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
     ) -> int:
         """Count a prompt's tokens, even if they exceed the context. Raises as `generate` does."""

@@ -53,7 +53,7 @@ class LinkProber:
 
     def _is_busy(self) -> bool:
         loading = any(stage.state == "loading" for stage in self._cluster.record.stages)
-        return loading or self._models.sharing or self._cluster.works
+        return loading or self._models.sharing or self._cluster.is_busy
 
     def _publish_paths(self) -> None:
         links = self._links()

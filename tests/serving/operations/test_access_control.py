@@ -277,7 +277,7 @@ async def test_a_kick_reaches_everybody_but_the_kicked(house: House, clock: Mock
     assert not house.in_force["c"]
     again = read_bans(house.files("b").bans)
     assert again == house.controls["b"].bans
-    pardon = await house.controls["b"].pardon("carl")
+    pardon = await house.controls["b"].unban("carl")
     assert (pardon.confirmations.confirmed, pardon.confirmations.unconfirmed) == (
         refs("a"),
         refs("c"),
@@ -465,7 +465,7 @@ async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
         with pytest.raises(AccessError, match="nothing has changed"):
             await keys.create("other", None, (), 0)
         with pytest.raises(AccessError, match="nothing has changed"):
-            await access.pardon("ben")
+            await access.unban("ben")
         assert (keys.find(secret), await keys.views(), access.bans.banned) == (None, [], {"b"})
         assert (
             await house.api_keys["c"].create("new", None, (), 0)
@@ -555,9 +555,9 @@ async def test_only_a_node_that_was_always_alone_moves_to_another_cluster(
     access = await house.add("d", own)
     ticket = identity.Ticket(FIRST.key, (), FIRST.cluster)
     with pytest.raises(AccessError, match="already belongs to another cluster"):
-        await access.move(ticket, alone=False)
+        await access.adopt_ticket(ticket, alone=False)
     assert access.ring == own
-    await access.move(ticket, alone=True)
+    await access.adopt_ticket(ticket, alone=True)
     assert access.ring == FIRST
     assert house.in_force["d"] == [(FIRST, frozenset())]
 

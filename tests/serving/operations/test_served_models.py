@@ -216,7 +216,7 @@ async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
         await trio.sleep(RETRY_S + 100)
         assert (node.view.choice.names, node.view.choice.outgoing) == (("slow",), ())
         assert node.records.record.problem == ""
-        await node.served_models.use("other")
+        await node.served_models.pin("other")
         assert node.saved.state.asked is None
         nursery.cancel_scope.cancel()
 
@@ -226,9 +226,9 @@ async def test_demo_is_no_default_while_its_replacement_is_prepared(
 ) -> None:
     node = Node()
     with pytest.raises(ChoiceError):
-        await node.served_models.use("nonsense", only=True)
+        await node.served_models.pin("nonsense", only=True)
     assert default_model(node.view) == "demo"
-    nursery.start_soon(partial(node.served_models.use, "slow", only=True))
+    nursery.start_soon(partial(node.served_models.pin, "slow", only=True))
     await trio.sleep(1)
     assert default_model(node.view) == ""
     await trio.sleep(100)
@@ -237,16 +237,16 @@ async def test_demo_is_no_default_while_its_replacement_is_prepared(
 
 async def test_a_model_that_has_ended_is_not_said_to_go_on(clock: trio.testing.MockClock) -> None:
     node = Node(ModelChoice(3, "b", ("one",), ("zero",)))
-    assert (await node.served_models.use("two")).outgoing == []
+    assert (await node.served_models.pin("two")).outgoing == []
 
 
 async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
     node = Node()
     node.saved.full = True
     with pytest.raises(ChoiceError, match="nothing has changed"):
-        await node.served_models.use("acme/real", trust_code=True)
+        await node.served_models.pin("acme/real", trust_code=True)
     with pytest.raises(ChoiceError, match=r"will serve real, but .*No space"):
-        await node.served_models.use("real")
+        await node.served_models.pin("real")
     with pytest.raises(ChoiceError, match=r"will serve no model, but .*No space"):
         await node.served_models.stop("real")
 
@@ -254,33 +254,33 @@ async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
 async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="no such model"):
-        await node.served_models.use("nonsense", only=True)
+        await node.served_models.pin("nonsense", only=True)
     assert node.chosen is None
-    chosen = await node.served_models.use("real")
+    chosen = await node.served_models.pin("real")
     assert (chosen.names, chosen.changed) == (["real"], True)
-    assert (await node.served_models.use("real")).changed is False
-    await node.served_models.use("mlx-community/Qwen3-8B-4bit")
+    assert (await node.served_models.pin("real")).changed is False
+    await node.served_models.pin("mlx-community/Qwen3-8B-4bit")
     assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 
 
 async def test_a_model_is_checked_with_its_settings() -> None:
     node = Node()
     await node.store("real", {"context": 4096})
-    assert (await node.served_models.use("real")).options == ModelOptions(context=4096)
+    assert (await node.served_models.pin("real")).options == ModelOptions(context=4096)
     await node.store("real", {"context": 8193})
     with pytest.raises(ChoiceError, match="8192"):
-        await node.served_models.use("real")
+        await node.served_models.pin("real")
 
 
 async def test_code_is_trusted_by_its_source() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="specify the Hugging Face ID"):
-        await node.served_models.use("real", trust_code=True)
-    await node.served_models.use("acme/real", trust_code=True)
-    assert (await node.served_models.use("tiny:8b", trust_code=True)).model == "tiny:8b"
+        await node.served_models.pin("real", trust_code=True)
+    await node.served_models.pin("acme/real", trust_code=True)
+    assert (await node.served_models.pin("tiny:8b", trust_code=True)).model == "tiny:8b"
     assert node.saved.state.trusted == (FILE, "acme/real")
-    await node.served_models.use("acme/real")
-    await node.served_models.use("tiny:8b", trust_code=False)
+    await node.served_models.pin("acme/real")
+    await node.served_models.pin("tiny:8b", trust_code=False)
     assert node.saved.state.trusted == ("acme/real",)
 
 
@@ -319,8 +319,8 @@ async def test_a_node_chooses_nothing_before_it_has_found_its_cluster(
 ) -> None:
     node = Node(seniority=0)
     with pytest.raises(ChoiceError, match="try again"):
-        await node.served_models.use("real")
-    nursery.start_soon(node.served_models.use, "real")
+        await node.served_models.pin("real")
+    nursery.start_soon(node.served_models.pin, "real")
     await trio.sleep(1)
     assert node.chosen is None
     node.records.update(seniority=1)

@@ -151,7 +151,7 @@ class Watched:
             )
             frame = Sampled(pipeline="p", session=step.session, step=step.step, tokens=tokens)
             for each in (frame, frame, replace(frame, session=frame.session + 1)):
-                self.head.take("b", each)
+                self.head.receive_frame("b", each)
 
     def a_step_fails(self, code: str) -> None:
         if self.flying:
@@ -163,7 +163,7 @@ class Watched:
                 code=code,  # type: ignore[arg-type]
                 reason="so",
             )
-            self.head.take("b", frame)
+            self.head.receive_frame("b", frame)
 
     def a_stage_restarts(self) -> None:
         member = self.members["b"]

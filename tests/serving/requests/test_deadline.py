@@ -143,7 +143,7 @@ async def test_a_head_that_says_nothing_is_not_waited_for(clock: MockClock) -> N
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         node = cluster.nodes["a"]
-        node.ingress.dispatch.output = lambda peer, frame: None  # type: ignore[method-assign]
+        node.ingress.dispatch.receive_output = lambda peer, frame: None  # type: ignore[method-assign]
         began = trio.current_time()
         with pytest.raises(DeadlineExceeded, match="sent nothing"):
             await ask(node, "x", 400, timeout=10)

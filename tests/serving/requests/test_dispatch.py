@@ -204,7 +204,7 @@ async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> N
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         node = cluster.nodes["c"]
-        take, seen = node.ingress.dispatch.output, []
+        take, seen = node.ingress.dispatch.receive_output, []
 
         def again_and_again(peer: str, frame: Output) -> None:
             """Every frame twice, and after it all earlier ones, of lost attempts too."""
@@ -213,7 +213,7 @@ async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> N
             for earlier in seen:
                 take(*earlier)
 
-        node.ingress.dispatch.output = again_and_again  # type: ignore[method-assign]
+        node.ingress.dispatch.receive_output = again_and_again  # type: ignore[method-assign]
         generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         async with await node.ingress.generate(None, prompt("echo"), generation) as answer:
             text, tokens = "", 0
@@ -231,13 +231,13 @@ async def test_more_tokens_than_were_asked_for_are_dropped(clock: MockClock) -> 
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["b"]
-        take = node.ingress.dispatch.output
+        take = node.ingress.dispatch.receive_output
 
         def more(peer: str, frame: Output) -> None:
             tokens = frame.tokens + (7,) * 100 if frame.finish else frame.tokens
             take(peer, replace(frame, tokens=tokens))
 
-        node.ingress.dispatch.output = more  # type: ignore[method-assign]
+        node.ingress.dispatch.receive_output = more  # type: ignore[method-assign]
         assert await ask(node, "much") == (expected("much", 20, 1), "length")
 
 

@@ -252,7 +252,7 @@ class ChunkTransfer:
         failures = 0
         while peer not in self._excluded:
             event = self._changed.event
-            throttled = self._busy[peer] or self._cluster.works
+            throttled = self._busy[peer] or self._cluster.is_busy
             if not throttled:
                 run = self._take_run(peer, MAX_WEIGHTS_BYTES)
             elif lane == 0:

@@ -103,7 +103,7 @@ class FileServer:
 
     async def _on_read(self, peer: str, request: ReadRequest) -> ReadResponse:
         files = await self._files_for(request.ref)
-        busy = self._cluster.works
+        busy = self._cluster.is_busy
         self._reads.total_tokens = READS_WHILE_BUSY if busy else READS_AT_ONCE
         async with self._reads:
             data = await self._read(files.read, request.ref, request.offset, request.size)

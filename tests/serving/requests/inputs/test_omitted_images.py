@@ -113,8 +113,8 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
         assert ("vision" in listed.capabilities) == (takes_images and not why)
         assert bool(listed.why_no_images) == ("vision" not in listed.capabilities)
         with pytest.raises(InvalidRequest, match=refusal):
-            await ingress.count(None, chat_of("user*"), Generation())
+            await ingress.count_tokens(None, chat_of("user*"), Generation())
         old = chat_of("user* assistant user* assistant user")
         async with await ingress.generate(None, old, Generation()) as stream:
             assert stream.prompt.count(f"[Attachment omitted: {note}]") == 2
-            assert stream.prompt_tokens == await ingress.count(None, old, Generation())
+            assert stream.prompt_tokens == await ingress.count_tokens(None, old, Generation())

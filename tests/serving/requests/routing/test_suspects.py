@@ -289,5 +289,5 @@ async def test_a_head_cannot_keep_a_request_going_round(clock: MockClock) -> Non
                     claim = Output(
                         request=attempt.name, index=0, failure=Failure.of("silence", "not me")
                     )
-                    ingress.dispatch.output(attempt.head, claim)
+                    ingress.dispatch.receive_output(attempt.head, claim)
                 await trio.sleep(0.1)
